@@ -45,6 +45,7 @@ from timeball.client.messages import BulkPreview as BulkPreview
 from timeball.client.messages import CheckpointView as CheckpointView
 from timeball.client.messages import Claimed as Claimed
 from timeball.client.messages import ClusterView as ClusterView
+from timeball.client.messages import Compaction as Compaction
 from timeball.client.messages import Consistency as Consistency
 from timeball.client.messages import Cron as Cron
 from timeball.client.messages import CronRule as CronRule

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import TypeVar
@@ -9,6 +10,7 @@ from typing import TypeVar
 from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, job_id_of, read_call, segment
+from timeball.client.definitions.times import duration_ms
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import OLDEST, Consistency
 from timeball.client.messages.cluster import NO_LEADER_TITLE
@@ -18,6 +20,7 @@ from timeball.client.transport.sse import follow_events
 
 T = TypeVar("T")
 
+_POLL_S = 0.25
 _OTHER_NODE_MS = 3_000
 """How long each other node gets. It may wait 2 s for a peer's status itself."""
 
@@ -202,6 +205,25 @@ class ClusterCalls(BaseClient):
         return await self._call(
             HttpCall("POST", path, messages.TimeRepaired, writes=True, repeat=Repeat.ALWAYS_SAFE)
         )
+
+    @facts.changes(one_deadline=False)
+    async def compact(self, *, wait_ms: messages.Duration = 600_000) -> messages.Compaction:
+        """Make every node remove erased, purged and expired data from its disk now.
+
+        Waits up to `wait_ms` for the connected nodes. The result names those that are not done.
+        """
+        deadline_s = asyncio.get_running_loop().time() + duration_ms(wait_ms, "wait_ms") / 1_000
+        path, kind = "/v1/cluster/compact", messages.Compaction
+        begun = await self._call(
+            HttpCall("POST", path, kind, writes=True, repeat=Repeat.ALWAYS_SAFE)
+        )
+        while True:
+            nodes = (await self.cluster()).nodes
+            pending = [node for node in nodes if node.compacted_index < begun.index]
+            is_late = asyncio.get_running_loop().time() >= deadline_s
+            if is_late or not any(node.connected for node in pending):
+                return kind(index=begun.index, pending=[node.name for node in pending])
+            await asyncio.sleep(_POLL_S)
 
     @facts.changes()
     async def take_snapshot(self) -> messages.SnapshotBegun:

@@ -355,6 +355,7 @@ class SyncClient:
     move_member = blocking(Client.move_member)
     remove_member = blocking(Client.remove_member)
     transfer_leadership = blocking(Client.transfer_leadership)
+    compact = blocking(Client.compact)
     repair_time = blocking(Client.repair_time)
     backup = blocking(Client.backup)
     take_snapshot = blocking(Client.take_snapshot)

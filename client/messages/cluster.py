@@ -101,6 +101,8 @@ class NodeView(Answer, frozen=True):
     """How far it has caught up, if it does not vote. Only the leader knows this."""
     uses_old_addresses: bool = False
     """True from when it is moved until it is restarted with its new addresses."""
+    compacted_index: int = 0
+    """Data that was deleted up to this log index has left its disk; 0 if that is unknown."""
 
 
 class Replacement(Answer, frozen=True, kw_only=True):
@@ -243,6 +245,14 @@ class SnapshotBegun(Answer, frozen=True, kw_only=True):
 
     node: str
     index: int
+
+
+class Compaction(Answer, frozen=True, kw_only=True):
+    """The nodes remove from their disks what was deleted up to the log index `index`."""
+
+    index: int
+    pending: list[str]
+    """The nodes that have not finished. They go on, or begin when they return."""
 
 
 class TimeRepaired(Answer, frozen=True):

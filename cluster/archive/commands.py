@@ -105,6 +105,8 @@ class Write(Message, frozen=True):
     backlog: list[Sample] = []
     behind: bool = False
     """Whether the next write is due already, so that indexing should wait."""
+    compact: int = 0
+    """What was deleted up to this entry is to leave the files."""
 
 
 class Piece(Message, frozen=True):
@@ -279,6 +281,8 @@ class Summary(Message, frozen=True):
     """What was evicted, or may be by the next change. So no read can miss a record unnoticed."""
     dropped: dict[str, int] = {}
     """The dead letters that were deleted since the last summary, by `DROP_CAUSES`."""
+    compacted: int = 0
+    """The latest `Write.compact` that is done."""
 
     @property
     def needs_peers(self) -> bool:

@@ -129,6 +129,10 @@ class Archive:
         """Return a number that grows whenever records may have been replayed or purged."""
         return 0
 
+    def compact(self, index: int) -> bool:  # noqa: ARG002
+        """Hurry the state's latest compaction, which has this index. Return whether it is done."""
+        return True
+
     async def read(self, command: commands.Read, expected: type[R]) -> R:  # noqa: ARG002
         """Execute a command once the archive has caught up."""
         raise ArchiveUnavailable(_OFF)

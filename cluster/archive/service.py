@@ -184,7 +184,12 @@ class ArchiveService(Archive):
             backlog, self._backlog = [one for sample in self._backlog for one in sample], []
         queues = self.feed.take_queue_limits()
         now_ms, behind = self._expiry_time(), self.feed.bytes >= WRITE_BYTES
+        write = replace(write, compact=self._state.compaction[0])
         return replace(write, now_ms=now_ms, queues=queues, backlog=backlog, behind=behind)
+
+    def compact(self, index: int) -> bool:
+        self._wake.set()
+        return self.storage.summary.compacted >= index
 
     def _is_current(self) -> bool:
         """Whether the state is up to date, rather than being replayed from an old log."""

@@ -45,6 +45,7 @@ class LimitsSection(ConfigSection, frozen=True):
     keep_finished_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 268_435_456
     keep_dead: Annotated[int, Meta(ge=0, le=100_000_000)] = 10_000
     keep_dead_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 268_435_456
+    compact_every_ms: Annotated[int, Meta(ge=60_000, le=366 * 86_400_000)] = 12 * 3_600_000
     keep_audit_ms: Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)] = DEFAULT_RETENTION.keep_ms
     keep_audit_bytes: Annotated[int, Meta(ge=65_536, le=2**30)] = DEFAULT_RETENTION.max_bytes
     idempotency_window_ms: Annotated[int, Meta(ge=1_000, le=366 * 86_400_000)] = 86_400_000

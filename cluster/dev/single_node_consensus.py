@@ -126,3 +126,7 @@ class SingleNodeConsensus:
             pass
         self.stats.snapshots_taken += 1
         return self.applied_index
+
+    def compact(self, index: int) -> bool:  # noqa: ARG002
+        """There are no files."""
+        return True

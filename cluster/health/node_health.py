@@ -47,6 +47,7 @@ class Report(msgspec.Struct, frozen=True):
     """The URL at which it has found each peer."""
     failures: dict[str, str] = {}
     """Why it has not found each of these peers."""
+    compacted_index: int = 0
 
 
 _decode = msgspec.msgpack.Decoder(Report).decode
@@ -59,6 +60,7 @@ class HealthMonitor:
         """`url` returns a member's base URL."""
         self.sources: list[Callable[[], Iterable[Found]]] = []
         """Each gives some of this node's current problems, and is called every `PERIOD_S`."""
+        self.own_compacted_index: Callable[[], int] = lambda: 0
         self._name = name
         self._replica = replica
         self._url = url
@@ -88,6 +90,12 @@ class HealthMonitor:
                 severity: Severity = "critical" if name in members.voters else "warning"
                 found.append(NodeProblem(name, "http_address", severity, text))
         return found
+
+    def compacted_index(self, name: str) -> int:
+        """Return the latest compaction that a member is known to have completed, or 0."""
+        if name == self._name:
+            return self.own_compacted_index()
+        return self._reports.get(name, Report()).compacted_index
 
     def address_failure(self, name: str) -> str | None:
         """Say which nodes cannot reach a member over HTTP, and why; None if none has said so."""
@@ -192,7 +200,8 @@ class HealthMonitor:
 
     def _announce(self) -> None:
         own, now_s = self._live_reports()[self._name], asyncio.get_running_loop().time()
-        report = Report(tuple(self._own_problems()), own.reached, own.failures)
+        problems, compacted = tuple(self._own_problems()), self.own_compacted_index()
+        report = Report(problems, own.reached, own.failures, compacted)
         if report != self._announced or now_s >= self._repeat_at_s:
             self._announced, self._repeat_at_s = report, now_s + REPEAT_S
             self._replica.announce(msgspec.msgpack.encode(report))

@@ -344,6 +344,10 @@ class Consensus:
             raise Halted("this node has stopped")
         return self._running.snapshotter.ask()
 
+    def compact(self, index: int) -> bool:
+        """See `interface.Member`."""
+        return self._started and self._running.compact(index)
+
     @property
     def leading_term(self) -> int | None:
         leadership = self._running.leadership

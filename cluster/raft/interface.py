@@ -296,6 +296,12 @@ class Member(Replica, Protocol):
 
     def take_snapshot(self) -> int: ...
 
+    def compact(self, index: int) -> bool:
+        """Work towards files that hold no entry up to an applied index, and no earlier state.
+
+        Call it again and again, until it returns True.
+        """
+
 
 class Proposer(Protocol):
     """Receives the outcome of one operation: a future, or an object that acts synchronously."""

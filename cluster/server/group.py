@@ -33,6 +33,7 @@ from timeball.cluster.dispatch.dispatcher import Dispatcher, blocks_proposer, ma
 from timeball.cluster.health.elections import ElectionMonitor
 from timeball.cluster.health.node_health import storage_problems, view_problems
 from timeball.cluster.health.roster import Roster
+from timeball.cluster.maintenance.compaction import Compactor, RetentionTimer
 from timeball.cluster.maintenance.log_time import LogTime
 from timeball.cluster.maintenance.memory_budget import BudgetKeeper
 from timeball.cluster.maintenance.upgrade import FeatureLevelUpgrader, level_check
@@ -57,6 +58,7 @@ from timeball.cluster.services.completion_waiters import CancelWaiters, Completi
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.settings import Budget
 
 _log = logging.getLogger(__name__)
@@ -179,6 +181,15 @@ class RaftGroup(StateObserver):
         self._budget = BudgetKeeper(
             self.state, self.consensus, self.commit.propose, configured, name, memory.state
         )
+        self._retention = RetentionTimer(
+            self.state,
+            self.commit.propose,
+            guarded_clock.now_ms,
+            settings.limits.compact_every_ms if member is None else MAX_TIME_MS,  # it has no disk
+            self._dispatch_failed,
+        )
+        self._compactor = Compactor(self.state, self.consensus, (self.archive or Archive()).compact)
+        self.roster.health.own_compacted_index = lambda: self._compactor.index
         self.log_time = LogTime(
             self.state,
             guarded_clock,
@@ -289,6 +300,7 @@ class RaftGroup(StateObserver):
             self._restart.load()
         if self.archive is not None:
             await self.archive.start()
+        self._compactor.check()
 
     async def prepare_for_restart(self) -> None:
         """Let the running jobs outlast a short stop, if no other member can take over."""
@@ -299,7 +311,9 @@ class RaftGroup(StateObserver):
         """Leave the cluster and close the archive. Safe to call twice."""
         self._bulk.stop()
         self._notifier.stop()
+        self._retention.stop()
         await self.consensus.stop()
+        self._compactor.stop()
         self.roster.stop()
         if self.archive is not None:
             await self.archive.stop()
@@ -353,11 +367,17 @@ class RaftGroup(StateObserver):
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Let the dispatcher update its timers from what has changed."""
+        self._compactor.check()
         if self.serving:
             self.dispatcher.applied(applied)
+            self._retention.applied(reconfigured=bool(applied.queues))
             if self.state.notification_rules:
                 self._notifier.wake()
             self._bulk.check()
+
+    def on_installed(self, index: int) -> None:  # noqa: ARG002
+        """Catch up on a compaction that the snapshot has skipped."""
+        self._compactor.check()
 
     def on_failed(self, index: int) -> None:  # noqa: ARG002
         """Rebuild the leader's work, and whatever a change of the members has left undone."""
@@ -413,6 +433,7 @@ class RaftGroup(StateObserver):
             self.serving = True
             self.dispatcher.start(term)
             self._notifier.start()
+            self._retention.start()
             self._bulk.check()
 
     def _stop_serving(self) -> None:
@@ -420,6 +441,7 @@ class RaftGroup(StateObserver):
         self.dispatcher.stop()
         self.upgrader.stop()
         self._budget.stop()
+        self._retention.stop()
         self._bulk.stop()
         self._notifier.stop()
 

@@ -52,6 +52,7 @@ from timeball.cluster.state.features import (
     api_keys,
     app_versions,
     audit,
+    compaction,
     declarations,
     named_limits,
     notifications,
@@ -91,6 +92,7 @@ FEATURES: Final[Sequence[Feature]] = (
     api_keys.FEATURE,
     audit.FEATURE,
     bulk_steps.FEATURE,
+    compaction.FEATURE,
     declarations.FEATURE,
     app_versions.FEATURE,
     named_limits.FEATURE,
@@ -409,6 +411,10 @@ class StateMachine(StateReader):
     def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""
         return lifecycle.find_keyed(self._store, scope, key, fingerprint)
+
+    def next_expiry_ms(self) -> int | None:
+        """Return when the next finished record in memory outlives its queue's own retention."""
+        return compaction.next_expiry_ms(self._store)
 
     def catch_up_budget(self, now_ms: int) -> int:
         """Return how many catch-up runs the cluster's budget allows at `now_ms`."""

@@ -243,6 +243,11 @@ class StateReader:
         """Return a job's idempotency key; None if it has none or no longer holds it."""
         return self._store.keys.of_job(job, self._store.log_time_ms)
 
+    @property
+    def compaction(self) -> tuple[int, int]:
+        """The log index and the log time of the latest compaction."""
+        return self._store.compaction
+
     def oldest_finished(self, limit: int) -> list[Execution]:
         """Return the oldest dead executions and the oldest other finished ones, `limit` of each."""
         store = self._store

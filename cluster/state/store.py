@@ -136,6 +136,8 @@ class Store:
         """The sizes of `finished` and `dead`, by `sizes.kept_bytes`."""
         self.catch_up_us = 0
         """When the catch-up budget will be full again, in microseconds of log time."""
+        self.compaction = (0, 0)
+        """The log index and the log time of the latest compaction; see `features.compaction`."""
         self.configured: dict[str, ConfiguredQueue] = {}
         """The queues whose settings are not the default."""
         self.start_windows = 0

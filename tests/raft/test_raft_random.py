@@ -105,3 +105,28 @@ async def test_random_faults_lose_no_acknowledged_entry(seed: int, unreliable: b
         await schedule.step()
     await schedule.finish()
     assert schedule.checker.acknowledged
+
+
+@pytest.mark.parametrize("seed", range(6))
+@virtual
+async def test_compactions_beside_random_faults_lose_no_acknowledged_entry(seed: int):
+    rng = random.Random(seed)
+    cluster = Cluster(
+        seed=seed,
+        trailing_entries=rng.choice([1, 10]),
+        snapshot_chunk_bytes=300,
+        max_entry_bytes=400,
+        log_memory_bytes=rng.choice([600, 10**6]),
+    )
+    schedule, wanted, done = Schedule(cluster, rng, seed % 2 == 0), 0, set()
+    for name in "abc":
+        await schedule.start(name)
+    for _ in range(200):
+        await schedule.step()
+        for member in cluster.members.values():
+            applied = member.consensus.applied_index if member.up else -1
+            if applied >= wanted and member.consensus.compact(wanted):
+                done.add(wanted)
+                wanted = applied if rng.random() < 0.5 else wanted
+    await schedule.finish()
+    assert len(done) > 2

@@ -8,12 +8,11 @@ from __future__ import annotations
 import asyncio
 import copy
 import random
-from pathlib import Path
 
 import pytest
 
 from support.raft_checker import Checker
-from support.raft_harness import Cluster, Puppet, SimDisk, virtual
+from support.raft_harness import Cluster, Puppet, WatchedDisk, virtual
 from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
@@ -173,31 +172,6 @@ async def test_delayed_chunks_of_an_old_snapshot_install_nothing():
     assert cluster[victim].recorder.installed == installed
     assert cluster[victim].consensus.applied_index >= last
     await cluster.propose(b"it goes on")
-
-
-class WatchedDisk(SimDisk):
-    """Keeps a copy from before each change, so that a crash at that moment can be tested."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.watching = False
-        self.moments: list[tuple[dict, dict]] = []
-
-    def _note(self) -> None:
-        if self.watching:
-            self.moments.append(copy.deepcopy((self.files, self.durable)))
-
-    def may_fail(self, action: str, path: Path) -> None:
-        self._note()
-        super().may_fail(action, path)
-
-    def replace(self, source: Path, target: Path) -> None:
-        self._note()
-        super().replace(source, target)
-
-    def remove(self, path: Path) -> None:
-        self._note()
-        super().remove(path)
 
 
 # Defects F2 and F3 of decision 0002.

@@ -7,6 +7,7 @@ over one seeded network, and files track which bytes are synced.
 from __future__ import annotations
 
 import asyncio
+import copy
 import errno
 import functools
 import hashlib
@@ -383,6 +384,31 @@ class SimDisk:
 
 PACKET_BYTES = 1_500
 FRAME_BYTES = 20
+
+
+class WatchedDisk(SimDisk):
+    """Keeps a copy from before each change, so that a crash at that moment can be tested."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.watching = False
+        self.moments: list[tuple[dict, dict]] = []
+
+    def _note(self) -> None:
+        if self.watching:
+            self.moments.append(copy.deepcopy((self.files, self.durable)))
+
+    def may_fail(self, action: str, path: Path) -> None:
+        self._note()
+        super().may_fail(action, path)
+
+    def replace(self, source: Path, target: Path) -> None:
+        self._note()
+        super().replace(source, target)
+
+    def remove(self, path: Path) -> None:
+        self._note()
+        super().remove(path)
 
 
 class Wire:

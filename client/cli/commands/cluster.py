@@ -171,6 +171,23 @@ def backup(cli: CliContext, /, file: Path, force: bool, archive: bool | None) ->
     )
 
 
+@cluster.command()
+@with_client
+def compact(cli: CliContext) -> None:
+    """Remove erased, purged and expired data from every node's disk now.
+
+    The nodes also do this twice a day. Exits with 3 if a node is down, or has not finished within
+    ten minutes. That node needs no further command.
+    """
+    done = cli.call(Client.compact)
+    others = "the other nodes" if done.pending else "every node"
+    cli.show(done, lambda _: f"deleted data has left the disk of {others}")
+    for name in done.pending:
+        output.note(f"Node {name} has not finished. It goes on, or begins when it returns.")
+    if done.pending:
+        raise click.exceptions.Exit(health.EXIT_DEGRADED)
+
+
 @cluster.command("repair-time")
 @with_client
 def repair_time(cli: CliContext) -> None:

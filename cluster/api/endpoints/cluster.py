@@ -24,6 +24,7 @@ from timeball.cluster.health.diagnosis import Delay, bound_of
 from timeball.cluster.health.node_health import IN_TOUCH_S
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.http.messages import Request
+from timeball.cluster.maintenance.compaction import begin_compaction
 from timeball.cluster.maintenance.log_time import ClocksDisagree
 from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.services.node import Services
@@ -179,6 +180,7 @@ def _node_views(services: Services) -> list[messages.NodeView]:
                 votes=services.roster.votes(node.name),
                 progress=services.roster.progress(peer),
                 uses_old_addresses=services.roster.uses_old_addresses(peer),
+                compacted_index=services.roster.health.compacted_index(node.name),
             )
         )
     return views
@@ -308,6 +310,27 @@ async def take_snapshot(call: ApiCall) -> HandlerResult:
     index = call.services.take_snapshot()
     await record_on_any_node(call)
     return HandlerResult(messages.SnapshotBegun(node=call.services.me.name, index=index), 202)
+
+
+@endpoints.post(
+    "/v1/cluster/compact",
+    summary="Make every node remove deleted data from its disk",
+    permission=permissions.ADMIN_CLUSTER,
+    replies={
+        202: Reply(
+            messages.Compaction,
+            "The nodes have begun. One is done when its `compacted_index` in the cluster's status"
+            " has reached `index`.",
+        )
+    },
+    problems=(Conflict,),
+)
+async def compact(call: ApiCall) -> HandlerResult:
+    services = call.services
+    index = await begin_compaction(services.state, services.propose, services.wall_clock_ms())
+    await record_action(call)
+    pending = [node.name for node in services.roster.nodes]
+    return HandlerResult(messages.Compaction(index=index, pending=pending), 202)
 
 
 @endpoints.post(

@@ -135,6 +135,8 @@ class Progress(msgspec.Struct, omit_defaults=True):
     evicted: Evicted | None = None
     dropped: dict[str, int] = {}
     """See `Summary.dropped`."""
+    compacted: int = 0
+    """See `Summary.compacted`."""
 
 
 def open_for_writing(directory: Path | None) -> sqlite3.Connection:
@@ -210,6 +212,11 @@ def save_progress(db: sqlite3.Connection, progress: Progress) -> None:
     """Write the progress record, if it has changed."""
     text = msgspec.json.encode(progress).decode()
     db.execute("UPDATE progress SET json = ?1 WHERE json != ?1", (text,))
+
+
+def empty_log(db: sqlite3.Connection) -> bool:
+    """Copy the write-ahead log into the file, and empty it. Return False if a reader needs it."""
+    return not scalar(db, "PRAGMA wal_checkpoint(TRUNCATE)")
 
 
 def file_bytes(db: sqlite3.Connection) -> int:

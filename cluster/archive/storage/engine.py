@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import sqlite3
 import threading
 import time
@@ -21,6 +22,7 @@ from timeball.cluster.archive.storage.disk import ArchiveDisk
 from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.reader import ArchiveReader
 from timeball.cluster.archive.storage.replayed import Replayed
+from timeball.cluster.archive.storage.scrubber import Scrubber
 from timeball.cluster.archive.storage.writer import ArchiveWriter
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
@@ -90,6 +92,7 @@ class StorageEngine:
         self.close()
         directory = None if command.directory is None else Path(command.directory)
         self._disk = self._disk or ArchiveDisk(directory, command.policy.min_free_bytes)
+        file = None
         if directory is not None:
             directory.mkdir(mode=0o700, exist_ok=True)
             # The process of a node that was killed may still be finishing a write.
@@ -98,9 +101,11 @@ class StorageEngine:
             )
             if command.reset:
                 database.delete_files(directory)
+            file = os.open(directory / database.FILE_NAME, os.O_RDWR | os.O_CREAT, 0o644)
+            self._resources.callback(os.close, file)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
-        replayed = Replayed()
-        writer = ArchiveWriter(db, self._disk, command.policy, replayed, self._budget)
+        replayed, scrubber = Replayed(), Scrubber(db, file)
+        writer = ArchiveWriter(db, self._disk, command.policy, replayed, self._budget, scrubber)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
             return self._open(msgspec.structs.replace(command, reset=True))

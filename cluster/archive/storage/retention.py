@@ -1,7 +1,7 @@
 """Decides which block a row goes into, and which blocks are deleted when.
 
 By age    a row expires after its queue's limit, or else the node's. The latest runs of a recurring
-          job are exempt from the node's limit for `LATEST_RUNS_MS`.
+          job are exempt from the node's limit for `LATEST_RUNS_MS`, or until the job ends.
 By size   the oldest ordinary block goes first, but its latest runs stay. Failures and latest runs
           go only while they exceed their share, or when nothing else is left.
 For space the oldest ordinary blocks go, and failures last of all; see `disk`. The range is noted,
@@ -155,19 +155,21 @@ class Retention:
             self.add(group, block.segment, lane, kind)
 
     def _latest_runs(self, rows: list[Row]) -> list[Row]:
-        """Return the rows that are among the latest of their job. Their block must still exist."""
+        """Return the latest runs of the jobs that have not ended. Their block must still exist."""
         keep_runs = self._policy.keep_runs
         if not keep_runs:
             return []
         latest: set[int] = set()
         for job in {row.job for row in rows if row.recurring}:
             runs = self._db.execute(
-                "SELECT nominal_ms, position FROM runs WHERE job = ?"
+                "SELECT nominal_ms, position, block FROM runs WHERE job = ?"
                 " ORDER BY nominal_ms DESC LIMIT ?",
                 (job, keep_runs + 1),
             ).fetchall()
-            has_job_row = bool(runs) and runs[0][0] == JOB_NOMINAL_MS
-            latest.update([position for _, position in runs[: keep_runs + has_job_row]])
+            if not runs or runs[0][0] != JOB_NOMINAL_MS:
+                latest.update([position for _, position, _ in runs[:keep_runs]])
+            elif any(block != runs[0][2] for _, _, block in runs):
+                latest.add(runs[0][1])  # it tells the runs in other blocks that their job has ended
         return [row for row in rows if row.position in latest]
 
     def _add_latest(self, rows: list[Row], segment: int, now_ms: int) -> None:

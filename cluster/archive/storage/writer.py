@@ -47,6 +47,7 @@ from timeball.cluster.archive.rows import (
 from timeball.cluster.archive.storage import statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position
 from timeball.cluster.archive.storage.database import (
+    empty_log,
     file_bytes,
     load_progress,
     save_progress,
@@ -58,6 +59,7 @@ from timeball.cluster.archive.storage.disk import MIN_BYTES, ArchiveDisk, Plan
 from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.retention import Retention
+from timeball.cluster.archive.storage.scrubber import Scrubber
 
 T = TypeVar("T")
 
@@ -88,7 +90,9 @@ class ArchiveWriter:
         policy: RetentionPolicy,
         replayed: Replayed,
         budget: IndexBudget,
+        scrubber: Scrubber,
     ) -> None:
+        self._scrubber = scrubber
         self._db = db
         self._disk = disk
         self._policy = policy
@@ -116,6 +120,7 @@ class ArchiveWriter:
                     )
                 self._db.execute("DELETE FROM removals WHERE position > ?", (end,))
                 progress.index, progress.position, progress.tail = last_index, 0, (0, 0, 0)
+                progress.compacted = 0
                 progress.adopting = FIRST_CELL  # the statistics have counted those entries
                 progress.gaps, progress.lost = _cut(progress.gaps, end), _cut(progress.lost, end)
                 if evicted := progress.evicted:
@@ -156,14 +161,16 @@ class ArchiveWriter:
                 case Repair():
                     self._repair(command.block)
             busy |= self._retention.enforce(self._now_ms, self._policy.max_bytes, self._steps)
-            self._steps = _STEPS
+            self._steps, is_deleting = _STEPS, busy
             if not disk.low:
                 busy |= self._blocks.index_more(_INDEX_STEP)
             save_progress(self._db, self.progress)
         if not disk.is_full(free):
             busy |= self._return_space()
+        if isinstance(command, Write) and not is_deleting:
+            busy |= self._compact(command.compact)
         if self.progress.scrub:
-            self.progress.scrub = not self._empty_log()
+            self.progress.scrub = not empty_log(self._db)
         return self._summary(busy)
 
     def _shrink(self, plan: Plan) -> bool:
@@ -172,7 +179,7 @@ class ArchiveWriter:
         if disk.is_full(disk.free_bytes()):
             disk.release_reserve()
         for _ in range(4):
-            if not self._empty_log():
+            if not empty_log(db):
                 return True
             step = max(64 * 1024, min(_SHRINK_BYTES, disk.free_bytes() // 4))
             if scalar(db, "PRAGMA freelist_count"):
@@ -190,9 +197,14 @@ class ArchiveWriter:
                 return False
         return True
 
-    def _empty_log(self) -> bool:
-        """Empty the write-ahead log. Return False if a reader prevents that."""
-        return not scalar(self._db, "PRAGMA wal_checkpoint(TRUNCATE)")
+    def _compact(self, index: int) -> bool:
+        """Scrub the files, once all deletions up to an entry are made. Return whether to go on."""
+        progress = self.progress
+        if not progress.compacted < index <= progress.index or progress.gaps:
+            return False
+        if self._scrubber.step(index):
+            progress.compacted = index
+        return True
 
     def _return_space(self) -> bool:
         """Shrink the file if it is too large or too empty. Return whether more remains."""
@@ -222,6 +234,7 @@ class ArchiveWriter:
             evicted=evicted,
             lacks="dead letters" if dead else "successes" if evicted or plan else "nothing",
             dropped=dropped,
+            compacted=progress.compacted,
         )
 
     # From this node's log.

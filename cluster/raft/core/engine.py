@@ -473,6 +473,14 @@ class Engine(PySyncObjAdapter):
         self._notify(lambda observer: observer.on_installed(index))
         self.read_waiters.applied()
 
+    def compact(self, index: int) -> bool:
+        """See `interface.Member`."""
+        if self.halted is None:
+            with self.guard():
+                self._follower.drop_stale_snapshot()
+                return self.snapshotter.compact(index)
+        return False
+
     # Shutdown and failures.
 
     async def stop(self) -> None:

@@ -273,6 +273,11 @@ class Follower:
             self._installation.cancel()
             self._installation = None
 
+    def drop_stale_snapshot(self) -> None:
+        """Delete a partly received snapshot that the applied entries have overtaken."""
+        if self._incoming is not None and self._incoming[1] <= self._engine.applied_index:
+            self._drop_incoming()
+
     def _end_installation(self) -> None:
         self._installation = None
         self._drop_incoming()

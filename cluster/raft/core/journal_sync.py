@@ -1,9 +1,9 @@
 """When and how the journal is made durable, without blocking the event loop.
 
-`JournalSync` gives the I/O thread one task at a time: a high-water mark, a batch of entries, or
-preallocation. A batch starts in the loop iteration after it was requested. By then a leader has
-sent its messages and a follower has read everything in its sockets. Entries that arrive during a
-sync form the next batch.
+`JournalSync` gives the I/O thread one task at a time: a high-water mark, a new segment, a batch of
+entries, or preallocation. A batch starts in the loop iteration after it was requested. By then a
+leader has sent its messages and a follower has read everything in its sockets. Entries that arrive
+during a sync form the next batch.
 
 `LeaderSyncPolicy` decides when a leader requests a sync. A majority must hold an entry durably, but
 the leader need not be part of it (Raft dissertation, §10.2.1). A sync costs CPU time on the busiest
@@ -43,7 +43,7 @@ class JournalSync:
     def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._storage = engine.storage
-        self._sync_wanted = self._mark_wanted = self._scheduled = False
+        self._sync_wanted = self._mark_wanted = self._roll_wanted = self._scheduled = False
         self._began_at: float | None = None
         """When the task in flight started."""
         self._took_s = 0.0
@@ -66,6 +66,11 @@ class JournalSync:
         if self._storage.unmarked:
             self._mark_wanted = True
             self._schedule()
+
+    def roll_soon(self) -> None:
+        """See `Journal.roll`."""
+        self._roll_wanted = True
+        self._schedule()
 
     def sync_now(self) -> None:
         """Sync now, blocking the event loop. Raises the same errors as `Storage.sync`."""
@@ -104,6 +109,9 @@ class JournalSync:
         if self._mark_wanted:
             self._mark_wanted = False
             self._begin(storage.write_mark)
+        elif self._roll_wanted:
+            self._roll_wanted = False
+            self._begin(storage.journal.roll)
         elif self._sync_wanted:
             self._sync_wanted = False
             batch = storage.journal.batch()
@@ -129,9 +137,10 @@ class JournalSync:
                 if error is not None:
                     raise error
                 if size:
-                    storage.log.shed(storage.durable_index)
+                    storage.shed()
                     self._synced(size, self._took_s)
-                if self._sync_wanted or self._mark_wanted or storage.journal.wants_zeros:
+                wanted = self._sync_wanted or self._mark_wanted or self._roll_wanted
+                if wanted or storage.journal.wants_zeros:
                     self._schedule()
         if engine.halted is None:  # also on a full disk: committed entries must still be applied
             with engine.guard():

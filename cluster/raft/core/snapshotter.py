@@ -79,7 +79,7 @@ class Snapshotter:
     def begin(self, again: bool = False) -> None:
         """Start a snapshot of the applied state, unless one exists or is in progress.
 
-        With `again`, an existing snapshot is replaced; use it when that one is corrupted.
+        With `again`, it is taken even if one exists, which then becomes its fallback.
         """
         known = self._engine.applied_index == self._engine.storage.position.index and not again
         if not known and self._task is None and self._engine.halted is None:
@@ -95,6 +95,29 @@ class Snapshotter:
             raise SnapshotInProgress(self._position.index)
         self.begin()
         return self._engine.applied_index
+
+    def compact(self, index: int) -> bool:
+        """Take the next step of `Member.compact`, and return whether it is done.
+
+        The journal's segment with that entry is closed. Two snapshots beyond its end then replace
+        it and the older snapshots, so the newest still has a fallback. The files alone say which
+        step is next, so a crash or a failure needs no repair.
+        """
+        engine, storage = self._engine, self._engine.storage
+        assert index <= engine.applied_index
+        if self._task is not None:
+            return False
+        if storage.compacted_index >= index:
+            return True
+        end = storage.journal.segment_end(index)
+        if end is None:
+            if not engine.space.full:
+                engine.journal_sync.roll_soon()
+        elif storage.snapshots.previous_index() >= end:
+            self._run(self._remove_obsolete(damaged_before=index))
+        elif engine.applied_index >= end:
+            self.begin(again=True)
+        return False
 
     def recheck_newest(self) -> None:
         """Verify the newest snapshot after a follower rejected it; quarantine it if corrupted."""
@@ -148,7 +171,7 @@ class Snapshotter:
         try:
             size = await self._write(position, dump)
             self._failed = False
-            retained = None if engine.leadership is None else engine.leadership.retained_index()
+            retained = self._retained_index()
             segments = engine.storage.adopt(position, retained)
             self.grown_bytes -= bytes_before
             stats.snapshots_taken += 1
@@ -171,6 +194,22 @@ class Snapshotter:
         except Exception as error:
             engine.halt(f"{type(error).__name__}: {error}")
             raise
+
+    def _retained_index(self) -> int | None:
+        leadership = self._engine.leadership
+        return None if leadership is None else leadership.retained_index()
+
+    async def _remove_obsolete(self, damaged_before: int) -> None:
+        """Delete what a follower or a crash has kept the latest snapshot from deleting."""
+        engine, storage = self._engine, self._engine.storage
+        engine.cancel_if_halted()
+        with engine.guard():
+            segments = storage.adopt(storage.position, self._retained_index())
+            try:
+                await storage.run_in_thread(lambda: storage.remove_old(segments, damaged_before))
+            except OSError as error:
+                engine.stats.snapshot_error = str(error)
+                _logger.error("node %s: cannot delete an old file: %s", engine.name, error)
 
     async def _write(self, position: SnapshotPosition, dump: Dump) -> int:
         """Write and publish the snapshot file. Return its size in bytes."""

@@ -392,6 +392,19 @@ class Journal:
         self._durable_term = entries[-1].term
         self._ahead_bytes = min(len(data), 2 * self._step_bytes) + self._step_bytes // 2
 
+    def roll(self) -> None:
+        """Begin a new segment, unless the last is empty. Raises the same errors as `write`."""
+        last = self._segments[-1]
+        if last.offsets:
+            last.file.append(b"")  # overwrites what a failed write has left
+            last.file.sync()
+            self._start_segment(self.durable_index + 1, self._durable_term)
+
+    def segment_end(self, index: int) -> int | None:
+        """Return the last index of the segment with this entry; None while it can still grow."""
+        starts = (segment.first_index for segment in self._segments)
+        return next((start - 1 for start in starts if start > index), None)
+
     @property
     def corrupted(self) -> bool:
         """Whether any segment has a record that could not be read back."""

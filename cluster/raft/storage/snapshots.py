@@ -8,8 +8,8 @@
 All numbers are big-endian. A chunk's CRC covers its length and data; the trailer's CRC covers the
 rest of the trailer. A snapshot appears atomically: it is written under a temporary name, synced and
 renamed, and then the directory is synced. The previous snapshot is kept as a fallback, with the
-journal between the two. A leader sends the file unchanged, in pieces, and the receiver verifies all
-of it.
+journal between the two. If both have the same index, the earlier is `snapshot-copy-<index>`. A
+leader sends the file unchanged, in pieces, and the receiver verifies all of it.
 
 If the cluster's members have ever changed, the first chunk holds them.
 """
@@ -19,6 +19,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
+from operator import itemgetter
 from pathlib import Path
 from zlib import crc32
 
@@ -35,6 +36,7 @@ _CHUNK = struct.Struct(">II")
 _TRAILER = struct.Struct(">IIQI")
 _END = 0xFFFFFFFF
 _PREFIX = "snapshot-"
+_COPY_PREFIX = "snapshot-copy-"
 _SUFFIX_DAMAGED = ".damaged"
 _INCOMING = "incoming.tmp"
 _WRITING = "writing.tmp"
@@ -189,14 +191,14 @@ class SnapshotStore:
         self._directory = directory
         self._incoming: DiskFile | None = None
 
-    def _indexes(self) -> list[int]:
-        """Indexes of the stored snapshots, newest first."""
-        names = self._disk.names(self._directory)
-        digits = [name.removeprefix(_PREFIX) for name in names if name.startswith(_PREFIX)]
-        return sorted((int(part) for part in digits if part.isdigit()), reverse=True)
-
-    def _path(self, index: int) -> Path:
-        return self._directory / snapshot_name(index)
+    def _stored(self, suffix: str = "") -> list[tuple[int, Path]]:
+        """Return the index and the path of each snapshot with this suffix, newest first."""
+        found = []
+        for name in sorted(self._disk.names(self._directory)):  # a copy follows its original
+            digits = name.removeprefix(_COPY_PREFIX).removeprefix(_PREFIX).removesuffix(suffix)
+            if name.startswith(_PREFIX) and name.endswith(suffix) and digits.isdigit():
+                found.append((int(digits), self._directory / name))
+        return sorted(found, key=itemgetter(0), reverse=True)
 
     def clean(self) -> None:
         """Remove the partial files left by a crash."""
@@ -206,8 +208,7 @@ class SnapshotStore:
 
     def candidates(self) -> Iterator[Snapshot | Corrupted]:
         """Yield the stored snapshots, newest first: each one verified, or the reason it failed."""
-        for index in self._indexes():
-            path = self._path(index)
+        for index, path in self._stored():
             file: DiskFile | None = None
             try:
                 file = self._disk.open(path)
@@ -235,8 +236,7 @@ class SnapshotStore:
 
         The follower that receives the snapshot verifies the rest.
         """
-        for index in self._indexes():
-            path = self._path(index)
+        for _, path in self._stored():
             try:
                 file = self._disk.open(path)
             except OSError as error:
@@ -250,8 +250,14 @@ class SnapshotStore:
 
     def previous_index(self) -> int:
         """The index of the fallback; 0 when there is none. The journal keeps what follows it."""
-        indexes = self._indexes()
-        return indexes[_KEPT - 1] if len(indexes) >= _KEPT else 0
+        stored = self._stored()
+        return stored[_KEPT - 1][0] if len(stored) >= _KEPT else 0
+
+    def oldest_index(self) -> int:
+        """The index of the oldest snapshot, also among the quarantined; 0 when there is none."""
+        return min(
+            (index for index, _ in self._stored() + self._stored(_SUFFIX_DAMAGED)), default=0
+        )
 
     def begin(self, position: SnapshotPosition) -> SnapshotFileWriter:
         """Begin to write a snapshot; `publish` or `abandon` must follow, and `close`."""
@@ -282,13 +288,17 @@ class SnapshotStore:
         self._publish(writing.path, writing.position.index)
 
     def _publish(self, path: Path, index: int) -> None:
-        self._disk.replace(path, self._path(index))
+        target = self._directory / snapshot_name(index)
+        if (index, target) in self._stored():
+            self._disk.replace(target, self._directory / f"{_COPY_PREFIX}{index:020d}")
+        self._disk.replace(path, target)
         self._disk.sync_directory(self._directory)
 
-    def drop_old(self) -> None:
-        """Remove the snapshots before the fallback."""
-        for old in self._indexes()[_KEPT:]:
-            self._disk.remove(self._path(old))
+    def drop_old(self, damaged_before: int = 0) -> None:
+        """Remove the snapshots before the fallback, and the quarantined ones below an index."""
+        damaged = [one for one in self._stored(_SUFFIX_DAMAGED) if one[0] < damaged_before]
+        for _, path in self._stored()[_KEPT:] + damaged:
+            self._disk.remove(path)
         self._disk.sync_directory(self._directory)
 
     def incoming_start(self) -> None:

@@ -4,7 +4,7 @@ The parts must agree at startup. Any state that a crash can leave is repaired he
 inconsistency is corruption, and the node refuses to start.
 
 Only one thread uses the journal and the metadata at a time. `write`, `write_mark` and the journal's
-`prepare` may run in the I/O thread; all other access in a running node first calls `wait`.
+`prepare` and `roll` may run in the I/O thread; all other access in a running node calls `wait`.
 Meanwhile the event loop may append entries and read the indexes, each of which is raised only after
 the sync that makes it true.
 
@@ -283,8 +283,16 @@ class Storage:
         self.wait()
         batch = self.journal.batch()
         self.write(batch)
-        self.log.shed(self.durable_index)
+        self.shed()
         return len(batch.data)
+
+    def shed(self) -> None:
+        """Limit the log's memory. An entry that the journal has deleted is then gone."""
+        self.log.shed(self.durable_index)
+        self._forget_unreadable()
+
+    def _forget_unreadable(self) -> None:
+        self.log.forget_to(min(self.journal.first_index - 1, self.log.held_index))
 
     def write(self, batch: JournalBatch) -> None:
         """Do the I/O of `sync`. May run in the I/O thread."""
@@ -356,14 +364,19 @@ class Storage:
         if retained is not None and not self.journal.corrupted:
             kept = min(kept, retained)
         segments = self.journal.forget_to(kept)
-        self.log.forget_to(min(self.journal.first_index - 1, self.log.held_index))
+        self._forget_unreadable()
         return segments
 
-    def remove_old(self, segments: Iterable[Path]) -> None:
-        """Delete the files that the newest snapshot has made obsolete."""
+    def remove_old(self, segments: Iterable[Path], damaged_before: int = 0) -> None:
+        """Delete the files that the newest snapshot has made obsolete; see `drop_old`."""
         for path in segments:
             self._disk.remove(path)
-        self.snapshots.drop_old()
+        self.snapshots.drop_old(damaged_before)
+
+    @property
+    def compacted_index(self) -> int:
+        """No file has an entry up to this index, or the state from before it."""
+        return min(self.journal.first_index - 1, self.snapshots.oldest_index())
 
     def forget_some(self, retained: int | None = None) -> bool:
         """Drop a batch of entries that the snapshot covers. Return whether more remain."""

@@ -59,9 +59,7 @@ def trim(store: Store) -> None:
     settings = store.settings
     now_ms = store.log_time_ms
     steps = TRIM_STEP + len(store.touched)
-    if store.no_longer_finished:
-        store.finished = store.finished.without(store.no_longer_finished)
-        store.no_longer_finished = []
+    settle_finished(store)
     _trim_finished(store, steps)
     _trim_dead(store, steps)
     store.counters.keys_forgotten += store.keys.trim(now_ms, settings.idempotency_keys, steps)
@@ -77,6 +75,20 @@ def trim(store: Store) -> None:
     store.count_other_bytes()
     if store.memory.used > store.memory.retention_limit:
         _trim_to_budget(store, steps)
+
+
+def settle_finished(store: Store) -> None:
+    """Take the executions that this entry has reopened out of `Store.finished`."""
+    if store.no_longer_finished:
+        store.finished = store.finished.without(store.no_longer_finished)
+        store.no_longer_finished = []
+
+
+def delete_finished(store: Store, records: list[Execution | EndedJob]) -> None:
+    """Delete records from anywhere in `Store.finished`. This copies the rest of it."""
+    if records:
+        store.finished = store.finished.without(records)
+        _drop(store, records)
 
 
 def allowed_bytes(store: Store, size: int, part: int) -> int:
@@ -159,13 +171,26 @@ def _remove_oldest_dead(store: Store) -> None:
     oldest = next(iter(store.dead))
     step = None if oldest.table is None else store.workflows.steps_by_job.get(oldest.job.id)
     if step is None or not is_awaited_by_run(store, step[0].workflow):
-        if store.notification_rules:
-            notification_counts.leaves_memory(store, oldest)
-        delete_dead(store, oldest, RETENTION)
+        expire_dead(store, oldest)
         return
     store.will_change(oldest)
     oldest.finished_ms = store.log_time_ms  # dead letters are in this order
     store.dead.move_to_end(oldest)
+
+
+def expire_dead(store: Store, execution: Execution) -> None:
+    """Delete a dead execution for retention. The archive decides for itself."""
+    if store.notification_rules:
+        notification_counts.leaves_memory(store, execution)
+    delete_dead(store, execution, RETENTION)
+
+
+def will_resume(store: Store, dead: Execution) -> bool:
+    """Return whether a dead letter is a durable step that a retry of its workflow will resume."""
+    step = None if dead.table is None else store.workflows.steps_by_job.get(dead.job.id)
+    if step is None:
+        return False
+    return _is_being_reset(step[0].workflow) or is_awaited_by_run(store, step[0].workflow)
 
 
 def is_awaited_by_run(store: Store, workflow: Workflow) -> bool:
@@ -183,10 +208,11 @@ def _is_about_to_resume(store: Store) -> bool:
     """Whether the oldest dead letter is a durable step that a retry has not reached yet."""
     oldest = next(iter(store.dead))
     step = None if oldest.table is None else store.workflows.steps_by_job.get(oldest.job.id)
-    if step is None:
-        return False
-    agenda = step[0].workflow.agenda
-    return RESET in [task[0] for task in agenda]
+    return step is not None and _is_being_reset(step[0].workflow)
+
+
+def _is_being_reset(workflow: Workflow) -> bool:
+    return RESET in [task[0] for task in workflow.agenda]
 
 
 def delete_dead(store: Store, execution: Execution, reason: str) -> None:

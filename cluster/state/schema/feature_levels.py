@@ -164,3 +164,5 @@ DEBOUNCED_RUN_NOW: Final = 17  # it ends a backoff, even before the time to whic
 KEY_RIGHTS: Final = 17  # the overdraft lets no `hold_key` job pass; a lost right is checked
 BOUNDED_AUDIT_LOG: Final = 17  # its summaries count only up to its part of the budget
 DRAINING_FOLLOW_UPS: Final = 17  # a draining queue takes the follow-ups of its own jobs
+
+COMPACTION: Final = 18  # and a queue's retention in memory

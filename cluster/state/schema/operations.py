@@ -1267,6 +1267,22 @@ class RecordVersion(Operation, frozen=True, tag=165):
     make_latest: bool = False
 
 
+class ExpireHistory(Operation, frozen=True, tag=203):
+    """Delete some finished records that were too old at `as_of_ms`. Result: whether more remain."""
+
+    LEVEL = feature_levels.COMPACTION
+
+    as_of_ms: int
+    failures: bool = False
+    """Whether dead letters and failed workflows go too. They get until the next compaction."""
+
+
+class Compact(Operation, frozen=True, tag=204):
+    """Tell every node to clear its files of what was deleted so far. Result: the log index."""
+
+    LEVEL = feature_levels.COMPACTION
+
+
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
     """Yield the operations that derive from `base`."""
     for kind in base.__subclasses__():

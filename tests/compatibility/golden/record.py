@@ -631,6 +631,15 @@ class Recorder:
         assert run.job.recurrence is not None
         assert run.job.recurrence.begun[due_ms].payload == b"\x01"
 
+    def record_compaction(self) -> None:
+        """Append entries that expire the records of the queues with a limit, and compact."""
+        for queue in sorted(self.machine.queues)[::2]:
+            change = QueueChange(archive_keep_ms=1_000)
+            self.apply(self.entries[-1][0] + 1, [operations.ConfigureQueue(queue, -1, change)])
+        self.now_ms = self.machine.log_time_ms + 1_000
+        for operation in (operations.ExpireHistory(self.now_ms, True), operations.Compact()):
+            self.apply(self.entries[-1][0] + 1, [operation])
+
     def record_large_values(self) -> None:
         """Append entries in which one execution fills its table with the largest values."""
         rng, size = self.rng, durable.MAX_VALUE_BYTES
@@ -1215,6 +1224,7 @@ def main() -> None:
     recorder.record_stalled_queues(12)
     recorder.record_audit_log(60)
     recorder.record_kept_arguments()
+    recorder.record_compaction()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

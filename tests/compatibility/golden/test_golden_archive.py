@@ -74,5 +74,5 @@ def test_schema_1_archive_is_searchable_by_content(engine):
 
 
 def test_retention_still_deletes_from_a_schema_1_archive(engine):
-    assert engine.change(commands.Write(0, 0, 0, 0, now_ms=EPOCH_MS + 9 * DAY_MS)).executions == 3
-    assert {one.job.queue for one in search(engine)} == {"mail", "nightly"}
+    assert engine.change(commands.Write(0, 0, 0, 0, now_ms=EPOCH_MS + 9 * DAY_MS)).executions == 1
+    assert {one.job.queue for one in search(engine)} == {"mail"}, "the schedule was deleted"

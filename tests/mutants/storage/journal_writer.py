@@ -76,7 +76,7 @@ RULES = (
         "writer-leaves-all-in-memory",
         "Entries that the writer has made durable may be evicted from memory.",
         f"{FLUSHING}._ended",
-        "storage.log.shed(storage.durable_index)",
+        "storage.shed()",
         "pass",
         ["test_entries_are_evicted_from_memory_once_they_are_durable"],
     ),

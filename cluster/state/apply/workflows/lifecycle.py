@@ -213,7 +213,7 @@ def _trim_to_budget(store: Store, ended: EndedWorkflows, part: int) -> None:
     for _ in range(min(bounds.TRIM_STEP + len(store.touched), len(by_id) - spared)):
         if ended.memory_bytes <= allowed:
             return
-        _begin_drop(store, ended, by_id[next(iter(by_id))])
+        _drop_oldest(store, ended, by_id[next(iter(by_id))])
 
 
 def _trim(store: Store, ended: EndedWorkflows, most: int, most_bytes: int, gone_ms: int) -> None:
@@ -224,14 +224,20 @@ def _trim(store: Store, ended: EndedWorkflows, most: int, most_bytes: int, gone_
         fits = len(by_id) <= most and (ended.size <= most_bytes or len(by_id) == 1)
         if fits and oldest.finished_ms > gone_ms:
             return
-        _begin_drop(store, ended, oldest)
+        _drop_oldest(store, ended, oldest)
 
 
-def _begin_drop(store: Store, ended: EndedWorkflows, oldest: Workflow) -> None:
+def _drop_oldest(store: Store, ended: EndedWorkflows, oldest: Workflow) -> None:
     if is_awaited_by_run(store, oldest):
         ended.by_id.move_to_end(oldest.id)
-        return
-    store.workflows.will_change(oldest)
-    ended.remove(oldest)
-    oldest.dropping = True
-    store.workflows.schedule(oldest, (DROP, 0, 0, 0))
+    else:
+        begin_drop(store, oldest)
+
+
+def begin_drop(store: Store, workflow: Workflow) -> None:
+    """Begin to delete an ended workflow. A large one takes several entries."""
+    index = store.workflows
+    index.will_change(workflow)
+    index.ended_like(workflow).remove(workflow)
+    workflow.dropping = True
+    index.schedule(workflow, (DROP, 0, 0, 0))

@@ -129,6 +129,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         *("/v1/jobs", "/v1/jobs/batch", "/v1/jobs/{job_id}/trigger"),
         "/v1/jobs/{job_id}/rerun",  # a request id, like a create; see test_rerun
         *("/v1/messages", "/v1/requests"),  # a message id; see test_durable_messages
+        "/v1/cluster/compact",  # a repeat only compacts again
         "/v1/cluster/repair-time",  # a repeat finds nothing left to repair
         # A repeat finds the members and the leader as it wants them.
         *("/v1/cluster/members", "/v1/cluster/members/{name}", "/v1/cluster/transfer"),

@@ -1,0 +1,63 @@
+"""Overwrites the last copies of deleted rows in the archive's files.
+
+With `secure_delete`, SQLite overwrites a deleted row and every free page. Two kinds of copy remain:
+those in the write-ahead log, and those that stay in the middle of a page when SQLite moves a row to
+another one. `VACUUM` would remove the second kind, but needs a second copy of the file and blocks
+all writes. So the unallocated middle of each leaf page is filled with zeros, which changes no
+content (https://sqlite.org/fileformat.html#b_tree_pages).
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import struct
+
+from timeball.cluster.archive.storage.database import empty_log, scalar
+
+_STEP_BYTES = 8 * 1024 * 1024
+_LEAF = struct.Struct(">BxxHHx")
+"""The header of a leaf page: its kind, its number of cells, and where their content begins."""
+_LEAF_KINDS = (10, 13)
+_MAX_PAGES = min(_LEAF_KINDS) << 24
+"""An overflow page begins with a page number. Beyond this one, it could look like a leaf."""
+
+
+class Scrubber:
+    """One pass at a time over the file. Use it between the writing connection's transactions.
+
+    It goes from the last page to the first, because vacuuming moves pages in that direction.
+    """
+
+    def __init__(self, db: sqlite3.Connection, file: int | None) -> None:
+        """`file` must stay open as long as `db`: closing it would release SQLite's locks."""
+        self._db = db
+        self._file = file
+        self._pass = 0
+        self._pages_left = 0
+
+    def step(self, number: int) -> bool:
+        """Continue the pass with this number, or begin it. Return whether it is complete."""
+        db, file = self._db, self._file
+        if file is None:
+            return True
+        if not empty_log(db):
+            return False
+        size, count = scalar(db, "PRAGMA page_size"), scalar(db, "PRAGMA page_count")
+        if count >= _MAX_PAGES:
+            return True
+        end = min(self._pages_left, count) if number == self._pass else count
+        start = max(end - _STEP_BYTES // size, 0)
+        pages = os.pread(file, (end - start) * size, start * size)
+        changed = False
+        for at in range(0, len(pages), size):
+            kind, cells, content = _LEAF.unpack_from(pages, at)
+            first, last = at + _LEAF.size + 2 * cells, at + min(content or size, size)
+            if kind in _LEAF_KINDS and pages.count(0, first, last) < last - first:
+                os.pwrite(file, bytes(last - first), start * size + first)
+                changed = True
+        if changed:
+            os.fsync(file)
+            db.execute("PRAGMA shrink_memory")  # or a cached page could be written back
+        self._pass, self._pages_left = number, start
+        return start == 0

@@ -1,0 +1,30 @@
+"""Mutants of compaction: it must delete all old files, and nothing that a node still needs."""
+
+from mutants.mutant import Mutant
+
+RULES = (
+    Mutant(
+        "compaction-leaves-no-fallback",
+        "A second snapshot of the same index keeps the first as its fallback.",
+        "cluster/raft/storage/snapshots.py::SnapshotStore._publish",
+        "(index, target) in self._stored()",
+        "False",
+        ["test_idle_node_keeps_a_fallback_for_its_snapshot_after_a_compaction"],
+    ),
+    Mutant(
+        "compacted-entries-are-read-from-the-journal",
+        "An entry that has left both the journal and memory is sent as a snapshot.",
+        "cluster/raft/storage/storage.py::Storage.shed",
+        "self._forget_unreadable()",
+        "pass",
+        ["test_follower_that_lacks_compacted_entries_catches_up"],
+    ),
+    Mutant(
+        "archive-is-not-compacted",
+        "A compaction empties the archive's write-ahead log, and overwrites moved rows.",
+        "cluster/archive/storage/scrubber.py::Scrubber.step",
+        "kind in _LEAF_KINDS",
+        "False",
+        ["test_scrubbing_removes_the_copies_that_sqlite_leaves_of_moved_rows"],
+    ),
+)
