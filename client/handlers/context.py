@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Literal, NamedTuple, overload
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast, overload
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -25,11 +25,12 @@ from timeball.client.definitions.sensitive import Masker, arguments_in, names_in
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
-from timeball.client.handlers.durable_methods import BATCH_NOTE, Durable, DurableMethods
+from timeball.client.handlers.durable_methods import BATCH_NOTE, Durable, DurableMethods, HasDurable
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.limit_methods import RunLimits
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import either
+from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import is_called_by_user, report_to_test
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
@@ -176,21 +177,9 @@ class WorkerAccess(NamedTuple):
     """Gets the token of a lease whose progress has changed, in any thread."""
 
 
-class ExecutionContext(DurableMethods):
-    """One attempt of an execution, as its handler sees it.
-
-    To protect side effects, use `idempotency_key` (the same on every attempt) or `token` (the
-    fencing token, which increases with every lease so that a store can reject an older holder).
-
-    The signals `lost`, `cancelled` and `stopping` ask a handler to stop, and `interrupted` is set
-    with any of them. Each is truthy once set (``if context.lost:``). An async handler is then
-    cancelled. A thread cannot be cancelled, so a plain handler should call `raise_if_cancelled`
-    regularly. A process is notified, and killed after a grace period.
-
-    Attributes:
-        delivery: The `Delivery` that the worker received.
-        error: Why `lost` is set; None if it is not.
-    """
+@internal
+class _WorkerSide(HasDurable):
+    """The part of an `ExecutionContext` that the worker and the client use."""
 
     __slots__ = (
         "_signals",
@@ -216,33 +205,33 @@ class ExecutionContext(DurableMethods):
         self.delivery = delivery
         self.error: LeaseLost | None = None
         self.is_interrupted = False
-        """The state of `interrupted`, without creating the signal (for the worker)."""
+        """The state of `interrupted`, without creating the signal."""
         self.may_finish = False
-        """Whether it is cancelled, but may still store its running checkpoints (for the worker)."""
+        """Whether it is cancelled, but may still store its running checkpoints."""
         self.packed_progress: bytes | None = None
-        """The latest progress, in MessagePack (for the worker)."""
+        """The latest progress, in MessagePack."""
         self.tell_progress: Callable[[], None] = _ignore
         """Called in any thread after each change of the progress (for a handler's process)."""
         self.follow_ups: FollowUps | None = None
-        """What the completion will carry (for the worker)."""
+        """What the completion will carry."""
         self.worker_access: WorkerAccess | None = None
         """The worker sets this before the handler starts."""
         self.output: AttemptOutput | None = None
-        """What the attempt has logged or printed, if anything (for the worker)."""
+        """What the attempt has logged or printed, if anything."""
         self.retry_on: tuple[type[BaseException], ...] | None = None
-        """The task's `retry_on`, once its function has been called (for the worker)."""
+        """The task's `retry_on`, once its function has been called."""
         self.notes: dict[str, Any] = {}
         """What hooks and error trackers have done. A handler's process sends them to the worker."""
         self.durable = None
-        """The checkpoints, once the handler has made a durable call (for the worker)."""
+        """The checkpoints, once the handler has made a durable call."""
         self.warnings: tuple[str, ...] | None = None
-        """What the report will carry; not None if the cluster may add some (for the worker)."""
+        """What the report will carry; not None if the cluster may add some."""
         self.started_work: Enqueues | None = None
-        """The jobs that the handler has enqueued, once there are any (for the worker)."""
+        """The jobs that the handler has enqueued, once there are any."""
         self.task_call: tuple[Any, Mapping[str, Any]] | None = None
-        """The `Parameters` of the task, and the arguments that it has got (for the worker)."""
+        """The `Parameters` of the task, and the arguments that it has got."""
         self.handler: object = None
-        """The function that is called with this context (for the worker)."""
+        """The function that is called with this context."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -253,6 +242,145 @@ class ExecutionContext(DurableMethods):
             if name not in self._signals:
                 self._signals[name] = Signal()
             return self._signals[name]
+
+    def start_durable(self) -> Durable:
+        """Return `durable`, which is created on first use."""
+        if BATCH_NOTE in self.notes:
+            raise NonRetryable(
+                "a batch function cannot make durable calls, because its jobs may be retried in "
+                "other batches; make them in a task that calls this one, or in a follow-up"
+            )
+        if self.durable is None:
+            create = self._access().durable
+            assert create is not None
+            created = create(cast("ExecutionContext", self))
+            with _lock:
+                self.durable = self.durable or created
+                self.warnings = self.warnings or ()
+        return self.durable
+
+    def limit_holder(self) -> RunLimits:
+        """Return what makes holds, which a batch function may make too."""
+        if BATCH_NOTE not in self.notes:
+            return self.start_durable().acquisitions
+        create = self._access().durable
+        assert create is not None
+        # A hold stores nothing, so the run is not kept.
+        return create(cast("ExecutionContext", self)).acquisitions
+
+    def enqueues(self) -> Enqueues:
+        """Return `started_work`, which is created on first use (for the client)."""
+        if self.started_work is None:
+            table = self.delivery.durable
+            created = Enqueues(self.delivery.execution_id, table.checkpoints if table else ())
+            with _lock:
+                self.started_work = self.started_work or created
+        return self.started_work
+
+    def _follow_ups(self) -> FollowUps:
+        if self.durable is not None:
+            self.durable.refuse_in_checkpoint("a follow-up")
+        if self not in self.notes.get(BATCH_NOTE, (self,)):
+            cast("ExecutionContext", self).warn(
+                "the follow-ups of a whole batch go with one of its jobs, and are lost if the "
+                "cluster refuses that job's completion. Add each to the context of its own job, "
+                "from current_execution().batch"
+            )
+        with _lock:
+            if self.follow_ups is None:
+                self.follow_ups = FollowUps()
+            return self.follow_ups
+
+    def _access(self) -> WorkerAccess:
+        if self.worker_access is None:
+            raise RuntimeError("this context was not created by a worker, so it has no client")
+        return self.worker_access
+
+    def masker(self) -> Masker | None:
+        """Return the masker; None if the job has no sensitive arguments."""
+        if MASKER_NOTE not in self.notes and (names := names_in(self.delivery.payload)):
+            self.notes[MASKER_NOTE] = Masker(names, arguments_in(self.delivery.payload))
+        return self.notes.get(MASKER_NOTE)
+
+    def annotations(self) -> dict[str, Any]:
+        """Return the fields `progress` and `warnings` of the attempt's report."""
+        packed = self.packed_progress
+        progress = None if packed is None else msgspec.Raw(packed)
+        return {"progress": progress, "warnings": self.warnings}
+
+    def add_output(self, data: bytes, replaces: bytes = b"") -> None:
+        """Append to the attempt's output, from any thread."""
+        if self.output is None:
+            self.output = AttemptOutput()
+        self.output.replace(replaces, data)
+
+    def set_packed_progress(self, packed: bytes) -> None:
+        """Record progress that is already encoded."""
+        self.packed_progress = packed
+        self.tell_progress()
+        if self.worker_access is not None:
+            self.worker_access.on_progress(self.delivery.token)
+
+    def lose(self, why: str | LeaseLost) -> None:
+        """Mark the lease as lost."""
+        if self.error is None:
+            if isinstance(why, str):
+                why = LeaseLost(f"{self.delivery.execution_id}, token {self.delivery.token}: {why}")
+            self.error, self.may_finish = why, False
+            self._interrupt(self._signal("lost"))
+
+    def cancel(self, may_finish: bool = False, overdue: bool = False) -> None:
+        """Mark the job as cancelled."""
+        if overdue:
+            self.notes.setdefault(OVERDUE_NOTE, may_finish)
+        self.may_finish = may_finish
+        self._interrupt(self._signal("cancelled"))
+
+    def stop(self) -> None:
+        """Signal that the worker is stopping."""
+        self.may_finish = False
+        self._interrupt(self._signal("stopping"))
+
+    def _interrupt(self, reason: Signal) -> None:
+        self.is_interrupted = True
+        reason.set()
+        self._signal("interrupted").set()
+
+    def _add_warning(self, text: str) -> bool:
+        """Return whether the text is new, and there was room for it."""
+        delivered = self.delivery.durable
+        with _lock:
+            known = self.warnings or ()
+            is_known = text in known or (delivered is not None and text in delivered.warnings)
+            if is_known or len(known) >= _MAX_WARNINGS:
+                return False
+            self.warnings = (*known, text)
+        return True
+
+
+class ExecutionContext(DurableMethods, _WorkerSide):
+    """One attempt of an execution, as its handler sees it.
+
+    To protect side effects, use `idempotency_key` (the same on every attempt) or `token` (the
+    fencing token, which increases with every lease so that a store can reject an older holder).
+
+    The signals `lost`, `cancelled` and `stopping` ask a handler to stop, and `interrupted` is set
+    with any of them. Each is truthy once set (``if context.lost:``). An async handler is then
+    cancelled. A thread cannot be cancelled, so a plain handler should call `raise_if_cancelled`
+    regularly. A process is notified, and killed after a grace period.
+
+    Attributes:
+        delivery: The `Delivery` that the worker received.
+        error: Why `lost` is set; None if it is not.
+    """
+
+    __slots__ = ()
+
+    error: LeaseLost | None
+
+    if TYPE_CHECKING:
+
+        def __init__(self, delivery: Delivery) -> None: ...
 
     @property
     def lost(self) -> Signal:
@@ -319,58 +447,6 @@ class ExecutionContext(DurableMethods):
         """
         self._follow_ups().add_steps(steps)
 
-    def start_durable(self) -> Durable:
-        """Return `durable`, which is created on first use (for the worker)."""
-        if BATCH_NOTE in self.notes:
-            raise NonRetryable(
-                "a batch function cannot make durable calls, because its jobs may be retried in "
-                "other batches; make them in a task that calls this one, or in a follow-up"
-            )
-        if self.durable is None:
-            create = self._access().durable
-            assert create is not None
-            created = create(self)
-            with _lock:
-                self.durable = self.durable or created
-                self.warnings = self.warnings or ()
-        return self.durable
-
-    def limit_holder(self) -> RunLimits:
-        """Return what makes holds, which a batch function may make too (for the worker)."""
-        if BATCH_NOTE not in self.notes:
-            return self.start_durable().acquisitions
-        create = self._access().durable
-        assert create is not None
-        return create(self).acquisitions  # a hold stores nothing, so the run is not kept
-
-    def enqueues(self) -> Enqueues:
-        """Return `started_work`, which is created on first use (for the client)."""
-        if self.started_work is None:
-            table = self.delivery.durable
-            created = Enqueues(self.execution_id, table.checkpoints if table else ())
-            with _lock:
-                self.started_work = self.started_work or created
-        return self.started_work
-
-    def _follow_ups(self) -> FollowUps:
-        if self.durable is not None:
-            self.durable.refuse_in_checkpoint("a follow-up")
-        if self not in self.notes.get(BATCH_NOTE, (self,)):
-            self.warn(
-                "the follow-ups of a whole batch go with one of its jobs, and are lost if the "
-                "cluster refuses that job's completion. Add each to the context of its own job, "
-                "from current_execution().batch"
-            )
-        with _lock:
-            if self.follow_ups is None:
-                self.follow_ups = FollowUps()
-            return self.follow_ups
-
-    def _access(self) -> WorkerAccess:
-        if self.worker_access is None:
-            raise RuntimeError("this context was not created by a worker, so it has no client")
-        return self.worker_access
-
     def progress(self, value: Any) -> None:
         """Publish this attempt's progress, which is shown with the execution.
 
@@ -402,41 +478,11 @@ class ExecutionContext(DurableMethods):
         if (masker := self.masker()) is not None:
             text = masker.mask(text)
         text = clip(text, _MAX_WARNING_CHARS).encode(errors="replace").decode()
-        delivered = self.delivery.durable
-        with _lock:
-            known = self.warnings or ()
-            is_known = text in known or (delivered is not None and text in delivered.warnings)
-            if is_known or len(known) >= _MAX_WARNINGS:
-                return
-            self.warnings = (*known, text)
+        if not self._add_warning(text):
+            return
         log.warning("execution %s: %s", self.execution_id, text)
         if not is_called_by_user():
             report_to_test(text)
-
-    def masker(self) -> Masker | None:
-        """Return the masker; None if the job has no sensitive arguments (for the worker)."""
-        if MASKER_NOTE not in self.notes and (names := names_in(self.payload)):
-            self.notes[MASKER_NOTE] = Masker(names, arguments_in(self.payload))
-        return self.notes.get(MASKER_NOTE)
-
-    def annotations(self) -> dict[str, Any]:
-        """Return the fields `progress` and `warnings` of the attempt's report (for the worker)."""
-        packed = self.packed_progress
-        progress = None if packed is None else msgspec.Raw(packed)
-        return {"progress": progress, "warnings": self.warnings}
-
-    def add_output(self, data: bytes, replaces: bytes = b"") -> None:
-        """Append to the attempt's output, from any thread (the worker does this)."""
-        if self.output is None:
-            self.output = AttemptOutput()
-        self.output.replace(replaces, data)
-
-    def set_packed_progress(self, packed: bytes) -> None:
-        """Record progress that is already encoded (the worker does this)."""
-        self.packed_progress = packed
-        self.tell_progress()
-        if self.worker_access is not None:
-            self.worker_access.on_progress(self.token)
 
     @property
     def execution_id(self) -> str:
@@ -515,31 +561,6 @@ class ExecutionContext(DurableMethods):
         if self.stopping:
             self.notes[STOP_RAISED_NOTE] = True
             raise ExecutionCancelled("the worker is stopping")
-
-    def lose(self, why: str | LeaseLost) -> None:
-        """Mark the lease as lost (the worker does this)."""
-        if self.error is None:
-            if isinstance(why, str):
-                why = LeaseLost(f"{self.execution_id}, token {self.token}: {why}")
-            self.error, self.may_finish = why, False
-            self._interrupt(self.lost)
-
-    def cancel(self, may_finish: bool = False, overdue: bool = False) -> None:
-        """Mark the job as cancelled (the worker does this)."""
-        if overdue:
-            self.notes.setdefault(OVERDUE_NOTE, may_finish)
-        self.may_finish = may_finish
-        self._interrupt(self.cancelled)
-
-    def stop(self) -> None:
-        """Signal that the worker is stopping (the worker does this)."""
-        self.may_finish = False
-        self._interrupt(self.stopping)
-
-    def _interrupt(self, reason: Signal) -> None:
-        self.is_interrupted = True
-        reason.set()
-        self.interrupted.set()
 
 
 CURRENT: ContextVar[ExecutionContext] = EXECUTION

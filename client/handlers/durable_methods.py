@@ -21,6 +21,7 @@ from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
 from timeball.client.definitions.likely_seconds import checks_delay
 from timeball.client.definitions.times import Duration, duration_ms
+from timeball.client.handlers.durable_state import HasDurableState
 from timeball.client.handlers.limit_methods import (
     BlockingNamedLimitMethods,
     NamedLimitMethods,
@@ -40,6 +41,7 @@ from timeball.client.messages import (
     Suspension,
 )
 from timeball.client.messages.durations import either
+from timeball.client.runtime.internals import internal
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.steps import Step
 
@@ -205,17 +207,25 @@ class Durable(Protocol):
     def free_checkpoints(self) -> None: ...
 
 
-class DurableMethods(RequestMethods, NamedLimitMethods, TransactionMethods):
-    """The methods of `ExecutionContext` for durable tasks."""
+@internal
+class HasDurable(HasDurableState):
+    """`HasDurableState` with its type."""
 
     __slots__ = ()
 
     durable: Durable | None
-    delivery: Delivery
 
     def start_durable(self) -> Durable:
-        """Return `durable`, which is created on first use (for the worker)."""
+        """Return `durable`, which is created on first use."""
         raise NotImplementedError
+
+
+class DurableMethods(RequestMethods, NamedLimitMethods, TransactionMethods, HasDurable):
+    """The methods of `ExecutionContext` for durable tasks."""
+
+    __slots__ = ()
+
+    delivery: Delivery
 
     @overload
     def checkpoint(

@@ -8,6 +8,7 @@ from typing import Any, Protocol, Self
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.named_limits import AnyLimit
+from timeball.client.handlers.durable_state import HasDurableState
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.transport.scopes import current_loop
 
@@ -74,18 +75,10 @@ class _HasLimits(Protocol):
     def acquisitions(self) -> RunLimits: ...
 
 
-class NamedLimitMethods:
+class NamedLimitMethods(HasDurableState):
     """A base of `ExecutionContext`."""
 
     __slots__ = ()
-
-    def start_durable(self) -> _HasLimits:
-        """Return the durable state of the lease (for the worker)."""
-        raise NotImplementedError
-
-    def limit_holder(self) -> RunLimits:
-        """Return what makes holds, which a batch function may make too (for the worker)."""
-        raise NotImplementedError
 
     def acquire(self, name: str, /, *limits: AnyLimit) -> Coroutine[Any, Any, Acquired]:
         """Take from all these limits for the step that follows. Suspend until they all allow it.
@@ -114,7 +107,8 @@ class NamedLimitMethods:
                 "run.hold_limit is async, and holds nothing unless it is awaited; in a plain "
                 "function, write run.sync.hold_limit"
             )
-        return self.limit_holder().hold(limit, until, False)
+        holder: RunLimits = self.limit_holder()
+        return holder.hold(limit, until, False)
 
 
 class BlockingNamedLimitMethods:
@@ -128,7 +122,8 @@ class BlockingNamedLimitMethods:
 
     @property
     def _durable(self) -> _HasLimits:
-        return self._context.start_durable()
+        durable: _HasLimits = self._context.start_durable()
+        return durable
 
     def acquire(self, name: str, /, *limits: AnyLimit) -> SyncAcquired:
         """Like `ExecutionContext.acquire`."""

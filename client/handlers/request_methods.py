@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from typing import Any, Generic, TypeVar, overload
 
+from timeball.client.handlers.durable_state import HasDurableState
 from timeball.client.messages import JobCreated
 
 CLOSE = "close inbox"
@@ -57,14 +58,10 @@ class SyncTaskRequest(_Received[T]):
         self._respond(None, None, error or "")
 
 
-class RequestMethods:
+class RequestMethods(HasDurableState):
     """A base of `ExecutionContext`."""
 
     __slots__ = ()
-
-    def start_durable(self) -> Any:
-        """Return the durable state of the lease (for the worker)."""
-        raise NotImplementedError
 
     @overload
     def receive_request(

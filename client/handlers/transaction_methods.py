@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
+from timeball.client.handlers.durable_state import HasDurableState
+
 P = ParamSpec("P")
 T = TypeVar("T")
 KEY_PREFIX_NOTE = "prefix of transaction keys"
@@ -17,14 +19,10 @@ def call_with_key_prefix(prefix: str, handler: Callable[[Any], T], context: Any)
     return handler(context)
 
 
-class TransactionMethods:
+class TransactionMethods(HasDurableState):
     """The method of `ExecutionContext` for database transactions."""
 
     __slots__ = ()
-
-    def start_durable(self) -> Any:
-        """Return `durable`, which is created on first use (for the worker)."""
-        raise NotImplementedError
 
     @overload
     def transaction(

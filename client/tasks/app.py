@@ -15,14 +15,24 @@ from types import MappingProxyType
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.job_keywords import job_fields
-from timeball.client.handlers.executors import is_async
+from timeball.client.handlers.executors import RunIn, is_async
 from timeball.client.handlers.run_hooks import HookMethods
+from timeball.client.handlers.task_policy import RetryOn
 from timeball.client.hooks.registry import Hooks
-from timeball.client.messages import MAX_TASK_NAME, NAME_RULE, QUEUE_NAME, VERSION_RULE, is_version
+from timeball.client.messages import (
+    MAX_TASK_NAME,
+    NAME_RULE,
+    QUEUE_NAME,
+    VERSION_RULE,
+    Retry,
+    Schedule,
+    is_version,
+)
 from timeball.client.messages.durations import with_ms_names
 from timeball.client.messages.hints import APP_ATTRIBUTES, explain_attributes
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
+from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.store.objects import set_store
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
@@ -30,7 +40,14 @@ from timeball.client.tasks.batch import BatchDecorator, BatchTask, checked_batch
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.named_limits import LimitMethods
-from timeball.client.tasks.options import RunSettings, TaskDefaults, TaskKeywords
+from timeball.client.tasks.options import (
+    OtherDefaults,
+    OtherTaskOptions,
+    RunSettings,
+    TaskDefaults,
+    TaskKeywords,
+    given_options,
+)
 from timeball.client.tasks.queues import QueueMethods
 from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
@@ -44,25 +61,42 @@ _SCRIPTS = ("__main__", "__mp_main__")
 _CONNECTION = frozenset({"url", "urls", "api_key", "api_key_file", "ca_file"})
 
 
-class App(HookMethods, QueueMethods, LimitMethods):
+@internal
+class _WorkerSide:
+    """The part of an `App` that workers and clients use."""
+
+    include: tuple[str, ...]
+    module: str
+    """Where the app was created. A worker looks for start-up and shutdown hooks there too."""
+    middleware: tuple[HandlerMiddleware, ...]
+    create_middleware: tuple[CreateMiddleware, ...]
+
+
+class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
     """The tasks of one application: ``app = App("shop", queue="shop")``, then ``@app.task``.
 
     An app has no connection. Its tasks use the current client; see `configure`.
 
     Args:
         name: Identifies the application in the cluster. Keep it the same across deployments.
+        queue: The queue of its tasks, unless a task names another. Default: "default".
+        include: The names of modules with tasks of the app, which its workers import.
+        retry: How often and when its failed jobs run again. Default: five attempts.
+        retry_on: Retry only these exception classes; `()` for none. Default: all.
+        timeout: The longest time for one attempt. Default: no limit.
         version: Identifies the deployed code, such as a release number or a commit. A task with
             `pinned=True` keeps each run, with its children, on the version that began it.
-        include: The names of modules with tasks of the app, which its workers import.
-        middleware: Wraps each run of the app's tasks in any worker, inside the worker's own.
-        create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
-            the client's own. In a blocking call it may await nothing except `call_next`.
         outbox: The outbox, or a list of them, that the app's workers relay; see `Task.using`.
         store: Where this process keeps values above 64 KiB: `s3://…`, `gs://…`, `az://…` or a
             directory. Default: `TIMEBALL_STORE`.
-        **defaults: Defaults for the arguments of `task`, such as `queue`, `retry` and `timeout`.
-            `run_in` applies only to the functions that can run there, and each name in
-            `sensitive` to those that take such an argument.
+        sensitive: The names of arguments to mask, in each task that takes one.
+        priority: The default for its tasks, from 0 to 9.
+        soft_timeout: The default for its tasks.
+        run_in: The default for those of its functions that can run there.
+        middleware: Wraps each run of the app's tasks in any worker, inside the worker's own.
+        create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
+            the client's own. In a blocking call it may await nothing except `call_next`.
+        **defaults: Defaults for the other arguments of `task`, such as `limits` or `tags`.
 
     Attributes:
         name: The app's name.
@@ -78,13 +112,21 @@ class App(HookMethods, QueueMethods, LimitMethods):
         self,
         name: str,
         *,
-        version: str | None = None,
+        queue: str | None = None,
         include: Sequence[str] = (),
-        middleware: Sequence[HandlerMiddleware] = (),
-        create_middleware: Sequence[CreateMiddleware] = (),
+        retry: Retry | None = None,
+        retry_on: RetryOn | None = None,
+        timeout: timedelta | None = None,
+        version: str | None = None,
         outbox: Outbox | Sequence[Outbox] | None = None,
         store: str | os.PathLike[str] | None = None,
-        **defaults: Unpack[TaskDefaults],
+        sensitive: Sequence[str] | None = None,
+        priority: int | None = None,
+        soft_timeout: timedelta | None = None,
+        run_in: RunIn | None = None,
+        middleware: Sequence[HandlerMiddleware] = (),
+        create_middleware: Sequence[CreateMiddleware] = (),
+        **defaults: Unpack[OtherDefaults],
     ) -> None:
         if not isinstance(name, str) or not re.fullmatch(QUEUE_NAME, name):
             raise ValueError(f"the name of an app must be {NAME_RULE}, got {name!r}")
@@ -102,14 +144,26 @@ class App(HookMethods, QueueMethods, LimitMethods):
         self.name = name
         self.version = version
         self._hooks = Hooks()
-        self.include = tuple(include)
-        self.module: str = sys._getframe(1).f_globals.get("__name__", "")
-        """Where the app was created. A worker looks for start-up and shutdown hooks there too."""
-        self.middleware = tuple(middleware)
-        self.create_middleware = tuple(create_middleware)
+        vars(self).update(
+            include=tuple(include),
+            module=sys._getframe(1).f_globals.get("__name__", ""),
+            middleware=tuple(middleware),
+            create_middleware=tuple(create_middleware),
+        )
         self.outboxes = as_outboxes(outbox)
         allowed = [each for each in TaskDefaults.__annotations__ if each != "task"]
-        given = _without_none(with_ms_names(defaults, allowed))
+        given = given_options(
+            defaults,
+            queue=queue,
+            retry=retry,
+            retry_on=retry_on,
+            timeout=timeout,
+            sensitive=sensitive,
+            priority=priority,
+            soft_timeout=soft_timeout,
+            run_in=run_in,
+        )
+        given = _without_none(with_ms_names(given, allowed))
         self._defaults = job_fields(given, allowed, f"app {name!r}")
         self._sensitive = sensitive_names(self._defaults.pop("sensitive", None), f"app {name!r}")
         self._queues = {}
@@ -153,9 +207,18 @@ class App(HookMethods, QueueMethods, LimitMethods):
         self,
         /,
         *,
+        queue: str = ...,
+        retry: Retry | None = ...,
+        retry_on: RetryOn | None = ...,
+        timeout: timedelta | None = ...,
+        schedule: Schedule | None = ...,
+        priority: int = ...,
+        soft_timeout: timedelta | None = ...,
+        run_in: RunIn | None = ...,
+        sensitive: Sequence[str] | None = ...,
         name: str | None = None,
         aliases: Sequence[str] = (),
-        **options: Unpack[TaskKeywords],
+        **options: Unpack[OtherTaskOptions],
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
     def task(
         self,
@@ -168,13 +231,23 @@ class App(HookMethods, QueueMethods, LimitMethods):
     ) -> Any:
         """Turn a function into a task of this app: ``@app.task``, or ``@app.task(queue=…)``.
 
+        Each option replaces the app's default, and None removes that.
+
         Args:
-            function: A plain or async function whose parameters can be passed by name.
+            function: A plain or async function.
+            queue: The queue of its jobs. Default: "default".
+            retry: How often and when a failed job runs again. Default: five attempts.
+            retry_on: Retry only these exception classes; `()` for none. Default: all.
+            timeout: The longest time for one attempt. Default: no limit.
+            schedule: Run it regularly, as with `Cron("0 8 * * *")` or `Every(timedelta(hours=1))`.
+            priority: From 0 to 9. Among due jobs, 9 runs first.
+            soft_timeout: Raise `SoftTimeout` inside the function after this long.
+            run_in: "loop", "thread" or "process". Default: the loop if it is async, else a thread.
+            sensitive: The names of arguments to mask in lists, logs and errors, besides the app's.
             name: The name stored in each job. Default: `MODULE.FUNCTION`.
             aliases: Earlier names of the task, whose jobs its workers also run.
-            **options: As for `task`. Each replaces the app's default, and None removes it.
-                `sensitive` adds to the app's names. `pinned=True` keeps each run on the `version`
-                that began it.
+            **options: The rest of those of `task`, such as `limits`, `debounce` and `tags`.
+                `pinned=True` keeps each run on the `version` that began it.
 
         Raises:
             TypeError: The function cannot be a task, or an option is unknown.

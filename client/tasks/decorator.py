@@ -10,9 +10,10 @@ from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 from timeball.client.definitions.times import Duration
 from timeball.client.handlers.executors import RunIn
 from timeball.client.handlers.task_policy import RetryOn
+from timeball.client.messages import Retry, Schedule
 from timeball.client.messages.durations import either
 from timeball.client.tasks.definition import Options, Task
-from timeball.client.tasks.options import TaskKeywords, TaskOptions
+from timeball.client.tasks.options import OtherTaskOptions, TaskOptions
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -24,7 +25,19 @@ def task(function: Callable[P, R], /) -> Task[P, R]: ...
 
 @overload
 def task(
-    *, name: str | None = None, aliases: Sequence[str] = (), **options: Unpack[TaskKeywords]
+    *,
+    queue: str = ...,
+    retry: Retry | None = ...,
+    retry_on: RetryOn | None = ...,
+    timeout: timedelta | None = ...,
+    schedule: Schedule | None = ...,
+    priority: int = ...,
+    soft_timeout: timedelta | None = ...,
+    run_in: RunIn | None = ...,
+    sensitive: Sequence[str] | None = ...,
+    name: str | None = None,
+    aliases: Sequence[str] = (),
+    **options: Unpack[OtherTaskOptions],
 ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
 
@@ -47,7 +60,12 @@ def task(
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
 
     Args:
-        function: A plain or async function whose parameters can be passed by name.
+        function: A plain or async function.
+        queue: The queue of its jobs. Default: "default".
+        retry: How often and when a failed job runs again. Default: five attempts.
+        timeout: The longest time for one attempt. Default: no limit.
+        schedule: With a recurring one, the task's workers keep one job that calls it.
+        priority: From 0 to 9. Among due jobs, 9 runs first.
         name: The name stored in each job. Default: the function's name.
         aliases: Earlier names of the task, whose jobs its workers also run.
         run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
@@ -65,9 +83,7 @@ def task(
         strict_replay: Refuse a replay that differs from the stored calls even if the task's code is
             the same, as when a prompt has live data. Default: it goes on with a warning.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
-            `timeout`, `deadline`, `expires_after` and `cleanup_timeout` take a timedelta for
-            the `…_ms` ones.
-            With a recurring `schedule`, the task's workers keep one job that calls it.
+            `deadline`, `expires_after` and `cleanup_timeout` take a timedelta for the `…_ms` ones.
 
     Raises:
         TypeError: The function cannot be a task; the message names the parameter.

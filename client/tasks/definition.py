@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
@@ -18,7 +18,7 @@ from timeball.client.definitions.named_limits import fixed_costs
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext, mark_sensitive
-from timeball.client.handlers.executors import RunIn, handling, is_async
+from timeball.client.handlers.executors import HandlerSpec, RunIn, handling, is_async
 from timeball.client.handlers.run_hooks import HookMethods, run_async, run_plain
 from timeball.client.handlers.task_policy import RetryOn, TaskPolicy
 from timeball.client.hooks.enqueue import (
@@ -28,9 +28,10 @@ from timeball.client.hooks.enqueue import (
     send_prepared,
 )
 from timeball.client.hooks.registry import Hooks
-from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
+from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring, Retry
 from timeball.client.messages.hints import TASK_ATTRIBUTES, explain_attributes
 from timeball.client.outbox.destination import refuse_other_use, wait_limit
+from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
@@ -48,12 +49,14 @@ from timeball.client.tasks.named_limits import check_limits, limits_of_call, wit
 from timeball.client.tasks.options import (
     CALL_ONLY,
     DECORATOR_ONLY,
-    CallOptions,
+    KEEP,
+    OtherCallOptions,
     check_debounce,
     check_schedule,
     checked_aliases,
     checked_options,
     cron_zone,
+    given_options,
     warn_if_refused,
     with_debounced_defaults,
     with_start,
@@ -97,7 +100,26 @@ def recording_definitions() -> Iterator[list[Task[..., Any]]]:
         _recordings.pop()
 
 
-class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
+@internal
+class _WorkerSide:
+    """The part of a `Task` that workers, test clusters and deploy checks use."""
+
+    _parameters: Parameters
+    fit: Fit
+    handling: HandlerSpec
+    declared_options: Options
+    """The options of the decorator. A copy made by `with_options` keeps them."""
+    batch_per: tuple[str, ...] = ()
+    """Of a batch task: the paths of the values that are equal within a batch."""
+    is_declared = True
+    """Whether workers describe it to the cluster, so that any language can call it."""
+
+    def arguments(self, args: dict[str, Any], types: Sequence[TypeHint] = ()) -> dict[str, Any]:
+        """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
+        return self._parameters.decode(args, types)
+
+
+class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
     """A function whose calls can be submitted as jobs. Create one with the `task` decorator.
 
     In `Task[P, R]`, `P` stands for the function's parameters and `R` for its return type.
@@ -111,11 +133,6 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         options: The job options, as a dict.
         headers: The headers that `with_options` has set.
     """
-
-    batch_per: tuple[str, ...] = ()
-    """Of a batch task: the paths of the values that are equal within a batch."""
-    is_declared = True
-    """Whether workers describe it to the cluster, so that any language can call it."""
 
     def __init__(
         self,
@@ -158,7 +175,6 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         self._parameters = Parameters(function, self.name, sensitive)
         self._parameters.warn_if_method()
         self.sensitive = self._parameters.sensitive
-        self.fit = Fit(self.name, self._parameters.signature, wait_for_worker)
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
         check_limits(self.options.get("limits"), self._parameters, self.name)
         self._parameters.fixed_costs = fixed_costs(self.options.get("limits"))
@@ -169,14 +185,16 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         warn_if_refused(self.options, self.name)
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result)
-        self.handling = handling(self._handler(run_in), run_in, f"the task {self.name!r}")
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
         self.__name__ = str(getattr(function, "__name__", self.name))
         self.__qualname__ = getattr(function, "__qualname__", self.name)
-        self.declared_options = self.options
-        """The options of the decorator. A copy made by `with_options` keeps them."""
-        self.declared_schedules = []
+        vars(self).update(
+            fit=Fit(self.name, self._parameters.signature, wait_for_worker),
+            handling=handling(self._handler(run_in), run_in, f"the task {self.name!r}"),
+            declared_options=self.options,
+            declared_schedules=[],
+        )
         for recording in _recordings:
             recording.append(self)
 
@@ -204,13 +222,46 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         return self.options.get("queue", "default")
 
     def with_options(
-        self, *, headers: Mapping[str, str] | None = None, **options: Unpack[CallOptions]
+        self,
+        *,
+        delay: timedelta | None = None,
+        run_at: datetime | None = None,
+        queue: str | None = None,
+        priority: int | None = None,
+        idempotency_key: str | None = KEEP,
+        expires_after: timedelta | None = KEEP,
+        retry: Retry | None = KEEP,
+        timeout: timedelta | None = KEEP,
+        headers: Mapping[str, str] | None = None,
+        **others: Unpack[OtherCallOptions],
     ) -> Task[P, R]:
         """Return a copy with other job options: ``send.with_options(priority=9).enqueue(…)``.
 
-        The job is due after `delay`, or at `run_at`. `headers` are added to the task's: at most
-        32 strings, of 4 KiB together.
+        None removes an option, or keeps the task's if every job has one, as with `queue`.
+
+        Args:
+            delay: Run the job after this long.
+            run_at: Run the job at this time, which needs a time zone.
+            queue: Send the job to another queue, which a worker must serve.
+            priority: From 0 to 9. Among due jobs, 9 runs first.
+            idempotency_key: Return the job that has this key, if there is one, and create none.
+            expires_after: Skip the job if it has not started this long after it is due.
+            retry: How often and when a failed job runs again.
+            timeout: The longest time for one attempt.
+            headers: Are added to the task's: at most 32 strings, of 4 KiB together.
+            **others: Any other argument of `Client.create`, such as `tags` or `limits`.
         """
+        options = given_options(
+            others,
+            delay=delay,
+            run_at=run_at,
+            queue=queue,
+            priority=priority,
+            idempotency_key=idempotency_key,
+            expires_after=expires_after,
+            retry=retry,
+            timeout=timeout,
+        )
         check_debounce(options.get("debounce"), self._parameters.signature, self.name)
         checked = checked_options(with_start(options), self.name, CALL_ONLY, self.app)
         check_limits(checked.get("limits"), self._parameters, self.name)
@@ -443,10 +494,6 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     def _marks(self, args: dict[str, Any]) -> tuple[str, ...]:
         """A payload without `args` is a task's call to older servers only if it has no mark."""
         return self.sensitive if args else ()
-
-    def arguments(self, args: dict[str, Any], types: Sequence[TypeHint] = ()) -> dict[str, Any]:
-        """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
-        return self._parameters.decode(args, types)
 
     def _bound(
         self, client: Client | SyncClient, create: Callable[[], Any], is_declared: bool = False

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, timedelta, tzinfo
+from enum import Enum
 from functools import reduce
 from operator import getitem
 from typing import Any, TypedDict
@@ -26,33 +27,81 @@ from timeball.client.messages import (
     CronRule,
     Debounce,
     Every,
+    Idempotency,
     NewJob,
     Retry,
+    Schedule,
+    Time,
     Union,
 )
 from timeball.client.messages.durations import either, with_ms_names
+from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion, validated
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.values.task_aliases import record_aliases
 
 
-class JobDurations(TypedDict, total=False):
-    """The plain names of a job's durations."""
+class _Keep(Enum):
+    KEEP = "KEEP"
 
+    def __repr__(self) -> str:
+        return self.name
+
+
+KEEP: Any = _Keep.KEEP
+"""The default of an option for which None removes the task's or the app's value."""
+
+# Signatures name the common options, so that an editor shows those first. The classes `Other…`
+# have the rest.
+
+
+class _OtherJobOptions(JobOptionKeywords, total=False):
+    deadline: timedelta | None
+    cleanup_timeout: timedelta | None
+    pinned: bool
+    """Sets `pin` to the name of the task's app."""
+    partition_key: str
+    timeout_ms: Duration | None
+
+
+class _OtherCreateOptions(TypedDict, total=False):
+    debounce: Debounce | None
+    expires_at: Time | None
+    idempotency: Idempotency | None
+
+
+class _OtherRunSettings(TypedDict, total=False):
+    check_result: bool
+    soft_timeout_ms: Duration | None
+    wait_for_worker: timedelta | None
+    strict_replay: bool
+
+
+class OtherDefaults(_OtherJobOptions, _OtherRunSettings, total=False):
+    """The less common arguments of `App`."""
+
+    expires_after: timedelta | None
+
+
+class OtherTaskOptions(OtherDefaults, _OtherCreateOptions, total=False):
+    """The less common arguments of `@task`."""
+
+    idempotency_key: str | None
+
+
+class OtherCallOptions(_OtherJobOptions, _OtherCreateOptions, total=False):
+    """The less common arguments of `with_options`."""
+
+    schedule: Schedule | None
+
+
+class _JobOptions(JobKeywords, _OtherJobOptions, total=False):
     timeout: timedelta | None
     expires_after: timedelta | None
-    cleanup_timeout: timedelta | None
-    deadline: timedelta | None
 
 
-class Pinning(TypedDict, total=False):
-    """The option of a task that sets `pin` to the name of its app."""
-
-    pinned: bool
-
-
-class TaskOptions(JobDurations, Pinning, CreateKeywords, total=False):
+class TaskOptions(_JobOptions, CreateKeywords, total=False):
     """The options of all jobs of a task."""
 
 
@@ -63,31 +112,36 @@ class CallOptions(TaskOptions, total=False):
     run_at: datetime | None
 
 
-class RunSettings(TypedDict, total=False):
+class RunSettings(_OtherRunSettings, total=False):
     """The arguments of `@task` that say how the function runs, which `Task` takes one by one."""
 
     run_in: RunIn | None
-    check_result: bool
     retry_on: RetryOn | None
     soft_timeout: timedelta | None
-    soft_timeout_ms: Duration | None
     sensitive: Sequence[str] | None
-    wait_for_worker: timedelta | None
-    strict_replay: bool
 
 
-class TaskDefaults(RunSettings, JobDurations, Pinning, JobKeywords, total=False):
+class TaskDefaults(_JobOptions, RunSettings, total=False):
     """The arguments of `@task` for which an app can have defaults."""
 
 
-class TaskKeywords(RunSettings, TaskOptions, total=False):
+class TaskKeywords(TaskOptions, RunSettings, total=False):
     """The arguments of `@task`, besides the task's names."""
 
 
+_IN_EVERY_JOB = frozenset(
+    {"queue", "priority", "partition_key", "concurrency_key", "requires", "tags", "task", "pin"}
+)
+"""The options that None cannot remove, so that it means "not given"."""
 _CHECKED_ELSEWHERE = ("schedule", "limits", "batch", "request_id")
 CALL_ONLY = ("delay", "run_at", "headers")
 DECORATOR_ONLY = ("name", "aliases", *RunSettings.__annotations__)
 """The arguments of `@task` that `with_options` cannot change."""
+
+
+def given_options(others: Mapping[str, Any], /, **common: Any) -> dict[str, Any]:
+    """Join the keywords of a call, without those that were left at `KEEP`."""
+    return {name: value for name, value in common.items() if value is not KEEP} | dict(others)
 
 
 def with_start(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -115,6 +169,7 @@ def checked_options(
     for name in options.keys() & DECORATOR_ONLY:
         raise TypeError(f"{caller}: {name} applies to all of its jobs; set it in the decorator")
     options = with_ms_names(options, CreateKeywords.__annotations__)
+    options = {k: v for k, v in options.items() if v is not None or k not in _IN_EVERY_JOB}
     allowed = [*TaskOptions.__annotations__, *others, *(options.keys() & {"request_id"})]
     fields = job_fields(options, allowed, caller)
     _check_retry(options.get("retry"), caller)

@@ -49,6 +49,7 @@ from timeball.client.outbox.destination import (
     reading_client,
     wait_limit,
 )
+from timeball.client.runtime.internals import internal
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.replies import Asking, SyncAsking
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
@@ -159,18 +160,25 @@ def _warn_of_held_slot(context: Any, task: str) -> None:
     )
 
 
-class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
-    """A `JobCreated` that remembers its task and client.
+@internal
+class _Binding:
+    """Makes handles."""
 
-    They are not fields, so it is encoded and printed as a `JobCreated`. Handles of one execution
-    are equal, however they were obtained.
-    """
+    __slots__ = ()
 
     @classmethod
     def of(cls, created: JobCreated, read: Callable[..., Any], client: Any = None) -> Self:
         job = cls(*astuple(created))
         vars(job).update(read=read, client=client)
         return job
+
+
+class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
+    """A `JobCreated` that remembers its task and client.
+
+    They are not fields, so it is encoded and printed as a `JobCreated`. Handles of one execution
+    are equal, however they were obtained.
+    """
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, _BoundJob) and self.id:

@@ -32,6 +32,7 @@ from timeball.client.messages.schedule_list import MAX_OWNER
 from timeball.client.outbox import adapters, schedule_changes
 from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.runtime import django_project
+from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.declared_job import DECLARABLE, name_of, undeclarable, without_pile_up
 from timeball.client.tasks.envelope import Envelope
@@ -55,10 +56,14 @@ class DeclaredSchedule(NamedTuple):
     options: Mapping[str, Any]
 
 
-class ScheduleMethods(Generic[P]):
+@internal
+class _HasSchedules:
+    declared_schedules: list[DeclaredSchedule]
+
+
+class ScheduleMethods(_HasSchedules, Generic[P]):
     """A base of `Task`. Each schedule is a recurring job named `QUEUE.NAME`, with its options."""
 
-    declared_schedules: list[DeclaredSchedule]
     """Shared with the copies that `with_options` makes."""
 
     def declare_schedule(

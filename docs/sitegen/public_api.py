@@ -156,7 +156,8 @@ INTERNAL = {
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",
     "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "
-    "durable limit_holder start_durable set_packed_progress stop tell_progress worker_access",
+    "durable limit_holder start_durable set_packed_progress stop tell_progress worker_access "
+    "annotations enqueues handler masker may_finish notes retry_on started_work task_call warnings",
     "InvalidRequest": "at",
     "MethodNotAllowed": "among",
     "EventsGone": "before",
@@ -166,7 +167,8 @@ INTERNAL = {
     "Signal": "calling set",
     "SyncClient": "stepped",
     "SyncTaskJob": " ".join(["of", *JOB_ATTRIBUTES]),
-    "Task": " ".join(["arguments declared_options handling", *TASK_ATTRIBUTES]),
+    "Task": "arguments batch_per declared_options declared_schedules fit handling is_declared "
+    + " ".join(TASK_ATTRIBUTES),
     "TaskJob": " ".join(["of", *JOB_ATTRIBUTES]),
     "VirtualCluster": "way",
     **dict.fromkeys(["WorkflowRun", "SyncWorkflowRun"], " ".join(JOB_ATTRIBUTES)),

@@ -197,7 +197,8 @@ class Reference:
             return name + kind + (default and f" = {default}")
 
         def show_argument(argument: ast.arg, default: ast.expr | None) -> str:
-            value = _value(default, function.module)
+            is_kept = getattr(default, "id", "") == "KEEP"
+            value = "..." if is_kept else _value(default, function.module)
             if value == "...":  # in a stub for type checkers
                 value = field_default(argument.arg)
             return show(argument.arg, argument.annotation, value)

@@ -1,0 +1,22 @@
+"""What the bases of `ExecutionContext` need of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from timeball.client.runtime.internals import internal
+
+
+@internal
+class HasDurableState:
+    """A base of each class that adds durable calls to `ExecutionContext`."""
+
+    __slots__ = ()
+
+    def start_durable(self) -> Any:
+        """Return the durable state of the lease, which is created on first use."""
+        raise NotImplementedError
+
+    def limit_holder(self) -> Any:
+        """Return what makes holds, which a batch function may make too."""
+        raise NotImplementedError
