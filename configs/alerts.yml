@@ -83,6 +83,15 @@ groups:
         annotations:
           summary: "The archive of node {{ $labels.instance }} deleted dead letters early."
           description: "Replay or purge dead letters, and raise archive.max_bytes or free disk space."
+      # For daily backups. A cluster that has never had one reports 0, and raises no alert.
+      - alert: TimeballBackupOld
+        expr: time() - max by (job) (timeball_last_backup_timestamp_seconds > 0) > 26 * 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last backup of {{ $labels.job }} is more than 26 hours old."
+          description: "Read the log of the timer or CronJob that runs timeball cluster backup."
   - name: timeball-tls
     rules:
       - alert: TimeballCertificateExpiring

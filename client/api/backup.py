@@ -1,4 +1,4 @@
-"""Downloads a backup, verifies it, and puts the file in place atomically."""
+"""Downloads a backup, verifies it, and puts the file or object in place atomically."""
 
 from __future__ import annotations
 
@@ -12,22 +12,34 @@ from typing import IO
 from timeball.client import errors
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
-from timeball.client.messages.backup import BACKUP_MEDIA_TYPE, BackupDecoder, BackupInfo
-from timeball.client.transport.flow import NoReply
+from timeball.client.messages.backup import (
+    BACKUP_MEDIA_TYPE,
+    BackupConfirmed,
+    BackupDecoder,
+    BackupInfo,
+)
+from timeball.client.store.objects import find_object
+from timeball.client.transport.flow import HttpCall, NoReply
 from timeball.client.transport.sse import SILENCE_MS, ResponseStream, open_stream, stream_request
 
 _PATH = "/v1/cluster/backup"
 MAX_DOWNLOADS = 3
 """A download that breaks off or fails verification starts again, if possible on another node."""
 
+_Write = Callable[[bytes], object]
+
+
+class _BadDownload(Exception):
+    """A download broke off or failed verification."""
+
 
 class BackupCalls(BaseClient):
-    """The backup method of `Client`."""
+    """The backup methods of `Client`."""
 
     @facts.reads(one_deadline=False)
     async def backup(
         self,
-        path: str | os.PathLike[str],
+        path: str | os.PathLike[str] | IO[bytes],
         *,
         overwrite: bool = False,
         progress: Callable[[int, int], None] | None = None,
@@ -35,40 +47,58 @@ class BackupCalls(BaseClient):
     ) -> BackupInfo:
         """Save a backup that contains every write acknowledged before this call.
 
-        The file appears, with mode 0600, only when it is complete and verified. The client's
-        `timeout_ms` limits the search for a node, not the download. Writing and syncing the file
-        block the calling thread. Needs an admin key if authentication is on.
+        A file, which has mode 0600, or an object appears only when it is complete and verified.
+        The client's `timeout_ms` limits the search for a node, not the download. Writing blocks the
+        calling thread. Needs the role backup or admin. Call `confirm_backup` once the backup is
+        where you keep it.
 
         Args:
-            path: The file to write.
-            overwrite: Whether to replace an existing file.
+            path: The file to write; a URL such as `s3://BUCKET/KEY`, with the options of an object
+                store; or a binary stream, which keeps a part of the backup if the call fails.
+            overwrite: Whether to replace an existing file or object.
             progress: Called with the number of jobs received and the total number.
             archive: Whether to include the node's archive, which has the dead letters and other
                 finished executions that have left memory. Default: if the node keeps one.
 
         Raises:
-            OSError: The file cannot be written; `FileExistsError` if it exists.
-            Unavailable: No node has a quorum and a whole archive, or three downloads failed.
+            OSError: The backup cannot be written; `FileExistsError` if it exists.
+            ValueError: The URL is invalid.
+            Unavailable: No node has a quorum and a whole archive, or three downloads failed. A
+                stream gets only one.
             Conflict: `archive` is True, but the node keeps none.
         """
         problem = ""
-        with _atomic_file(Path(path), overwrite) as file:
-            for _ in range(MAX_DOWNLOADS):
-                stream = await self._request_backup(archive)
-                url = self._policy.nodes.preferred
-                try:
-                    received = await _receive(stream, file, progress)
-                finally:
-                    await stream.close()
-                if isinstance(received, BackupInfo):
-                    return received
-                problem = f"{url}: {received}"
-                self._policy.nodes.failed(url, "")
-                file.seek(0)
-                file.truncate()
-            raise errors.Unavailable(
-                f"the backup failed {MAX_DOWNLOADS} times, last from {problem}"
-            )
+        for _ in range(MAX_DOWNLOADS):
+            try:
+                with _writing(path, overwrite) as write:
+                    return await self._download(write, archive, progress)
+            except _BadDownload as error:
+                problem = str(error)
+            if not isinstance(path, str | os.PathLike):
+                raise errors.Unavailable(f"the backup failed, from {problem}")
+        raise errors.Unavailable(f"the backup failed {MAX_DOWNLOADS} times, last from {problem}")
+
+    @facts.changes()
+    async def confirm_backup(self) -> BackupConfirmed:
+        """Record that a whole backup has just been stored, for the cluster's status and metrics.
+
+        Raises `Conflict` while a node is not upgraded.
+        """
+        return await self._call(HttpCall("POST", f"{_PATH}/confirm", BackupConfirmed, writes=True))
+
+    async def _download(
+        self, write: _Write, archive: bool | None, progress: Callable[[int, int], None] | None
+    ) -> BackupInfo:
+        stream = await self._request_backup(archive)
+        url = self._policy.nodes.preferred
+        try:
+            received = await _receive(stream, write, progress)
+        finally:
+            await stream.close()
+        if isinstance(received, BackupInfo):
+            return received
+        self._policy.nodes.failed(url, "")
+        raise _BadDownload(f"{url}: {received}")
 
     async def _request_backup(self, archive: bool | None) -> ResponseStream:
         """Start a download. The choice is always sent, because releases differ in their default."""
@@ -94,9 +124,9 @@ class BackupCalls(BaseClient):
 
 
 async def _receive(
-    stream: ResponseStream, file: IO[bytes], progress: Callable[[int, int], None] | None
+    stream: ResponseStream, write: _Write, progress: Callable[[int, int], None] | None
 ) -> BackupInfo | str:
-    """Copy a backup into `file`. Return its description, or why it is unusable."""
+    """Pass a backup to `write`. Return its description, or why it is unusable."""
     decoder = BackupDecoder()
     while not isinstance(part := await stream.read(), NoReply):
         try:
@@ -105,10 +135,28 @@ async def _receive(
             decoder.feed(part)
         except ValueError as error:
             return str(error)
-        file.write(part)
+        write(part)
         if progress is not None and decoder.info is not None:
             progress(decoder.jobs, decoder.info.jobs)
     return f"the download was interrupted ({part.cause})"
+
+
+@contextmanager
+def _writing(target: str | os.PathLike[str] | IO[bytes], overwrite: bool) -> Iterator[_Write]:
+    """Yield a function that writes to a stream, an object or a file."""
+    if not isinstance(target, str | os.PathLike):
+        yield target.write
+        target.flush()
+    elif found := find_object(os.fspath(target)):
+        if not found.key or found.key.endswith("/"):
+            raise ValueError(f"{found.name} names no object")
+        if not overwrite and found.bucket.exists(found.key):
+            raise FileExistsError(errno.EEXIST, "Object exists", found.name)
+        with found.bucket.writing(found.key) as write:
+            yield write
+    else:
+        with _atomic_file(Path(target), overwrite) as file:
+            yield file.write
 
 
 @contextmanager

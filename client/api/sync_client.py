@@ -358,6 +358,7 @@ class SyncClient:
     compact = blocking(Client.compact)
     repair_time = blocking(Client.repair_time)
     backup = blocking(Client.backup)
+    confirm_backup = blocking(Client.confirm_backup)
     take_snapshot = blocking(Client.take_snapshot)
 
 

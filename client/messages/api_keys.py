@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from timeball.client.messages.base import MAX_DELAY_MS, QUEUE_NAME, Answer, Instant, Request
 
-ApiKeyRole = Literal["submit", "work", "read", "operate", "admin"]
+ApiKeyRole = Literal["submit", "work", "read", "operate", "backup", "admin"]
 ApiKeyName = Annotated[str, Meta(pattern=QUEUE_NAME)]
 QUEUE_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\*?\Z"
 """A queue name, or a prefix followed by `*`."""
@@ -31,7 +31,7 @@ class NewApiKey(Request, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     name: ApiKeyName
-    roles: Annotated[tuple[ApiKeyRole, ...], Meta(min_length=1, max_length=5)]
+    roles: Annotated[tuple[ApiKeyRole, ...], Meta(min_length=1, max_length=6)]
     queues: NamePatterns = ()
     limits: NamePatterns = ()
     """The named limits that a key with `queues` may use, in the same form. Default: none."""

@@ -23,7 +23,9 @@ from collections.abc import Callable
 
 import msgspec
 
-__all__ = ["BackupInfo"]
+from timeball.client.messages.base import Answer
+
+__all__ = ["BackupConfirmed", "BackupInfo"]
 
 BACKUP_MEDIA_TYPE = "application/octet-stream"
 MAGIC = b"TBBACKUP"
@@ -54,6 +56,12 @@ class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it includes that node's archive of finished executions."""
     removed: tuple[str, ...] = ()
     """The names of the nodes that were ever removed from the cluster."""
+
+
+class BackupConfirmed(Answer, frozen=True):
+    """The time that the cluster has recorded as that of its last backup."""
+
+    last_backup_at: str
 
 
 class BackupEncoder:
@@ -143,6 +151,8 @@ class BackupDecoder:
     def _read_start(self) -> bool:
         if self._buffer.startswith(b"\x1f\x8b"):
             raise ValueError("it is compressed with gzip; decompress it first")
+        if self._buffer.startswith((b"age-encr", b"-----BEG")):
+            raise ValueError("it is encrypted; decrypt it first")
         if not MAGIC.startswith(self._buffer[: len(MAGIC)]):
             raise ValueError("it was not written by `timeball cluster backup`")
         if len(self._buffer) < _START.size:

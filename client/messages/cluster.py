@@ -221,6 +221,9 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """Says how the responding node's configuration file differs from the stored members."""
     problems: tuple[NodeProblem, ...] = ()
     """The problems of all nodes; for a node that is down, those that it reported last."""
+    last_backup_age_ms: int | UnsetType | None = UNSET
+    """How long ago a backup was last confirmed as stored; null if none was. Absent if the caller
+    may not read the whole cluster."""
 
 
 class NodeStatus(Answer, frozen=True, kw_only=True):

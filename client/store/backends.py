@@ -1,7 +1,7 @@
 """A directory and a bucket, which hold objects named `FOLDER/NAME`.
 
-Each method makes one attempt: it blocks, may be called in any thread, and raises OSError. `access`
-decides how long to wait, and what to repeat.
+Each method of `Backend` makes one attempt: it blocks, may be called in any thread, and raises
+OSError. `access` decides how long to wait, and what to repeat.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ PARTIAL = ".partial"
 PAGE_KEYS = 10_000
 _CHUNK_BYTES = 64 * 1024
 _READ_TIMEOUT = timedelta(seconds=30)
+_STREAM_RETRIES = 5
+_PARTS_IN_FLIGHT = 2
+_PART_TIMEOUT = timedelta(minutes=5)
+"""For each 10 MiB of an upload in parts."""
 _SHARED = stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -184,6 +188,48 @@ class Bucket:
     def delete(self, key: str) -> None:
         with suppress(FileNotFoundError), self._translating_errors():
             self._reader.delete(key)
+
+    def exists(self, key: str) -> bool:
+        """Return whether there is an object with this key."""
+        with suppress(FileNotFoundError), self._translating_errors():
+            self._reader.head(key)
+            return True
+        return False
+
+    def read_parts(self, key: str) -> Iterator[bytes]:
+        """Yield an object that may not fit into memory. Failed requests are repeated."""
+        with self._translating_errors():
+            store = self._options.open(
+                _STREAM_RETRIES, timeout=timedelta(days=1), read_timeout=_READ_TIMEOUT
+            )
+            parts = iter(store.get(key).stream(min_chunk_size=16 * _CHUNK_BYTES))
+        while True:
+            with self._translating_errors():
+                part = next(parts, None)
+            if part is None:
+                return
+            yield bytes(part)
+
+    @contextmanager
+    def writing(self, key: str) -> Iterator[Callable[[bytes], None]]:
+        """Yield a function that uploads the next part of an object. Failed requests are repeated.
+
+        The object appears when the block ends, and never if it raises.
+        """
+        import obstore
+
+        with self._translating_errors():
+            store = self._options.open(_STREAM_RETRIES, timeout=_PART_TIMEOUT)
+            # Not as a context manager, which would also complete the upload after an error.
+            writer = obstore.open_writer(store, key, max_concurrency=_PARTS_IN_FLIGHT)
+
+        def write(part: bytes) -> None:
+            with self._translating_errors():
+                writer.write(part)
+
+        yield write
+        with self._translating_errors():
+            writer.close()
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:

@@ -157,10 +157,10 @@ class BucketOptions:
         except Exception as error:  # noqa: BLE001 (botocore's errors have no common base)
             raise ValueError(f"{setting} gives no credentials: {summary(error)}") from None
 
-    def open(self, **timeouts: timedelta) -> Any:
+    def open(self, retries: int = 0, **timeouts: timedelta) -> Any:
         """Return a store of obstore with these timeouts, unless the URL has others."""
         try:
-            return self._open(self._config, timeouts | self._client)
+            return self._open(self._config, timeouts | self._client, retries)
         except ValueError as error:
             names = [name for name in (*self._config, *self._client) if not self._accepts(name)]
             blamed = f"the option {names[0]} of {self._url}" if names else self._url
@@ -179,7 +179,7 @@ class BucketOptions:
 
         return problem(True) in ("", problem(False))
 
-    def _open(self, config: Mapping[str, str], client: Mapping[str, Any]) -> Any:
+    def _open(self, config: Mapping[str, str], client: Mapping[str, Any], retries: int = 0) -> Any:
         import obstore
 
         kind = getattr(obstore.store, _CLASSES[self._url.partition(":")[0]])
@@ -187,7 +187,7 @@ class BucketOptions:
         if self._provider is not None:
             arguments["credential_provider"] = self._provider
         try:
-            return kind.from_url(self._url, retry_config={"max_retries": 0}, **arguments)
+            return kind.from_url(self._url, retry_config={"max_retries": retries}, **arguments)
         except (KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:  # noqa: BLE001 (a panic in obstore is no `Exception`)

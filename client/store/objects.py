@@ -6,6 +6,7 @@ import os
 import re
 from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from timeball.client.messages import MAX_PAYLOAD_BYTES, SMALL_VALUE_BYTES, clip
@@ -43,6 +44,28 @@ class Store:
                 "a store is a directory, file:///PATH, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or "
                 "az://CONTAINER/PREFIX; a directory has no options except keep and inline"
             )
+
+
+class BucketObject(NamedTuple):
+    """One object that is not a stored value, such as a backup."""
+
+    bucket: Bucket
+    key: str
+    name: str
+    """The URL without the options, which may hold a secret."""
+
+
+def find_object(url: str) -> BucketObject | None:
+    """Parse `s3://BUCKET/KEY?OPTIONS` or the like. Return None for a path. Raises ValueError."""
+    if not re.match(r"[A-Za-z][A-Za-z0-9+]+://", url):
+        return None
+    name, _, query = url.partition("?")
+    scheme, _, path = name.partition("://")
+    bucket, _, key = path.partition("/")
+    if scheme not in _BUCKETS or not bucket or "@" in bucket:
+        raise ValueError("expected a path, s3://BUCKET/KEY, gs://BUCKET/KEY or az://CONTAINER/KEY")
+    options = dict(parse_qsl(query, keep_blank_values=True))
+    return BucketObject(Bucket(f"{scheme}://{bucket}", options), key, name)
 
 
 def _parse_keep(text: str | None) -> int:

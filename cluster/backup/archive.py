@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
 
 import msgspec
 
@@ -19,6 +18,7 @@ from timeball.cluster.archive.commands import Piece, StatisticsPage
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable
 from timeball.cluster.archive.rows import encode, end_of
 from timeball.cluster.archive.storage.engine import StorageEngine
+from timeball.cluster.backup.source import Readable
 from timeball.cluster.state.machine import StateMachine
 
 _READ_BYTES = 1024 * 1024
@@ -54,7 +54,7 @@ def change_archive(engine: StorageEngine, command: commands.Change) -> commands.
 
 
 def restore_archive(
-    file: BinaryIO,
+    file: Readable,
     info: BackupInfo,
     state: StateMachine,
     directory: Path,

@@ -15,9 +15,9 @@ import hashlib
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import BinaryIO
 
 from timeball.client.messages.backup import BackupDecoder, BackupInfo
+from timeball.cluster.backup.source import Readable
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataStore
@@ -53,7 +53,7 @@ class BadBackup(Exception):
 
 
 def load_backup(
-    file: BinaryIO, progress: Callable[[int], None] = lambda _bytes: None
+    file: Readable, progress: Callable[[int], None] = lambda _bytes: None
 ) -> tuple[BackupInfo, StateMachine]:
     """Verify a backup and load it into memory. `progress` receives the size of each read.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from timeball.cluster.backup.restore import (
     require_empty,
     write_data_directory,
 )
+from timeball.cluster.backup.source import BackupSource
 from timeball.cluster.config import Settings, load_settings
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.raft.storage.filesystem import RealDisk
@@ -30,7 +32,7 @@ from timeball.cluster.state.machine import StateMachine
 
 
 @click.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file")
 @click.option(
     "--config",
     type=click.Path(path_type=Path),
@@ -56,10 +58,10 @@ from timeball.cluster.state.machine import StateMachine
 )
 @click.option("--check", is_flag=True, help="Only verify FILE. Nothing is written.")
 @reporting_errors()
-def restore(
-    file: Path, config: Path | None, name: str | None, generation: int, check: bool
-) -> None:
+def restore(file: str, config: Path | None, name: str | None, generation: int, check: bool) -> None:
     """Fill one node's empty data directory from a backup, to start a new cluster.
+
+    FILE is a path, a URL such as s3://BUCKET/KEY, or - for standard input.
 
     Run this for every node, with the same FILE, then start all nodes. The new cluster may have any
     size and any names. Stop the old cluster first, or both will run the same jobs. Jobs that were
@@ -69,27 +71,33 @@ def restore(
     empty or cannot be written.
     """
     try:
+        source = BackupSource(file, click.get_current_context().with_resource(ExitStack()))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="FILE") from None
+    try:
         if check:
-            click.echo(f"{file} is intact: {_describe(_load(file)[0])}")
+            click.echo(f"{source.name} is intact: {_describe(_load(source)[0])}")
         elif config is None or name is None:
             raise click.UsageError("pass --config and --node, or --check to verify only")
         else:
-            _restore(file, load_settings(config), name, generation)
+            _restore(source, load_settings(config), name, generation)
     except BadBackup as error:
         raise CommandFailed(
-            f"cannot restore {file}: {error}. Nothing was written.", EXIT_DAMAGED
+            f"cannot restore {source.name}: {error}. Nothing was written.", EXIT_DAMAGED
         ) from error
     except OSError as error:
         raise CommandFailed(
-            f"{error.filename or file}: {error.strerror or error}", EXIT_DAMAGED
+            f"{error.filename or source.name}: {error.strerror or error}", EXIT_DAMAGED
         ) from error
 
 
-def _restore(file: Path, settings: Settings, name: str, generation: int) -> None:
+def _restore(source: BackupSource, settings: Settings, name: str, generation: int) -> None:
     settings.node(name)
     disk, directory = RealDisk(), settings.data_dir(name)
     require_empty(disk, directory)
-    info, state = _load(file)
+    if settings.archive.enabled:
+        source.prepare_rereading(directory)
+    info, state = _load(source)
     released = fence_old_cluster(state, generation)
     names = [node.name for node in settings.nodes]
     identity = settings.cluster_id or cluster_id(settings.name, names)
@@ -97,7 +105,7 @@ def _restore(file: Path, settings: Settings, name: str, generation: int) -> None
     click.echo(f"restored node {name} in {directory}: {_describe(info)}")
     click.echo(f"leases released: {released}; restore id: {origin:012x} (the same on every node)")
     if info.archive and settings.archive.enabled:
-        _restore_archive(file, info, state, settings, directory / DIRECTORY)
+        _restore_archive(source, info, state, settings, directory / DIRECTORY)
     else:
         _warn_of_dead_letters(
             state,
@@ -110,14 +118,13 @@ def _restore(file: Path, settings: Settings, name: str, generation: int) -> None
 
 
 def _restore_archive(
-    file: Path, info: BackupInfo, state: StateMachine, settings: Settings, directory: Path
+    source: BackupSource, info: BackupInfo, state: StateMachine, settings: Settings, directory: Path
 ) -> None:
     own = settings.archive
     # The node decides about disk space.
     policy = RetentionPolicy(own.keep_ms, own.max_bytes, own.keep_runs)
     try:
-        with file.open("rb") as data:
-            executions = restore_archive(data, info, state, directory, policy)
+        executions = restore_archive(source.reread(), info, state, directory, policy)
     except ArchiveUnavailable as error:
         raise CommandFailed(
             f"the jobs were restored, but the archive was not: {error}. Delete {directory} and "
@@ -176,17 +183,14 @@ def _warn(settings: Settings, state: StateMachine) -> None:
         )
 
 
-def _load(file: Path) -> tuple[BackupInfo, StateMachine]:
-    size, collecting = file.stat().st_size, gc.isenabled()
+def _load(source: BackupSource) -> tuple[BackupInfo, StateMachine]:
+    collecting, hidden = gc.isenabled(), not (source.size and sys.stderr.isatty())
     gc.disable()  # the state only grows here, and collections would traverse it again and again
     try:
-        with (
-            file.open("rb") as data,
-            click.progressbar(
-                length=size, label="verifying", file=sys.stderr, hidden=not sys.stderr.isatty()
-            ) as bar,
-        ):
-            return load_backup(data, bar.update)
+        with click.progressbar(
+            length=source.size, label="verifying", file=sys.stderr, hidden=hidden
+        ) as bar:
+            return load_backup(source, bar.update)
     finally:
         if collecting:
             gc.enable()

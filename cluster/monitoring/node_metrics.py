@@ -173,6 +173,11 @@ def state_metrics(state: StateMachine) -> Iterator[Metric]:
     memory = state.memory
     yield gauge("feature_level", "The cluster's active feature level", state.level)
     yield gauge(
+        "last_backup_timestamp_seconds",
+        "When a backup was last confirmed as stored (Unix time); 0 if none was.",
+        state.last_backup_ms / 1_000,
+    )
+    yield gauge(
         "pending_executions",
         "Executions waiting for their due time or a worker",
         len(state.pending),

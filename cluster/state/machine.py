@@ -52,6 +52,7 @@ from timeball.cluster.state.features import (
     api_keys,
     app_versions,
     audit,
+    backups,
     compaction,
     declarations,
     named_limits,
@@ -91,6 +92,7 @@ from timeball.cluster.state.store import Store
 FEATURES: Final[Sequence[Feature]] = (
     api_keys.FEATURE,
     audit.FEATURE,
+    backups.FEATURE,
     bulk_steps.FEATURE,
     compaction.FEATURE,
     declarations.FEATURE,

@@ -187,6 +187,11 @@ class StateReader:
         return self._store.applied_index
 
     @property
+    def last_backup_ms(self) -> int:
+        """The log time at which a backup was last confirmed; 0 if none was."""
+        return self._store.last_backup_ms
+
+    @property
     def roster_changes(self) -> int:
         """Rises whenever `worker_profiles` or `draining_versions` changes."""
         return self._store.roster_changes

@@ -154,6 +154,8 @@ class Store:
         """The versions whose workers get only their pinned runs, oldest first."""
         self.api_keys = ApiKeys()
         self.audit = AuditLog()
+        self.last_backup_ms = 0
+        """The log time at which a backup was last confirmed; 0 if none was."""
         self.declarations = Declarations()
         self.outbox = RowReceipts()
         self.bulk_actions = BulkActions()

@@ -15,7 +15,7 @@ ALERTS = {
     for rule in group["rules"]
 }
 DAY_S = 86_400
-MINUTES = 25 * 60
+MINUTES = 27 * 60
 
 
 def on(node, metric, labels=""):
@@ -30,6 +30,7 @@ MAIL = 'queue="mail"'
 DROPPED = "timeball_archive_dead_letters_dropped_total"
 MISSED = on("a", "timeball_queue_executions_total", f'{MAIL},outcome="deadline_exceeded"')
 VIEW_FAILURES = "timeball_derived_view_failures_total"
+LAST_BACKUP = "timeball_last_backup_timestamp_seconds"
 NODE_EXPIRY = on("a", "timeball_tls_certificate_expiry_timestamp_seconds", 'certificate="node"')
 HEALTHY = {
     **everywhere("up", 1),
@@ -44,6 +45,7 @@ HEALTHY = {
     **everywhere("timeball_archive_degraded", 0),
     **everywhere("timeball_archive_gaps", 0),
     **everywhere(DROPPED, 0, 'cause="disk"'),
+    **everywhere(LAST_BACKUP, 0),
     **everywhere("timeball_tls_reload_failing", 0),
     NODE_EXPIRY: 16 * DAY_S,
     **everywhere("timeball_clock_skew_seconds", -0.4),
@@ -101,6 +103,9 @@ CASES = [
     at_node("TimeballArchiveDegraded", "timeball_archive_degraded", 1, 10),
     at_node("TimeballArchiveDegraded", "timeball_archive_gaps", 1, 10),
     at_node("TimeballDeadLettersDropped", DROPPED, 1, 0, 'cause="disk"'),
+    Case(
+        everywhere(LAST_BACKUP, 270) | {on("c", LAST_BACKUP): 1}, 26 * 60 + 10, "TimeballBackupOld"
+    ),
     Case(
         {NODE_EXPIRY: 14 * DAY_S},
         0,

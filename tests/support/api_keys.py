@@ -86,9 +86,9 @@ STORED_KEYS = (APP, WORKER, ON_CALL, DEVELOPER, TESTER)
 _COMMANDS = {
     r"worker\b(?!s)|notify worker|schedule declare|store clean": WORKER,
     r"deploy apply|dead purge|queue (set|clear-limits)|apikey|notify (put|delete|test)": ADMIN,
-    r"cluster (add|backup|compact|move|remove|repair-time|snapshot|transfer)|store reset": ADMIN,
+    r"cluster (add|backup|compact|confirm-backup|move|remove|repair-time|snapshot|transfer)": ADMIN,
     r"limits (clear|delete|pause|resume|set)|versions (drain|move|resume)": ADMIN,
-    r"workers (quiet|resume|terminate)": ADMIN,
+    r"workers (quiet|resume|terminate)|store reset": ADMIN,
     r"dead replay|bulk stop|job (move|retry|run-now)|job cancel (--(?!name)|$)": ON_CALL,
     r"queue (drain|empty|pause|resume)|execution end-sleep": ON_CALL,
     r"schedule import|schedule apply .*--prune": DEVELOPER,

@@ -40,6 +40,7 @@ PROGRAMS = {
     "pgbouncer": (_PGBOUNCER, "usr/sbin/pgbouncer"),
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
     "weed": (Package("conda-forge", "seaweedfs", "4.18"), "bin/weed"),  # an S3 server
+    "age": (Package("conda-forge", "age", "1.3.1"), "bin/age"),
     "oauth2-proxy": (Package("conda-forge", "oauth2-proxy", "7.15.1"), "bin/oauth2-proxy"),
     "python3.11": (Package("conda-forge", "python", "3.11.17"), "bin/python3.11"),  # test-oldest
     "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6

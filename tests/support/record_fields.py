@@ -30,6 +30,7 @@ from timeball.cluster.state.schema.operations import (
     Claim,
     ConfigureLimit,
     ConfigureQueue,
+    ConfirmBackup,
     DeclareLimit,
     DeclareQueue,
     DeclareTask,
@@ -196,6 +197,7 @@ def sample_states():
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
     busy.apply(DeclareTask(TaskDeclaration("pay", "r", "shop", "1", b"\x80", ("card",)), "r", ""))
     busy.apply(RecordVersion("shop@1", [Variant(("task", "pay", "r"), "1", b"\x80")]))
+    busy.apply(ConfirmBackup())
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
     for action, admins_only in (("takeBackup", True), ("pauseQueue", False)):  # both are dropped
         too_large = AuditNote(AuditRetention(60_000, 1), job=1, admins_only=admins_only)

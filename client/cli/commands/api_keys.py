@@ -41,7 +41,8 @@ def _parse_expiry(ctx: click.Context, param: click.Parameter, text: str | None) 
 @option("--name", "Identifies the key in lists and events.", required=True)
 @repeatable(
     "--role",
-    "What the key may do: submit jobs, work on them, read, operate queues, or everything.",
+    "What the key may do: submit jobs, work on them, read, operate queues, take backups, or "
+    "everything.",
     ApiKeyRole,
     to="roles",
     required=True,

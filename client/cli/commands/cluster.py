@@ -1,11 +1,9 @@
-"""`timeball cluster`: cluster status, snapshots, backups and log-time repair."""
+"""`timeball cluster`: cluster status, snapshots and log-time repair."""
 
 from __future__ import annotations
 
 import dataclasses
-import sys
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import click
@@ -15,9 +13,9 @@ from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.cli import health, output
-from timeball.client.cli.commands import members
+from timeball.client.cli.commands import backup, members
 from timeball.client.cli.context import CliContext, with_client, with_reading_client
-from timeball.client.cli.options import flag, option
+from timeball.client.cli.options import flag
 from timeball.client.messages import ArchiveView, ClusterView, NodeView, QueueDetails, QueueView
 from timeball.client.runtime.logs import printable
 
@@ -25,7 +23,6 @@ MAX_QUEUES = 100_000
 
 
 _digest_option = flag("--digest", "Also show a hash of the node's state, to compare replicas.")
-_BAR_STEPS = 1_000
 
 
 @click.group(invoke_without_command=True)
@@ -106,7 +103,7 @@ def _leader_counts(
     return {queue.name: queue for queue in queues if queue.ready is not None}
 
 
-for command in members.COMMANDS:
+for command in (*members.COMMANDS, *backup.COMMANDS):
     cluster.add_command(command)
 
 
@@ -119,56 +116,6 @@ def snapshot(cli: CliContext) -> None:
     """
     begun = cli.call(Client.take_snapshot)
     cli.show(begun, lambda _: f"node {begun.node} started a snapshot at log index {begun.index}")
-
-
-@cluster.command()
-@click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
-@flag("--force", "Replace FILE if it exists.")
-@option(
-    "--archive/--no-archive",
-    "Include the archive: older dead letters, results and statistics. Default: if the node "
-    "keeps one.",
-    default=None,
-)
-@with_client
-def backup(cli: CliContext, /, file: Path, force: bool, archive: bool | None) -> None:
-    """Save all jobs, schedules, history, queue settings and API keys to FILE.
-
-    The cluster keeps running. The backup contains every write acknowledged before the command
-    started. FILE appears only when it is complete and verified, and only its owner can read it.
-    Needs an admin key if authentication is on. --timeout-ms limits the search for a node, not the
-    download. Use `timeball restore` to start a new cluster from FILE.
-    """
-    if str(file) == "-":
-        raise click.BadParameter("standard output is not supported; name a file", param_hint="FILE")
-    hidden = not sys.stderr.isatty()
-    try:
-        with click.progressbar(
-            length=_BAR_STEPS, label="backing up", file=sys.stderr, hidden=hidden
-        ) as bar:
-
-            def show(done: int, total: int) -> None:
-                bar.update((_BAR_STEPS * done // total if total else _BAR_STEPS) - bar.pos)
-
-            info = cli.call(
-                lambda client: client.backup(file, overwrite=force, progress=show, archive=archive)
-            )
-    except FileExistsError as error:
-        raise click.ClickException(f"{file} exists; pass --force to replace it") from error
-    except OSError as error:
-        raise click.ClickException(f"cannot write {file}: {error.strerror or error}") from error
-    if archive is None and not info.archive:
-        output.warn(
-            f"node {info.node} keeps no archive, so the backup has only the dead letters "
-            "and results that are in memory."
-        )
-    cli.show(
-        info,
-        lambda _: (
-            f"saved {info.jobs:,} jobs to {file} ({file.stat().st_size:,} bytes, verified), "
-            f"from node {info.node} at log index {info.index}"
-        ),
-    )
 
 
 @cluster.command()
@@ -216,6 +163,12 @@ def _memory_text(view: ClusterView) -> str | None:
     return f"{text}; {view.memory_warning}" if view.memory_warning else text
 
 
+def _backup_text(view: ClusterView) -> str | None:
+    if (age_ms := view.last_backup_age_ms) is UNSET:
+        return None
+    return "none recorded" if age_ms is None else f"{timedelta(seconds=age_ms // 1000)} ago"
+
+
 def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     core = f", {view.core} core" if view.core else ""
     head = output.key_values(
@@ -231,6 +184,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
         ("totals", view.totals),
         ("archive", view.archive and _archive_text(view.archive)),
         ("memory", _memory_text(view)),
+        ("last backup", _backup_text(view)),
         ("attention", view.obstacle),
         ("clocks", view.clock_warning),
         ("warning", view.security_warning),

@@ -25,6 +25,7 @@ class Permission:
 PUBLIC = Permission(())
 """No key is needed."""
 ANY_KEY = Permission(get_args(ApiKeyRole))
+ANY_BUT_BACKUP = Permission(tuple(role for role in ANY_KEY.roles if role != "backup"))
 SUBMIT = Permission(("submit", "admin"))
 WORK = Permission(("work", "admin"))
 WORK_OR_SUBMIT = Permission(("submit", "work", "admin"))
@@ -37,6 +38,7 @@ OPERATE_OR_SUBMIT = Permission(("submit", "operate", "admin"))
 """For pausing, cancelling and continuing, which a submitter does to its own jobs."""
 ADMIN = Permission(("admin",))
 READ_CLUSTER = Permission(("read", "operate", "admin"), cluster_wide=True)
+BACKUP = Permission(("backup", "admin"), cluster_wide=True)
 ADMIN_CLUSTER = Permission(("admin",), cluster_wide=True)
 
 

@@ -19,6 +19,7 @@ from timeball.client.errors import TimeballError
 from timeball.cluster.api.auth.permissions import (
     ADMIN,
     ADMIN_CLUSTER,
+    BACKUP,
     OPERATE,
     PUBLIC,
     WORK,
@@ -162,8 +163,9 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     @property
     def is_admin_action(self) -> bool:
-        """Whether it changes something that only the roles operate and admin may change."""
-        return self.method != "GET" and self.permission.roles in (OPERATE.roles, ADMIN.roles)
+        """Whether it changes something that only the roles operate, backup and admin may change."""
+        privileged = (OPERATE.roles, BACKUP.roles, ADMIN.roles)
+        return self.method != "GET" and self.permission.roles in privileged
 
     @property
     def audit_rule(self) -> AuditRule | None:
@@ -174,7 +176,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             self.id,
             operators_only=self.audit == "operators",
             people_only=self.audit == "people" or self.permission is WORK,
-            admins_only=self.permission is ADMIN_CLUSTER,
+            admins_only=self.permission in (ADMIN_CLUSTER, BACKUP),
             emits_event=self.is_admin_action or self.audit == "operators",
             has_body=self.body is not None,
         )

@@ -46,6 +46,8 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
         services.require_level(feature_levels.NAMED_LIMITS, "giving limits to an API key")
     if "operate" in body.roles:
         services.require_level(feature_levels.OPERATE_ROLE, "the role operate")
+    if "backup" in body.roles:
+        services.require_level(feature_levels.BACKUP_ROLE, "the role backup")
     secret = generate_key() if body.sha256 is None else None
     digest = _parse_digest(body.sha256 or "") if secret is None else key_digest(secret)
     write = Write(call, ApiKeyChanged)

@@ -206,7 +206,7 @@ def _render(entry: AuditEntry) -> messages.AuditEntry:
 @endpoints.post(
     "/v1/audit",
     summary="Record a backup or snapshot that a follower serves; nodes send this themselves",
-    permission=permissions.ADMIN_CLUSTER,
+    permission=permissions.BACKUP,
     body=messages.NodeAction,
     replies={200: Reply(messages.ActionRecorded, "The entry is committed.")},
     problems=(Conflict,),
@@ -214,6 +214,8 @@ def _render(entry: AuditEntry) -> messages.AuditEntry:
 async def record_node_action(call: ApiCall) -> messages.ActionRecorded:
     services = call.services
     body: messages.NodeAction = call.body()
+    if body.action != "takeBackup":
+        call.require(permissions.ADMIN_CLUSTER)
     services.require_level(feature_levels.AUDIT_LOG, "the audit log")
     rule = AuditRule(body.action, admins_only=True, emits_event=True)
     call.auditor = Auditor(rule, services, call.request)

@@ -1,4 +1,4 @@
-"""The backup endpoint: streams a consistent copy of the replicated state from any node."""
+"""The backup endpoints: any node streams a consistent copy, and the client confirms storing it."""
 
 from __future__ import annotations
 
@@ -8,18 +8,26 @@ from collections.abc import AsyncGenerator
 from contextlib import closing
 
 from timeball.client.errors import Conflict, NotCaughtUp, Overloaded, Unavailable
-from timeball.client.messages.backup import ARCHIVE, BACKUP_MEDIA_TYPE, BackupEncoder
+from timeball.client.messages.backup import (
+    ARCHIVE,
+    BACKUP_MEDIA_TYPE,
+    BackupConfirmed,
+    BackupEncoder,
+)
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
 from timeball.cluster.api.encoding.handler_results import APPLIED_INDEX
 from timeball.cluster.api.errors.problems import RETRY_MS
-from timeball.cluster.api.writes.admin import record_on_any_node
+from timeball.cluster.api.writes.admin import Write, record_on_any_node
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.backup.archive import archive_frames
 from timeball.cluster.backup.export import StateReplaced, export_state
 from timeball.cluster.http.messages import Response, Stream, StreamBroken
 from timeball.cluster.services.node import Services
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import ConfirmBackup
+from timeball.cluster.wire.timestamps import render_timestamp
 
 _log = logging.getLogger(__name__)
 
@@ -36,7 +44,7 @@ PAUSE_FACTOR = 3
     "/v1/cluster/backup",
     summary="Download a backup that contains every acknowledged write",
     kind="plain",
-    permission=permissions.ADMIN_CLUSTER,
+    permission=permissions.BACKUP,
     audit="always",
     parameters=(boolean("archive", "Include this node's archive. Default: if it keeps one."),),
     replies={200: Reply(None, "The backup file.", media_type=BACKUP_MEDIA_TYPE)},
@@ -60,6 +68,19 @@ async def take_backup(call: ApiCall) -> Response:
         _parts(services, with_archive), lambda: _log.warning("backup aborted: the client stalled")
     )
     return Response(200, content_type=BACKUP_MEDIA_TYPE, headers=headers, stream=stream)
+
+
+@endpoints.post(
+    "/v1/cluster/backup/confirm",
+    summary="Record that a whole backup has just been stored",
+    permission=permissions.BACKUP,
+    idempotent=True,
+    replies={200: Reply(BackupConfirmed, "The age of the last backup counts from now.")},
+    problems=(Conflict,),
+)
+async def confirm_backup(call: ApiCall) -> BackupConfirmed:
+    call.services.require_level(feature_levels.CONFIRMED_BACKUPS, "confirming a backup")
+    return BackupConfirmed(render_timestamp(await Write(call, int).propose(ConfirmBackup())))
 
 
 def _require_whole_archive(services: Services) -> None:

@@ -42,7 +42,7 @@ MAX_QUEUES_SHOWN = 1_000
 @endpoints.get(
     "/v1/cluster",
     summary="Get the cluster's status as this node sees it",
-    permission=permissions.ANY_KEY,
+    permission=permissions.ANY_BUT_BACKUP,
     parameters=(
         boolean(
             "digest",
@@ -117,7 +117,13 @@ def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.Cluste
         membership_warnings=services.roster.warnings(),
         config_warning=services.roster.config_warning(),
         problems=tuple(services.roster.health.problems()) if whole else (),
+        last_backup_age_ms=_backup_age_ms(services) if whole else msgspec.UNSET,
     )
+
+
+def _backup_age_ms(services: Services) -> int | None:
+    last_ms = services.state.last_backup_ms
+    return max(0, services.now_ms() - last_ms) if last_ms else None
 
 
 def _memory_problem(services: Services) -> str | None:

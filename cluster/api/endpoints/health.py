@@ -78,7 +78,7 @@ async def get_metrics(call: ApiCall) -> Response:
 @endpoints.get(
     "/v1/openapi.json",
     summary="Get this OpenAPI document",
-    permission=permissions.ANY_KEY,
+    permission=permissions.ANY_BUT_BACKUP,
     kind="plain",
     replies={200: Reply(None, "The OpenAPI 3.1 document.", media_type="application/json")},
 )

@@ -39,7 +39,7 @@ _MAX_LISTED_IDS = 16
     summary="Get the cluster's id and time, by which clients name objects in their store",
     kind="local",
     prefers_leader=True,  # only the leader knows whether a member's release is too old
-    permission=permissions.ANY_KEY,
+    permission=permissions.ANY_BUT_BACKUP,
     replies={200: Reply(messages.StoreInfo, "The id and the time.")},
     problems=(Conflict, Unavailable),
 )

@@ -7,7 +7,7 @@ from functools import lru_cache
 
 import msgspec
 
-ROLES = ("submit", "work", "read", "operate", "admin")
+ROLES = ("submit", "work", "read", "operate", "backup", "admin")
 DIGEST_BYTES = 32
 
 Scope = tuple[str, ...]

@@ -166,3 +166,6 @@ BOUNDED_AUDIT_LOG: Final = 17  # its summaries count only up to its part of the 
 DRAINING_FOLLOW_UPS: Final = 17  # a draining queue takes the follow-ups of its own jobs
 
 COMPACTION: Final = 18  # and a queue's retention in memory
+
+BACKUP_ROLE: Final = 18  # an API key may have it
+CONFIRMED_BACKUPS: Final = 18  # the state has the time of the last one

@@ -559,6 +559,10 @@ class CreateApiKey(AdminOperation, frozen=True, tag=27):
 
     key: ApiKey
 
+    def required_level(self) -> int:
+        """Return a higher level for a role that older releases would reject."""
+        return feature_levels.BACKUP_ROLE if "backup" in self.key.roles else self.LEVEL
+
 
 class RevokeApiKey(AdminOperation, frozen=True, tag=28):
     """Revoke the API key with this name. Result: `ApiKeyChanged`."""
@@ -1265,6 +1269,12 @@ class RecordVersion(Operation, frozen=True, tag=165):
     variants: Sequence[Variant] = ()
     replaced: Sequence[Variant] = ()
     make_latest: bool = False
+
+
+class ConfirmBackup(AdminOperation, frozen=True, tag=196):
+    """Record that a whole backup has just been stored. Result: the log time."""
+
+    LEVEL = feature_levels.CONFIRMED_BACKUPS
 
 
 class ExpireHistory(Operation, frozen=True, tag=203):

@@ -391,6 +391,12 @@ class Recorder:
         for operation in (*chosen, operations.ResetStores(), *reversed(chosen)):
             self.apply(self.entries[-1][0] + 1, [operation])
 
+    def record_backups(self) -> None:
+        """Append entries that create a key for backups, and confirm two."""
+        key = CreateApiKey(ApiKey("backups", b"b" * 32, ("backup",)))
+        for operation in (key, operations.ConfirmBackup(), operations.ConfirmBackup()):
+            self.apply(self.entries[-1][0] + 1, [operation])
+
     def record_declared_tasks(self, count: int) -> None:
         """Append entries that declare, move and remove tasks, some based on outdated state."""
         rng = self.rng
@@ -1225,6 +1231,7 @@ def main() -> None:
     recorder.record_audit_log(60)
     recorder.record_kept_arguments()
     recorder.record_compaction()
+    recorder.record_backups()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

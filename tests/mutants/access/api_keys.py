@@ -279,6 +279,14 @@ RULES = (
         ["test_a_key_cannot_come_from_a_special_attribute"],
     ),
     Mutant(
+        "backup-key-records-snapshots",
+        "A key for backups adds no other action to the audit log.",
+        f"{AUDIT_ENDPOINTS}::record_node_action",
+        'body.action != "takeBackup"',
+        "False",
+        ["test_backup_key_is_audited_on_a_follower_and_records_no_other_action"],
+    ),
+    Mutant(
         "audit-entries-of-admins",
         "Only an admin sees the entries about keys, members and backups.",
         f"{AUDIT_ENDPOINTS}::_visible",

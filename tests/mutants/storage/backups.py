@@ -50,6 +50,14 @@ RULES = (
         ["test_failed_backup_download_keeps_the_previous_file"],
     ),
     Mutant(
+        "backup-to-a-stream-starts-again",
+        "A stream gets at most one download.",
+        "client/api/backup.py::BackupCalls.backup",
+        "not isinstance(path, str | os.PathLike)",
+        "False",
+        ["test_backup_to_a_stream_is_not_started_again_after_it_broke_off"],
+    ),
+    Mutant(
         "restore-skips-no-indexes",
         "Ids and tokens after a restore exceed those of the old cluster.",
         f"{RESTORE}::fence_old_cluster",

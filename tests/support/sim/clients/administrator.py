@@ -17,6 +17,7 @@ from typing import Any
 from support.sim.clients.base import ADMINISTERED, BULK_QUEUES, Client, Environment
 from timeball.client import messages
 from timeball.cluster.background.bulk_runner import STEP_EXECUTIONS
+from timeball.cluster.state.schema.feature_levels import CONFIRMED_BACKUPS
 
 DAY_MS = 86_400_000
 DEAD_LETTERS = 8
@@ -48,7 +49,7 @@ class Administrator(Client):
         self.process.start(self._administer())
 
     def _scenarios(self) -> list[Any]:
-        return [self._job, self._dead_letters, self._queue, self._worker]
+        return [self._job, self._dead_letters, self._queue, self._worker, self._backup]
 
     async def _administer(self) -> None:
         try:
@@ -224,6 +225,14 @@ class Administrator(Client):
             await self._send("POST", f"{path}/{verb}", messages.WorkerDetails)
             worker = await self._read(path, messages.WorkerDetails)
             expect(verb, worker.instruction, instruction)
+
+    async def _backup(self) -> None:
+        if (
+            await self._read("/v1/cluster", messages.ClusterView)
+        ).feature_level >= CONFIRMED_BACKUPS:
+            await self._send("POST", "/v1/cluster/backup/confirm", messages.BackupConfirmed)
+            view = await self._read("/v1/cluster", messages.ClusterView)
+            expect("a backup is recorded", isinstance(view.last_backup_age_ms, int), True)
 
 
 class BulkAdministrator(Administrator):

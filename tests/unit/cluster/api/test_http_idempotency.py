@@ -138,6 +138,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         *("/v1/tasks", "/v1/tasks/{task}/jobs"),  # like other declarations, and other creates
         "/v1/versions/move",  # a repeat moves what is left
         "/v1/audit",  # a node sends it once for each backup or snapshot
+        "/v1/cluster/backup/confirm",  # a receipt; see test_auth_every_endpoint
         "/v1/store/uses",  # a repeat finds them recorded; a reset has a receipt
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
         *("/v1/schedules/declare", "/v1/queues"),  # a repeat finds its declarations in effect

@@ -3,6 +3,7 @@
 import asyncio
 import stat
 from contextlib import asynccontextmanager
+from io import BytesIO
 
 import pytest
 
@@ -84,3 +85,12 @@ async def test_backup_from_a_node_of_an_earlier_release_fails_with_an_explanatio
         with pytest.raises(NotFound, match="upgrade that node"):
             await client.backup(tmp_path / "backup")
     assert not list(tmp_path.iterdir())
+
+
+async def test_backup_to_a_stream_is_not_started_again_after_it_broke_off(backup):
+    stream = BytesIO()
+    responses = response(backup[:-5], complete=False), response(backup)
+    async with node(*responses) as url, Client(url) as client:
+        with pytest.raises(Unavailable, match="interrupted"):
+            await client.backup(stream)
+    assert backup[:-5].startswith(stream.getvalue())

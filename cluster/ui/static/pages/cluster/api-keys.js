@@ -19,6 +19,7 @@ const ROLES = {
   submit: "submit: create, change and cancel jobs",
   work: "work: claim executions and report on them",
   operate: "operate: read, pause, replay, cancel and run bulk actions",
+  backup: "backup: download backups, which contain all data",
   admin: "admin: everything",
 };
 

@@ -21,7 +21,7 @@ from support.raft_harness import virtual
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
 
-ROLES = ("submit", "work", "read", "operate", "admin")
+ROLES = ("submit", "work", "read", "operate", "backup", "admin")
 PUBLIC = {"getHealth", "getReadiness", "getInstance"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
@@ -45,6 +45,7 @@ GRANTED = {
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
     "|getReply|readStream|(preview|list|get)Bulk|listNotificationRules|listMembers"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
+    "backup": "(take|confirm)Backup|recordNodeAction|getIdentity",
     "admin": ".*",
 }
 """The operation ids that each role may call, as the security guide states them."""

@@ -1,0 +1,144 @@
+"""`timeball cluster backup` and `timeball cluster confirm-backup`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import IO
+
+import click
+
+from timeball.client.api.client import Client
+from timeball.client.cli import output
+from timeball.client.cli.context import CliContext, format_error, with_client
+from timeball.client.cli.options import flag, option
+from timeball.client.compatibility.older_servers import lacks_route
+from timeball.client.errors import Conflict, TimeballError
+from timeball.client.messages import BackupInfo
+from timeball.client.store.objects import find_object
+
+_BAR_STEPS = 1_000
+
+
+@click.command()
+@click.argument("file")
+@flag("--force", "Replace FILE if it exists.")
+@option(
+    "--archive/--no-archive",
+    "Include the archive: older dead letters, results and statistics. Default: if the node "
+    "keeps one.",
+    default=None,
+)
+@with_client
+def backup(cli: CliContext, /, file: str, force: bool, archive: bool | None) -> None:
+    """Save all jobs, schedules, history, queue settings and API keys to FILE.
+
+    FILE is a path, a URL such as s3://BUCKET/KEY, or - for standard output. If it ends with a
+    slash, the backup gets a new name there, which has the time.
+
+    The cluster keeps running. The backup contains every write acknowledged before the command
+    started. FILE appears only when it is complete and verified, and then counts as the cluster's
+    last backup. After a backup to standard output, run `timeball cluster confirm-backup` for that.
+
+    Needs the role backup or admin. --timeout-ms limits the search for a node, not the download. Use
+    `timeball restore` to start a new cluster from FILE.
+    """
+    if file == "-":
+        _to_standard_output(cli, archive)
+        return
+    try:
+        found = find_object(file)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="FILE") from None
+    name = file if found is None else found.name
+    options = file.removeprefix(name)
+    if name.endswith(("/", os.sep)) or (found is not None and not found.key):
+        name = f"{name.removesuffix('/')}/{_new_name()}"
+        force = True  # the name is new, and the credentials need no right to read
+    elif found is None and Path(name).is_dir():
+        detail = f"{name} is a directory; name a file, or add a slash for a new name in it"
+        raise click.BadParameter(detail, param_hint="FILE")
+    info = _save(cli, name + options, name, force, archive)
+    size = "" if found else f"{Path(name).stat().st_size:,} bytes, "
+    cli.show(
+        info, lambda _: f"saved {info.jobs:,} jobs to {name} ({size}verified), {_source(info)}"
+    )
+    cli.call(_confirm)
+
+
+@click.command("confirm-backup")
+@with_client
+def confirm_backup(cli: CliContext) -> None:
+    """Record that a backup from standard output is stored, so that it counts as the last one.
+
+    Run this only if every command of the pipeline has succeeded (`set -o pipefail`).
+    """
+    cli.run(Client.confirm_backup, lambda done: f"last backup: {done.last_backup_at}")
+
+
+COMMANDS = (backup, confirm_backup)
+
+
+def _new_name() -> str:
+    """Names sort by time. The random part separates clusters that share a directory."""
+    return f"timeball-{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{os.urandom(3).hex()}.backup"
+
+
+def _to_standard_output(cli: CliContext, archive: bool | None) -> None:
+    if sys.stdout.isatty():
+        raise click.UsageError("standard output is a terminal; redirect it, or name a file")
+    try:
+        info = _save(cli, sys.stdout.buffer, "standard output", False, archive)
+    except click.ClickException:
+        sys.stdout = sys.stderr  # or Python would try to flush it again, and report that too
+        raise
+    text = (
+        f"wrote {info.jobs:,} jobs to standard output (verified), {_source(info)}\n"
+        "It counts as the last backup once you run `timeball cluster confirm-backup`."
+    )
+    output.note(output.as_json(info) if cli.as_json else text)
+
+
+def _save(
+    cli: CliContext, target: str | IO[bytes], name: str, force: bool, archive: bool | None
+) -> BackupInfo:
+    hidden = not sys.stderr.isatty()
+    with click.progressbar(
+        length=_BAR_STEPS, label="backing up", file=sys.stderr, hidden=hidden
+    ) as bar:
+
+        def show(done: int, total: int) -> None:
+            bar.update((_BAR_STEPS * done // total if total else _BAR_STEPS) - bar.pos)
+
+        try:
+            info = cli.call(
+                lambda client: client.backup(
+                    target, overwrite=force, progress=show, archive=archive
+                )
+            )
+        except FileExistsError as error:
+            raise click.ClickException(f"{name} exists; pass --force to replace it") from error
+        except OSError as error:
+            raise click.ClickException(f"cannot write {name}: {error.strerror or error}") from error
+    if archive is None and not info.archive:
+        output.warn(
+            f"node {info.node} keeps no archive, so the backup has only the dead letters "
+            "and results that are in memory."
+        )
+    return info
+
+
+async def _confirm(client: Client) -> None:
+    """The backup is stored, so nothing here fails the command."""
+    try:
+        await client.confirm_backup()
+    except TimeballError as error:
+        if lacks_route(error) or isinstance(error, Conflict):
+            return  # an older cluster keeps no record
+        output.warn(f"the backup is saved, but is not recorded as the last: {format_error(error)}")
+
+
+def _source(info: BackupInfo) -> str:
+    return f"from node {info.node} at log index {info.index}"
