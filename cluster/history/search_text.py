@@ -97,10 +97,15 @@ class ParsedSearch(NamedTuple):
 def parse_search(given: dict[str, str]) -> ParsedSearch:
     """Parse `PARAMETERS`. Raises InvalidRequest."""
     query, parameters, terms, loose = QueryString(given), QueryString(given), [], []
+    any_of: list[Term] = []
     for token in _tokens("q", query.text(Q)):
         if token.field in _FILTERS:
             if parameters.setdefault(token.field, token.value) != token.value:
                 raise InvalidRequest.at("q", f"`{token.field}` is given two different values")
+        elif token.field == "id" and "," in token.value:
+            if any_of:
+                raise InvalidRequest.at("q", "only one `id:` may have several ids")
+            any_of = [_field_term("id", one) for one in token.value.rstrip(",").split(",")]
         elif token.field:
             terms.append(_field_term(token.field, token.value))
         elif token.name:
@@ -124,7 +129,10 @@ def parse_search(given: dict[str, str]) -> ParsedSearch:
     terms += [_field_term(name, key) for name, key in keys.items() if key is not None]
     if any(parameter.name in query for parameter in PARAMETERS):
         parameters.setdefault("state", "any")
-    return ParsedSearch(parameters, _alternatives(terms, loose))
+    content = _alternatives(terms, loose)
+    if any_of:
+        content = tuple((one, *others) for one in any_of for others in content or [()])
+    return ParsedSearch(parameters, content)
 
 
 def suggest(text: str) -> str | None:

@@ -242,12 +242,24 @@ async def test_search_and_names_show_only_the_queues_of_the_key(history_nodes):
 
 
 @virtual
+async def test_a_list_of_ids_finds_any_of_them_in_every_state(history_nodes):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    ended = await nodes.run(4)
+    waiting = [(await client.create(queue="other", schedule=LATER)).execution_id for _ in range(2)]
+    query = f"id:{ended[0]},{ended[3]},{waiting[0].split('-')[0]}"
+    assert await found(client, query) == [waiting[0], ended[0], ended[3]]
+    assert await found(client, f"{query} mail") == [ended[0], ended[3]]
+
+
+@virtual
 async def test_invalid_query_is_explained(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
     for hint, query, filters in [
         ("two different values", "task:a", {"task": "b"}),
         ("for an argument, write id=", "id:abc", {}),
+        ("only one `id:`", "id:1,2 id:3,4", {}),
         ("needs a word", "error:-", {}),
         ("expected one of any", "state:failed", {}),
         ("more than 32 terms", "a " * 33, {}),

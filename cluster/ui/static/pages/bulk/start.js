@@ -60,6 +60,23 @@ export function bulkControls({ state, ...conditions }) {
     );
 }
 
+/**
+ * The buttons of the actions that fit at least one of these executions.
+ * @param {Api.FoundExecution[]} executions
+ */
+export function selectionControls(executions) {
+  const filter = { q: `id:${executions.map((one) => one.execution_id).join(",")}` };
+  return /** @type {Kind[]} */ (Object.keys(STATES))
+    .filter((kind) => executions.some((one) => STATES[kind]?.includes(one.state)))
+    .map((kind) =>
+      dialogButton(
+        `${KINDS[kind].name}…`,
+        "",
+        () => html`<${BulkDialog} action=${kind} filter=${filter} selected />`,
+      ),
+    );
+}
+
 /** @param {string} queue */
 export function emptyQueueButton(queue) {
   const dialog = () => html`<${BulkDialog} action="empty" filter=${{ queue }} />`;
@@ -127,18 +144,19 @@ function usePreview(selection, attempt) {
 /**
  * @param {Kind} action
  * @param {Api.BulkPreview | undefined} counts
+ * @param {boolean} [selected]
  */
-function previewText(action, counts) {
+function previewText(action, counts, selected) {
   if (!counts) return html`<p class="muted">Counting…</p>`;
   if (counts.cursor) return html`<p class="muted">Counting… ${count(counts.matched)} so far.</p>`;
   if (!counts.matched) return html`<p><strong>Nothing matches.</strong></p>`;
   return html`<p><strong>${count(counts.matched)} matched, ${count(counts.changed)} will be ${KINDS[action].done}.</strong></p>
     ${exceptions(counts)}
-    ${counts.changed > 0 && html`<p class="muted">Jobs that are submitted before you confirm are included; later ones are not.</p>`}`;
+    ${counts.changed > 0 && !selected && html`<p class="muted">Jobs that are submitted before you confirm are included; later ones are not.</p>`}`;
 }
 
-/** @param {Selection} props */
-function BulkDialog({ action, filter }) {
+/** @param {Selection & {selected?: boolean}} props `selected`: the filter lists rows by their ids. */
+function BulkDialog({ action, filter, selected }) {
   const [target, setTarget] = useState("");
   const [force, setForce] = useState(false);
   const [attempt, setAttempt] = useState(0);
@@ -161,13 +179,16 @@ function BulkDialog({ action, filter }) {
   const again = html`<button type="button" onClick=${() => setAttempt(attempt + 1)}>Count again</button>`;
   return formDialog(
     {
-      title: action === "empty" ? `Empty queue ${filter.queue}?` : `${phrase("all matches")}?`,
+      title:
+        action === "empty"
+          ? `Empty queue ${filter.queue}?`
+          : `${phrase(selected ? "the selected rows" : "all matches")}?`,
       confirm: phrase(amount),
       danger,
       submit: counts?.changed && !counts.cursor ? submit : undefined,
     },
     html`<p>${EFFECTS[action]}</p>
-      ${action !== "empty" && html`<p>${filterTags(filter)}</p>`}
+      ${action !== "empty" && !selected && html`<p>${filterTags(filter)}</p>`}
       ${moves && nameField("To queue", "to_queue", "", "queues", { onText: setTarget })}
       ${
         action === "cancel" &&
@@ -181,7 +202,7 @@ function BulkDialog({ action, filter }) {
             ? html`<p class="muted">Enter a queue to count the matches.</p>`
             : problem
               ? [notice("bad", problem), html`<div>${again}</div>`]
-              : previewText(action, counts)
+              : previewText(action, counts, selected)
         }
       </div>`,
   );

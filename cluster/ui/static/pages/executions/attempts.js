@@ -2,15 +2,16 @@
 
 import { facts } from "../../components/layout.js";
 import { reportedProgress } from "../../components/progress.js";
+import { timeline, WAITING } from "../../components/timeline.js";
 import { badge, codeBlock, timestamp, toneOf } from "../../components/values.js";
 import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { href } from "../../lib/router.js";
-import { dateTime, now, toMs } from "../../lib/time.js";
+import { now, toMs } from "../../lib/time.js";
 import { attemptMs, attemptsBegun, errorText } from "./results.js";
 
 /** @param {Api.AttemptView} lease */
-function nameOf({ number, attempt, resumption }) {
+export function nameOf({ number, attempt, resumption }) {
   return resumption ? `Resumption ${resumption}` : `Attempt ${attempt || number}`;
 }
 
@@ -34,30 +35,15 @@ export function attemptSummary(execution) {
 export function attemptTimeline({ attempts, nominal_at }) {
   const endOf = (/** @type {Api.AttemptView} */ attempt) => toMs(attempt.finished_at ?? now());
   const startMs = Math.min(toMs(nominal_at), toMs(attempts[0].claimed_at));
-  const endMs = Math.max(startMs + 1, ...attempts.map(endOf));
-  /** @type {(tone: string, fromMs: number, untilMs: number) => unknown} */
-  const bar = (tone, fromMs, untilMs) => {
-    const percent = (/** @type {number} */ ms) => `${(100 * Math.max(ms, 0)) / (endMs - startMs)}%`;
-    return html`<i class=${tone} style=${{ left: percent(fromMs - startMs), width: percent(untilMs - fromMs) }}></i>`;
-  };
   const rows = attempts.map((attempt, place) => {
     const claimedMs = toMs(attempt.claimed_at);
-    return html`<span class="name">${nameOf(attempt)}</span>
-      <div class="track">
-        ${bar("neutral faint", place ? endOf(attempts[place - 1]) : startMs, claimedMs)}
-        ${bar(toneOf(attempt.outcome), claimedMs, endOf(attempt))}
-      </div>`;
+    const bars = [
+      { tone: WAITING, fromMs: place ? endOf(attempts[place - 1]) : startMs, untilMs: claimedMs },
+      { tone: toneOf(attempt.outcome), fromMs: claimedMs, untilMs: endOf(attempt) },
+    ];
+    return { name: nameOf(attempt), bars };
   });
-  const span = duration(endMs - startMs);
-  return html`<div class="timeline" role="img" aria-label="Timeline of the attempts over ${span}">
-    ${rows}
-    <span></span>
-    <div class="axis ends">
-      <span>${dateTime(startMs).slice(11)}</span>
-      <span>${span}; waiting is grey</span>
-      <span>${dateTime(endMs).slice(11)}</span>
-    </div>
-  </div>`;
+  return timeline("attempts", rows);
 }
 
 /**

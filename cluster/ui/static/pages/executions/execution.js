@@ -18,6 +18,7 @@ import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptSummary, attemptTimeline } from "./attempts.js";
 import { Checkpoints, UnreadMessages } from "./checkpoints.js";
 import { executionControls } from "./controls.js";
+import { StepTimeline } from "./step-timeline.js";
 import { Streams } from "./streams.js";
 import { shownState, waitList } from "./waits.js";
 
@@ -64,11 +65,12 @@ function details(execution, job) {
     ${execution.paused && notice("warning", pausing(execution.paused, waits))}
     ${!finished_at && html`<${Waiting} execution=${execution} waits=${waits} />`}
     <div class="card body">${summary(execution, job.data)}</div>
+    ${checkpoints > 0 && html`<${StepTimeline} key="timeline ${id}" execution=${execution} />`}
     ${execution.streams && html`<${Streams} key="streams ${id}" execution=${execution} />`}
     ${checkpoints + internal_records > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
     ${unread_messages > 0 && html`<${UnreadMessages} key="messages ${id}" execution=${execution} />`}
     <${Card} title=${attempts.some((one) => one.resumption) ? "Attempts and resumptions" : "Attempts"}>
-      ${attempts.length ? html`<div class="body">${attemptTimeline(execution)}</div>` : empty("No attempt has started")}
+      ${attempts.length ? !checkpoints && html`<div class="body">${attemptTimeline(execution)}</div>` : empty("No attempt has started")}
       ${attempts.toReversed().map((attempt, place) => attemptDetails(attempt, place === 0))}
     <//>
     <div class="columns">

@@ -10,6 +10,7 @@ import { hrefWith } from "../../lib/router.js";
 import { dateTime } from "../../lib/time.js";
 import { useLayoutEffect, useRef, useState } from "../../vendor/preact-hooks.js";
 import { executionTable } from "./results.js";
+import { useSelection } from "./selection.js";
 
 /** @import {Query} from "../../lib/api.js" */
 /** @import {View} from "../../lib/html.js" */
@@ -106,13 +107,14 @@ export function Matches({ title, query, help, controls }) {
   const { polled, busy, error, full, more } = useSearch(query);
   const page = polled.data;
   const rows = page?.executions ?? [];
+  const { checkbox, bar, isEmpty = true } = useSelection(rows);
   const amount = page?.cursor
     ? `${plural(rows.length, "execution")} so far`
     : plural(rows.length, "execution");
   const aside =
     page &&
     html`<span class="muted" role="status">${amount}</span>
-      ${(rows.length > 0 || page.cursor) && controls}
+      ${(rows.length > 0 || page.cursor) && isEmpty && controls}
       ${rows.length > 0 && html`<button type="button" title="Download the rows below as JSON lines" onClick=${() => downloadLines(rows, "executions.jsonl")}>Export</button>`}`;
   /** @param {Api.SearchPage} page */
   const unfinished = (page) => html`<div class="pager reach" aria-busy=${busy}>
@@ -128,7 +130,7 @@ export function Matches({ title, query, help, controls }) {
     <${Card} title=${title} aside=${aside}>
       ${loaded(polled, (page) => [
         rows.length > 0
-          ? executionTable("Executions", rows)
+          ? [bar, executionTable("Executions", rows, checkbox)]
           : page.cursor
             ? empty("No match so far", suggestion(page))
             : empty("No executions match", [suggestion(page), help]),

@@ -52,12 +52,20 @@ function content({ summary, state, attempts, reason, waiting_for }) {
 /**
  * @param {string} label
  * @param {Api.FoundExecution[]} executions
+ * @param {(execution: Api.FoundExecution) => unknown} [checkbox] Selects a row.
  */
-export function executionTable(label, executions) {
+export function executionTable(label, executions, checkbox) {
   const finished = executions.filter((one) => one.finished_at).length;
   const time = finished === executions.length ? "Finished" : finished ? "Finished or due" : "Due";
   return table(label, executions, (one) => one.execution_id, [
-    { title: "Execution", kind: "execution", cell: identity },
+    {
+      title: "Execution",
+      kind: "execution",
+      cell: (one) =>
+        checkbox
+          ? html`<div class="selectable">${checkbox(one)}<div>${identity(one)}</div></div>`
+          : identity(one),
+    },
     { title: "State", cell: (one) => badge(shownState(one)) },
     { title: "Arguments and error", kind: "fill below content", cell: content },
     {

@@ -14,6 +14,7 @@ import { useState } from "../../vendor/preact-hooks.js";
 import { RunningActions } from "../bulk/actions.js";
 import { bulkControls } from "../bulk/start.js";
 import { runTaskDialog } from "../tasks/new-job.js";
+import { StateCounts } from "./counts.js";
 import { Matches } from "./matches.js";
 
 /** @type {Record<"" | Exclude<Api.SearchState, "any">, string>} */
@@ -94,7 +95,7 @@ export function ExecutionsPage({ query }) {
     html`A value or a name must match as a whole.
       ${query.state && html` <a href=${hrefWith({ state: null })}>Search in any state</a>`}`;
   // With `q`, even an empty one, the node searches every state unless the text names one.
-  const search = filtered ? { q: "", ...filter } : {};
+  const search = { q: "", ...filter };
   return html`
     <${PageHeader} title="Executions">
       ${canSomewhere("submit") && dialogButton("Run a task", "", runTaskDialog)}
@@ -102,8 +103,9 @@ export function ExecutionsPage({ query }) {
     <div class="stack" onSubmit=${() => setSubmissions(submissions + 1)}>
       ${filterForm(fields, toParameters)}${syntax()}
     </div>
+    <${StateCounts} search=${filter} names=${STATES} />
     <${RunningActions} />
     ${workflow && notice("info", link("workflows", workflow, `Open workflow ${workflow}`))}
     <${Matches} key=${JSON.stringify([search, submissions])} query=${search} help=${help}
-      title=${filtered ? "Matches" : "Recently finished"} controls=${bulkControls(filter)} />`;
+      title=${filtered ? "Matches" : "Unfinished, then recently finished"} controls=${bulkControls(filter)} />`;
 }
