@@ -532,8 +532,23 @@ class ExecutionContext(DurableMethods, _WorkerSide):
 
     @property
     def scheduled_at(self) -> datetime:
-        """The scheduled time of this execution, in UTC; the same on every attempt."""
-        return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self.nominal_ms)
+        """The scheduled time of this execution, in UTC; the same on every attempt.
+
+        In a workflow that a run of a schedule started, each step gets the time of that run.
+        """
+        run_ms = self.delivery.scheduled_ms
+        return _utc(self.nominal_ms if run_ms is None else run_ms)
+
+    @property
+    def previous_success_at(self) -> datetime | None:
+        """The `scheduled_at` of the schedule's latest earlier run that succeeded, or None.
+
+        It is fixed when this run begins, so it is the same on every attempt and after a replay.
+        A run that covers the period from it to `scheduled_at` leaves no gap after a run that was
+        skipped, was missed or has failed. It is None for a job that is no run of a schedule.
+        """
+        previous_ms = self.delivery.previous_success_ms
+        return None if previous_ms is None else _utc(previous_ms)
 
     @property
     def scheduled_at_local(self) -> datetime:
@@ -602,3 +617,7 @@ def mark_sensitive(
     context.notes[MASKER_NOTE] = Masker(
         {*names, *names_in(payload)}, arguments_in(payload), decoded
     )
+
+
+def _utc(time_ms: int) -> datetime:
+    return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)

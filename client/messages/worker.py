@@ -87,6 +87,12 @@ class Delivery(Answer, frozen=True, omit_defaults=True):
     those may share a call."""
     time_zone: str = ""
     """The zone of the first cron rule in the job's schedule, if it has one."""
+    previous_success_ms: int | None = None
+    """The nominal time of the schedule's latest earlier run that had succeeded when this run began.
+    It is the same on every attempt."""
+    scheduled_ms: int | None = None
+    """For a step of a workflow that a run of a schedule started: the nominal time of that run. The
+    two fields above are then those of the run too."""
 
 
 Instruction = Literal["quiet", "terminate"]

@@ -171,7 +171,9 @@ class InlineNode:
 
     async def next_due_ms(self) -> int | None:
         """Return when a job that could run is due next, also a recurring one, or a deadline."""
-        times = list(map(self._node.free_at_ms, self._runnable(self._node.scheduled())))
+        scheduled = self._node.scheduled()
+        workflows = [each for each in scheduled if each.job.options.workflow is not None]
+        times = list(map(self._node.free_at_ms, [*self._runnable(scheduled), *workflows]))
         times.append(await self.next_deadline_ms())
         return min((ms for ms in times if self.cluster.now_ms < ms < MAX_INSTANT_MS), default=None)
 

@@ -45,6 +45,7 @@ _RECURRENCE: Final = JobRecord.__struct_fields__.index("recurrence")
 _HISTORY: Final = RecurrenceRecord.__struct_fields__.index("history")
 _ASKED: Final = RecurrenceRecord.__struct_fields__.index("asked")
 _BEGUN: Final = RecurrenceRecord.__struct_fields__.index("begun")
+_SUCCESSES: Final = RecurrenceRecord.__struct_fields__.index("successes")
 _FAILURES: Final = (Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _SUCCEEDED: Final = Outcome.SUCCEEDED
 _STEP_ENDED: Final = EventKind.WORKFLOW_STEP_ENDED
@@ -299,9 +300,10 @@ def _for_one_run(fields: tuple[Any, ...], nominal_ms: int, details: RunDetails) 
     """Remove from a recurring job's fields what concerns its other runs."""
     recurrence = list(fields[_RECURRENCE])
     recurrence[_HISTORY] = ()
-    origin, definition = details
+    origin, definition, previous_ms = details
     recurrence[_ASKED] = {} if origin is None else {nominal_ms: origin}
     recurrence[_BEGUN] = {} if definition is None else {nominal_ms: definition}
+    recurrence[_SUCCESSES:] = () if previous_ms is None else ((), {nominal_ms: previous_ms})
     return (*fields[:_RECURRENCE], recurrence, *fields[_RECURRENCE + 1 :])
 
 

@@ -90,8 +90,11 @@ NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
     ExecutionTable="pause places waiting_for",
-    Recurrence="live history asked begun size",
-    Workflow="agenda dropping scope schedule_queue queues edges size usage memory_bytes",
+    Recurrence="live history asked begun successes previous size",
+    Workflow=(
+        "agenda dropping scope schedule_queue time_zone previous_success_ms queues edges size usage"
+        " memory_bytes"
+    ),
     Subgraph="causes failed jobs open open_steps unmet result_bytes",
     Graph="id users roots requirements size job_sizes usage",
     StepDefinition="job",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 
-from timeball.client import ExecutionContext, current_client
+from timeball.client import ExecutionContext, current_client, current_execution, task
 
 
 def pid(_context: ExecutionContext) -> int:
@@ -21,3 +21,9 @@ def current_settings(_) -> list[object]:
 def wait_for_the_cluster(context: ExecutionContext) -> None:
     context.sync_client.claim(queue="empty", worker="w", wait_ms=2_000)
     time.sleep(0.05)
+
+
+@task(run_in="process")
+def hours_covered() -> list[int | None]:
+    run = current_execution()
+    return [run.previous_success_at and run.previous_success_at.hour, run.scheduled_at.hour]

@@ -7,6 +7,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.api.views.durable import (
@@ -26,6 +28,7 @@ from timeball.cluster.http.messages import Format
 from timeball.cluster.state.indexes.deadlines import deadline_of
 from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.expiry import expires_ms
+from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import (
     Attempt,
     Execution,
@@ -38,10 +41,11 @@ from timeball.cluster.state.model.records import (
     retry_of,
     timeout_of,
 )
+from timeball.cluster.state.model.timetables import time_zone_of
 from timeball.cluster.state.model.workflows import Subgraph, workflow_id_of
 from timeball.cluster.state.schema.bounds import ATTEMPTS_KEPT
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
-from timeball.cluster.state.schema.definitions import AttemptError, Cron
+from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.wire.ids import (
     api_names,
     encode_execution_id,
@@ -195,20 +199,29 @@ def deliveries(
             None if table is None else delivered_table(execution, form, now_ms(), caller),
             batch,
             0 if batch is None else _batch_group(execution, groups),
-            "" if execution.job.recurrence is None else time_zone_of(execution),
         )
+        if step is not None or execution.job.recurrence is not None:
+            delivery = with_schedule(delivery, execution, step)
         rendered.append(delivery)
     return rendered
 
 
-def time_zone_of(execution: Execution) -> str:
-    """Return the field `time_zone` of a delivery."""
-    timetable = execution.job.timetable
-    if timetable is not None:
-        for rule in timetable.rules:
-            if isinstance(rule, Cron):
-                return rule.time_zone
-    return ""
+def with_schedule(
+    delivery: messages.Delivery, execution: Execution, step: tuple[Subgraph, int] | None
+) -> messages.Delivery:
+    """Add the fields that describe a run of a schedule, to the run itself or to its step."""
+    if step is None:
+        zone, previous_ms = time_zone_of(execution), previous_success_of(execution)
+        return replace(delivery, time_zone=zone, previous_success_ms=previous_ms)
+    workflow = step[0].workflow
+    if workflow.started_by is None or workflow.time_zone is None:
+        return delivery
+    return replace(
+        delivery,
+        time_zone=workflow.time_zone,
+        previous_success_ms=workflow.previous_success_ms,
+        scheduled_ms=workflow.started_by[1],
+    )
 
 
 def _batch_group(execution: Execution, groups: dict[object, int]) -> int:

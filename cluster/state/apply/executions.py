@@ -16,6 +16,7 @@ from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import EXPIRED, expires_by, expires_ms
+from timeball.cluster.state.model.previous_success import add_success, begin_run
 from timeball.cluster.state.model.records import (
     OVERDUE_REASONS,
     Execution,
@@ -35,6 +36,7 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Definition
 from timeball.cluster.state.schema.durable import Activity
+from timeball.cluster.state.schema.feature_levels import PREVIOUS_SUCCESS
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.state.schema.operations import SkipExpired
 from timeball.cluster.state.schema.results import ItemResult
@@ -118,6 +120,9 @@ def lease_execution(store: Store, execution: Execution, token: int) -> None:
     if job.options is not NO_OPTIONS:
         count_key(counts, job, 1)
         store.events.note_task(job)
+    recurrence = job.recurrence
+    if recurrence is not None and execution.tries is None and store.level >= PREVIOUS_SUCCESS:
+        begin_run(recurrence, execution)
     if execution.table is not None:
         tables.resume(store, execution)
         store.durable.keys.discard(execution)
@@ -251,12 +256,15 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
             recurrence.succeeded_ms, recurrence.failures = store.log_time_ms, 0
         elif has_failed(execution):
             recurrence.failures += 1
+    if execution.state is _SUCCEEDED and store.level >= PREVIOUS_SUCCESS:
+        add_success(recurrence, execution.nominal_ms)
     table, job = execution.table, execution.job
     if table is not None and table.checkpoints and store.level >= feature_levels.KEPT_ARGUMENTS:
         ran = Definition(job.version, job.payload, job.retry, job.priority, job.timeout_ms)
         recurrence.begun.setdefault(execution.nominal_ms, ran.with_keys_of(job.options))
     elif execution.state is not _DEAD:  # which may be replayed
         recurrence.begun.pop(execution.nominal_ms, None)
+        recurrence.previous.pop(execution.nominal_ms, None)
 
 
 def _touch_first_in_line(store: Store, job: Job, ended: Execution | None = None) -> None:

@@ -254,6 +254,7 @@ def _drop_execution(store: Store, execution: Execution) -> None:
         del executions[execution.nominal_ms]
         store.deleted_runs[execution] = run_details(execution)
         recurrence.begun.pop(execution.nominal_ms, None)
+        recurrence.previous.pop(execution.nominal_ms, None)
         if recurrence.asked.pop(execution.nominal_ms, Origin.TIMETABLE) is Origin.TIMETABLE:
             # A range could not tell whether a replayed run within it is one of those it counts.
             merge = state is not _DEAD or store.level < SEPARATE_DEAD_RUNS

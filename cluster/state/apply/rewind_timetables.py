@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.executions import withdraw
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.model.backoff import jitter_offset
+from timeball.cluster.state.model.previous_success import recall_successes
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -76,6 +77,8 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     ]
     recurrence.ran_early = _merged(recurrence.ran_early + ran)
     recurrence.planned_ms = recurrence.passed_ms = resume_ms
+    if recurrence.successes:
+        recall_successes(job)
     store.recharge_job(job)
     store.plan(job)
     store.touched.append(job)

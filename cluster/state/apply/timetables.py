@@ -29,6 +29,7 @@ from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
+from timeball.cluster.state.model.previous_success import recall_successes
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -449,6 +450,8 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
             _add_requested(store, job, recurrence, nominal_ms, Origin.BACKFILL)
             created.append(nominal_ms)
     store.put_in_order(job)  # once: a sort for each would stall every node
+    if store.level >= feature_levels.PREVIOUS_SUCCESS:
+        recall_successes(job)
     return Backfilled(ChangeStatus.CHANGED, created, existing)
 
 

@@ -392,6 +392,8 @@ def _attach(store: Store, job: Job, letter: DeadLetter) -> None:
     store.put_in_order(job)
     if letter.origin is not Origin.TIMETABLE:
         recurrence.asked[execution.nominal_ms] = letter.origin
+    if letter.previous_success_ms is not None and store.level >= feature_levels.PREVIOUS_SUCCESS:
+        recurrence.previous[execution.nominal_ms] = letter.previous_success_ms
     if (definition := letter.definition) is not None:
         if store.level < feature_levels.KEPT_LIMITS:  # an earlier release does not read them
             definition = msgspec.structs.replace(definition, limits=None, batch_key="")

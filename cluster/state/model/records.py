@@ -397,6 +397,8 @@ RecurrenceRecord: Any = layout(
     ("ran_early", "list[tuple[int, int]]", []),  # feature level 2
     ("succeeded_ms", "int", 0),  # feature level 6
     ("failures", "int", 0),
+    ("successes", "list[int]", []),  # feature level 18
+    ("previous", "dict[int, int]", {}),
 )
 _recurrence_fields: Any = attrgetter(*RecurrenceRecord.__struct_fields__)
 _BEGUN: Final[int] = RecurrenceRecord.__struct_fields__.index("begun")
@@ -446,6 +448,10 @@ class Recurrence:
     """The log time at which a run last succeeded (0: none has since feature level 6)."""
     failures: int = 0
     """Runs that have died or missed their deadline since then."""
+    successes: list[int] = field(default_factory=list)
+    """Sorted nominal times of successes that a run may yet follow (see `previous_success`)."""
+    previous: dict[int, int] = field(default_factory=dict)
+    """The previous success of each run that has begun and may run again, by nominal time."""
     size: int = 0
     """The bytes that the schedule is charged for, with its job; 0 once it has ended."""
 
@@ -455,9 +461,11 @@ class Recurrence:
         if self.begun:
             begun = {nominal_ms: one.stored() for nominal_ms, one in self.begun.items()}
             fields = (*fields[:_BEGUN], begun, *fields[_BEGUN + 1 :])
-        if self.succeeded_ms or self.failures:
+        if self.successes or self.previous:
             return fields
-        return fields[:-2] if self.ran_early else fields[:-3]
+        if self.succeeded_ms or self.failures:
+            return fields[:-2]
+        return fields[:-4] if self.ran_early else fields[:-5]
 
     @property
     def moves(self) -> bool:
@@ -632,16 +640,17 @@ class Job:
         return recurrence is not None and recurrence.moves
 
 
-RunDetails = tuple[Origin | None, Definition | None]
-"""What `Recurrence.asked` and `Recurrence.begun` hold for one execution."""
+RunDetails = tuple[Origin | None, Definition | None, int | None]
+"""What `asked`, `begun` and `previous` of a `Recurrence` hold for one execution."""
 
 
 def run_details(execution: Execution) -> RunDetails:
     """Return what a recurring job forgets about an execution when that is deleted."""
     recurrence = execution.job.recurrence
     if recurrence is None:
-        return None, None
-    return recurrence.asked.get(execution.nominal_ms), recurrence.begun.get(execution.nominal_ms)
+        return None, None, None
+    at_ms = execution.nominal_ms
+    return recurrence.asked.get(at_ms), recurrence.begun.get(at_ms), recurrence.previous.get(at_ms)
 
 
 def definition_of(execution: Execution) -> Job | Definition:

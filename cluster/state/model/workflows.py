@@ -197,6 +197,10 @@ class Workflow:
         """The job id and nominal time of the execution that started it."""
         self.schedule_queue = ""
         """For a scheduled run, the queue of the recurring job. It is one of `queues`."""
+        self.time_zone: str | None = None
+        """If a run of a schedule started it, the schedule's zone or ""; otherwise None."""
+        self.previous_success_ms: int | None = None
+        """That of the run, which may leave memory before the steps do."""
         self.dropping = False
         """Retention is removing it, so it no longer exists for requests."""
         self.subgraphs: dict[int, Subgraph] = {}
@@ -257,6 +261,7 @@ class Workflow:
         twin.retries, twin.started_by, twin.dropping = self.retries, self.started_by, self.dropping
         twin.subgraphs, twin.subgraphs_made = self.subgraphs.copy(), self.subgraphs_made
         twin.schedule_queue, twin.scope = self.schedule_queue, self.scope
+        twin.time_zone, twin.previous_success_ms = self.time_zone, self.previous_success_ms
         twin.agenda, twin.counts = self.agenda.copy(), self.counts.copy()
         twin.queues, twin.edges, twin.size = self.queues.copy(), self.edges, self.size
         return twin

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
+from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -33,6 +34,7 @@ class _Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     job: JobRecord
     origin: Origin = Origin.TIMETABLE
     definition: Definition | None = None
+    previous_success_ms: int | None = None  # feature level 18
 
 
 class DeadLetter(NamedTuple):
@@ -43,6 +45,7 @@ class DeadLetter(NamedTuple):
     origin: Origin
     definition: Definition | None
     """What an occurrence of a recurring job ran with; None for a one-shot job."""
+    previous_success_ms: int | None
 
 
 class Related(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -87,11 +90,12 @@ def encode_letter(record: JobRecord, execution: Execution, ended: Job | None) ->
     definition = Definition(ran.version, ran.payload, ran.retry, ran.priority, ran.timeout_ms)
     definition = definition.with_keys_of(options_of(execution))
     if ended is None:
-        recurrence = replace(record.recurrence, history=[], asked={}, begun={})
+        recurrence = replace(record.recurrence, history=[], asked={}, begun={}, previous={})
         record = replace(record, state=JobState.ACTIVE, payload=b"", recurrence=recurrence)
     else:
         record = _as_ended(record, ended)
-    return msgspec.msgpack.encode(_Record(record, origin_of(execution), definition))
+    letter = _Record(record, origin_of(execution), definition, previous_success_of(execution))
+    return msgspec.msgpack.encode(letter)
 
 
 def _as_ended(record: JobRecord, job: Job) -> JobRecord:
@@ -105,7 +109,7 @@ def _as_ended(record: JobRecord, job: Job) -> JobRecord:
         version=job.version,
         options=job.options,
         state=JobState.COMPLETED if job.state is JobState.ACTIVE else job.state,
-        recurrence=replace(RecurrenceRecord(**fields), ended=True, asked={}, begun={}),
+        recurrence=replace(RecurrenceRecord(**fields), ended=True, asked={}, begun={}, previous={}),
     )
 
 
@@ -127,4 +131,4 @@ def decode_letter(
         execution, key = JobLoader().load_alone(job, index)
     except ValueError:
         return None
-    return DeadLetter(execution, key, record.origin, record.definition)
+    return DeadLetter(execution, key, record.origin, record.definition, record.previous_success_ms)

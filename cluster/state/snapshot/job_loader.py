@@ -222,7 +222,7 @@ class JobLoader:
             self._refuse_idle(job)
         kept = job.executions
         assert isinstance(kept, dict)
-        if not (recurrence.asked.keys() <= kept.keys() and recurrence.begun.keys() <= kept.keys()):
+        if not {*recurrence.asked, *recurrence.begun, *recurrence.previous} <= kept.keys():
             refuse(f"job {job.id} refers to executions that it does not have")
         self._hold_key(job)
 

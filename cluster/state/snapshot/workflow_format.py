@@ -57,6 +57,8 @@ class WorkflowRecord(_Tagged, frozen=True, tag=4):
     subgraphs_made: int
     schedule_queue: str
     scope: tuple[str, ...] = ()
+    time_zone: str | None = None  # feature level 18, like the next
+    previous_success_ms: int | None = None
 
 
 class SubgraphRecord(_Tagged, frozen=True, tag=5):

@@ -20,6 +20,7 @@ from support.sim.archive import scaled_writes
 from support.sim.checks.history import History
 from support.sim.checks.holders import Holders
 from support.sim.checks.named_limits import NamedLimitsChecker
+from support.sim.checks.previous_success import PreviousSuccesses
 from support.sim.checks.queues import Operator, set_quotas
 from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
 from support.sim.checks.timetable_events import QUEUE
@@ -178,6 +179,7 @@ class Simulation:
         self.limited = 0
         """Leases that were checked against the limits of their queue."""
         self.old_overlap_index = 0
+        self.previous_successes = PreviousSuccesses(self.history.counts)
         self._injector = Injector(self, self._new_rng())
         self.inject = self._injector.begin
         self.members_operator = MembersOperator(self, self._around)

@@ -14,7 +14,7 @@ from timeball.cluster.api.endpoints.audit import record_reveal
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.endpoints.jobs import PREFER_MASKING
 from timeball.cluster.api.views.durable import delivered_table, hides_outcomes
-from timeball.cluster.api.views.executions import time_zone_of
+from timeball.cluster.api.views.executions import with_schedule
 from timeball.cluster.api.views.jobs import masked_call
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.search.summaries import marked_payload
@@ -66,6 +66,6 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
         task=job.options.task,
         step=step,
         durable=durable,
-        time_zone=time_zone_of(execution),
     )
+    delivery = with_schedule(delivery, execution, place)
     return without_repeats(delivery, payload, form) if masked else delivery

@@ -17,10 +17,11 @@ from collections.abc import Sequence
 from timeball.cluster.state.apply import budget, jobs, leases
 from timeball.cluster.state.apply.durable.backpressure import note_follow_ups, refusal_of_follow_ups
 from timeball.cluster.state.apply.workflows.graphs import take_graph
-from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, start_workflow
+from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, note_run, start_workflow
 from timeball.cluster.state.indexes.idempotency_keys import KeyName, short_fingerprint
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, Usage, add_usage, new_job_bytes
 from timeball.cluster.state.model.workflows import Graph, Subgraph
@@ -68,6 +69,7 @@ def succeed_with_follow_ups(
         add_subgraph(store, subgraph.workflow, graph, subgraph, place)
         kind = EventKind.WORKFLOW_STEPS_ADDED
         step_event(store.events, kind, subgraph, place, success.job, success.nominal_ms)
+    previous_ms = previous_success_of(execution)  # it is dropped with the success
     verdict = leases.succeed_one(store, success, has_room=True)
     for new in operation.jobs:
         if new.idempotency_key and jobs.holder_of_key(store, new) is not None:
@@ -75,7 +77,8 @@ def succeed_with_follow_ups(
         else:
             jobs.create_accepted(store, new)
     if graph is not None and step is None:
-        start_workflow(store, graph, "", (success.job, success.nominal_ms))
+        workflow = start_workflow(store, graph, "", (success.job, success.nominal_ms))
+        note_run(store, workflow, execution, previous_ms)
     return verdict
 
 

@@ -21,7 +21,9 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, shor
 from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.indexes.workflows import EndedWorkflows, workflow_event
 from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, Usage
+from timeball.cluster.state.model.timetables import time_zone_of
 from timeball.cluster.state.model.workflows import (
     CANCEL,
     CANCEL_FORCED,
@@ -35,7 +37,7 @@ from timeball.cluster.state.model.workflows import (
     Workflow,
     WorkflowState,
 )
-from timeball.cluster.state.schema import bounds, workflows
+from timeball.cluster.state.schema import bounds, feature_levels, workflows
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.operations import CancelWorkflow, CreateWorkflow, RetryWorkflow
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -106,6 +108,12 @@ def start_workflow(
     index.schedule(workflow, (START, 0, 0, 0))
     workflow_event(store.events, EventKind.WORKFLOW_CREATED, workflow)
     return workflow
+
+
+def note_run(store: Store, workflow: Workflow, starter: Execution, previous_ms: int | None) -> None:
+    """Let the steps of a new workflow know the run of a schedule that started it, if one did."""
+    if starter.job.recurrence is not None and store.level >= feature_levels.PREVIOUS_SUCCESS:
+        workflow.time_zone, workflow.previous_success_ms = time_zone_of(starter), previous_ms
 
 
 def add_subgraph(

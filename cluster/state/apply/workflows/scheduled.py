@@ -20,6 +20,7 @@ from timeball.cluster.state.apply.workflows import lifecycle
 from timeball.cluster.state.apply.workflows.graphs import refusal_of_graph, take_graph
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
+from timeball.cluster.state.model.previous_success import previous_success_of
 from timeball.cluster.state.model.records import Attempt, Execution, ExecutionState
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.workflows import (
@@ -61,6 +62,8 @@ def _start_run(store: Store, job_id: int, nominal_ms: int) -> bool:
     else:  # its dead letter was replayed, which resumes the run
         result = lifecycle.retry_workflow(store, operations.RetryWorkflow(workflow.id))
     _hold(store, execution, workflow)
+    if workflow is not None and result.status is ChangeStatus.CREATED:
+        lifecycle.note_run(store, workflow, execution, previous_success_of(execution))
     if workflow is None or result.status in NO_ROOM:
         _fail(store, execution, REFUSED, _why_refused(result), final=False)
     elif workflow.state is WorkflowState.SUCCEEDED:  # it was retried apart from its occurrence

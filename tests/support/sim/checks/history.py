@@ -146,7 +146,7 @@ class History:
         deleted_runs = applied.deleted_runs or {}
         for one in applied.touched:
             if isinstance(one, Execution):
-                self._note(one, state, *deleted_runs.get(one, ()))
+                self._note(one, state, *deleted_runs.get(one, ())[:2])
                 continue
             self._jobs[one.id] = one
             if one.state is not JobState.ACTIVE:

@@ -53,6 +53,7 @@ class Witness(Observer):
         lines = list(
             find_violations(state, index, entry, applied.touched, self._run.old_overlap_index)
         )
+        lines += self._run.previous_successes.find_violations(index, state, applied)
         if digest is not None and not sizes_add_up(state):
             lines.append("sizes: the size of the state differs from a recount")
         ahead_ms = state.log_time_ms - self._run._true_ms()

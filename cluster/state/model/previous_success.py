@@ -1,0 +1,67 @@
+"""A run's previous success: the nominal time of its schedule's latest earlier run that succeeded.
+
+It is fixed when the run is first leased, so that every attempt and replay covers the same period.
+
+`Recurrence.successes` does not depend on retention. It has the latest success before each run that
+has not begun, and before the timetable's next time, and the latest of all. Usually these are the
+same. A run that is created in the past, as by a backfill, needs `recall_successes`.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import Final
+
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    OutcomeKind,
+    Recurrence,
+)
+
+_SUCCEEDED: Final = ExecutionState.SUCCEEDED
+_SUCCEEDED_IN_HISTORY: Final = (OutcomeKind.FIRED, "succeeded")
+
+
+def previous_success_of(execution: Execution) -> int | None:
+    """Return the previous success of a run that has begun; None if it has none."""
+    recurrence = execution.job.recurrence
+    return None if recurrence is None else recurrence.previous.get(execution.nominal_ms)
+
+
+def begin_run(recurrence: Recurrence, execution: Execution) -> None:
+    """Fix the previous success of a run that gets its first lease."""
+    if recurrence.succeeded_ms and not recurrence.successes:  # before feature level 18
+        recall_successes(execution.job)
+    earlier = bisect_left(recurrence.successes, execution.nominal_ms)
+    if earlier:
+        recurrence.previous[execution.nominal_ms] = recurrence.successes[earlier - 1]
+
+
+def add_success(recurrence: Recurrence, nominal_ms: int) -> None:
+    """Record a success. The list is cut only now and then, as that reads all unfinished runs."""
+    successes = recurrence.successes
+    successes.insert(bisect_left(successes, nominal_ms), nominal_ms)
+    if len(successes) > 2 * len(recurrence.live):
+        recurrence.successes = _needed(recurrence, successes)
+
+
+def recall_successes(job: Job) -> None:
+    """Add the successes that the job's kept runs and its history show, where they are needed."""
+    recurrence, executions = job.recurrence, job.executions
+    assert recurrence is not None
+    assert isinstance(executions, dict)
+    known = [one.nominal_ms for one in executions.values() if one.state is _SUCCEEDED]
+    for outcome in recurrence.history:
+        if (outcome.kind, outcome.reason) == _SUCCEEDED_IN_HISTORY:
+            known += [outcome.first_ms, outcome.last_ms]
+    recurrence.successes = _needed(recurrence, sorted(known + recurrence.successes))
+
+
+def _needed(recurrence: Recurrence, successes: list[int]) -> list[int]:
+    times = [one.nominal_ms for one in recurrence.live.values() if one.tries is None]
+    counts = {bisect_left(successes, time_ms) for time_ms in [*times, recurrence.planned_ms + 1]}
+    return sorted({successes[count - 1] for count in counts | {len(successes)} if count})

@@ -1,0 +1,71 @@
+"""Checks the previous success of each run of a schedule against all successes in the log."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+
+from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.previous_success import previous_success_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.schema.feature_levels import PREVIOUS_SUCCESS
+
+
+class PreviousSuccesses:
+    """The value is exact, except that a run which is created behind a success may get an older one.
+
+    So may a run after a success below the feature level, if retention has left no trace of that.
+    """
+
+    def __init__(self, counts: Counter[str]) -> None:
+        self._counts = counts
+        self._index = 0
+        self._successes: defaultdict[int, dict[int, bool]] = defaultdict(dict)
+        """By job and nominal time: whether the cluster was at the feature level."""
+        self._behind: dict[tuple[int, int], set[int]] = {}
+        """The successes that a run may not know: all that preceded it, if one of them is later."""
+        self._allowed: dict[tuple[int, int], set[int | None]] = {}
+
+    def find_violations(
+        self, index: int, state: StateMachine, applied: ApplyResult
+    ) -> Iterator[str]:
+        """Judge an entry when the first node has applied it."""
+        if index <= self._index:
+            return
+        self._index = index
+        runs = {
+            (one.job.id, one.nominal_ms): one
+            for one in applied.touched
+            if isinstance(one, Execution) and one.job.recurrence is not None
+        }
+        is_known = state.level >= PREVIOUS_SUCCESS
+        for kind, _, _, job, nominal_ms, *_ in applied.events if runs else ():
+            if (name := (job, nominal_ms)) not in runs:
+                continue
+            successes = self._successes[job]
+            if kind == EventKind.CREATED:
+                self._allowed.pop(name, None)
+                is_behind = max(successes, default=-1) >= nominal_ms
+                self._behind[name] = set(successes) if is_behind else set()
+            elif kind == EventKind.SUCCEEDED:
+                successes[nominal_ms] = is_known
+            elif kind == EventKind.LEASED:
+                if name not in self._allowed:
+                    self._allowed[name] = self._expected(name) if is_known else {None}
+                if not runs[name].finished_ms:
+                    yield from self._judge(name, previous_success_of(runs[name]))
+
+    def _expected(self, name: tuple[int, int]) -> set[int | None]:
+        successes, expected = self._successes[name[0]], set[int | None]()
+        for time_ms in sorted((one for one in successes if one < name[1]), reverse=True):
+            expected.add(time_ms)
+            if successes[time_ms] and time_ms not in self._behind.get(name, ()):
+                return expected
+        return expected | {None}
+
+    def _judge(self, name: tuple[int, int], found: int | None) -> Iterator[str]:
+        if found not in self._allowed[name]:
+            yield f"previous success: run {name} has {found}, not {self._allowed[name]}"
+        self._allowed[name] = {found}
+        self._counts["previous successes"] += found is not None
