@@ -16,10 +16,11 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from typing import Any, LiteralString, Protocol
 
 from timeball.client.fencing.stale import check
+from timeball.client.runtime.sqlstate import sqlstate_of
 
 TABLES: tuple[LiteralString, ...] = (
     """
@@ -48,10 +49,14 @@ TABLES: tuple[LiteralString, ...] = (
 )
 """The statements that create the tables, for use in a migration."""
 
-_ONE_AT_A_TIME: LiteralString = (
-    "SELECT pg_advisory_xact_lock(hashtext('timeball.client.fencing.create_tables'))"
-)
-"""IF NOT EXISTS alone fails when two create the same table at the same moment."""
+_CREATE: LiteralString = f"""
+    DO $$ BEGIN
+    PERFORM pg_advisory_xact_lock(hashtext('timeball.client.fencing.create_tables'));
+    {";".join(TABLES)};
+    END $$
+"""
+"""IF NOT EXISTS alone fails when two create the same table at the same moment. As one statement,
+this holds its lock in autocommit mode too."""
 _FENCE: LiteralString = """
     INSERT INTO timeball_fences AS fence (resource, token) VALUES (%s, %s)
     ON CONFLICT (resource) DO UPDATE SET token = excluded.token, at = excluded.at
@@ -146,10 +151,8 @@ class AsyncConnection(Protocol):
 
 def create_tables(connection: Connection) -> None:
     """Create the marker tables if they do not exist. Safe to call concurrently."""
-    with _transaction(connection, "create_tables") as cursor:
-        cursor.execute(_ONE_AT_A_TIME)
-        for statement in TABLES:
-            cursor.execute(statement)
+    with _upkeep(connection, "create_tables") as cursor:
+        cursor.execute(_CREATE)
 
 
 def hold(cursor: Cursor, resource: str, token: int) -> None:
@@ -217,7 +220,7 @@ def forget(connection: Connection, *, older_than_s: int) -> int:
     A deleted marker protects nothing. Choose an age longer than any worker could be delayed and any
     dead letter could wait for a replay.
     """
-    with _transaction(connection, "forget") as lookup:
+    with _upkeep(connection, "forget") as lookup:
         lookup.execute(_HAS_TRANSACTIONS)
         statements = _FORGET if lookup.fetchall() else _FORGET[:-1]
         cursors = [connection.cursor() for _ in statements]
@@ -233,6 +236,13 @@ def _changed(cursor: Any) -> int:
 
 async def _changed_async(cursor: Any) -> int:
     return int(cursor.rowcount) if cursor.rowcount >= 0 else len(await cursor.fetchall())
+
+
+def _upkeep(connection: Connection, name: str) -> AbstractContextManager[Any]:
+    """Return a block for statements that need not share a transaction, but must be committed."""
+    if connection.autocommit:
+        return nullcontext(connection.cursor())
+    return _transaction(connection, name)
 
 
 @contextmanager
@@ -316,7 +326,7 @@ def _explained(name: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        mistake = _MISTAKES.get(getattr(error, "sqlstate", None) or getattr(error, "pgcode", ""))
+        mistake = _MISTAKES.get(sqlstate_of(error))
         if mistake is None:
             raise
         raise RuntimeError(f"{name}: {mistake}") from error

@@ -23,6 +23,7 @@ import msgspec
 
 from timeball.client.compatibility.import_paths import current_name, stored_module
 from timeball.client.definitions.sensitive import Masker
+from timeball.client.durable.record import psycopg_errors
 from timeball.client.durable.record.checkpoint_values import decode_value, encode_value
 from timeball.client.values import surrogates
 from timeball.client.values.value_types import ANY
@@ -58,7 +59,11 @@ class Copier:
             return ["invalid", names[0], error.title, parts]  # type: ignore[attr-defined]
         args = builtin_base(type(error)).__reduce__(error)[1]  # with an OSError's file name
         copied = [self._argument(each, depth) for each in args]
-        return ["error", names, copied, self._attributes(_state_of(error), depth)]
+        attributes = self._attributes(_state_of(error), depth)
+        if fields := psycopg_errors.diagnostics_of(error):
+            diag = error.diag  # type: ignore[attr-defined]
+            attributes["diag"] = self._object(diag, self._attributes(fields, depth), False)
+        return ["error", names, copied, attributes]
 
     def _argument(self, value: Any, depth: int) -> list[Any]:
         """A message is masked and cut rather than left out, since most code only logs it."""
@@ -249,9 +254,10 @@ def rebuilt(part: list[Any], place: str, fail: Fail) -> Any:
             return _validation_error(title, [_rebuilt_attributes(x, place, fail) for x in faults])
         case ["error", names, args, attributes]:
             arguments = rebuilt(["list", args], f"{place}.args", fail)
-            error = new_error(error_class(names), arguments)
+            error = new_error(psycopg_errors.settable(error_class(names)), arguments)
             for name, value in _rebuilt_attributes(attributes, place, fail).items():
                 _set(error, name, value)
+            psycopg_errors.restore_diagnostics(error)
             return error
     return StandIn(part, place, fail)
 
@@ -263,7 +269,11 @@ def _rebuilt_attributes(attributes: dict[str, Any], place: str, fail: Fail) -> d
 def new_error(kind: type, args: list[Any]) -> Exception:
     """Return an exception with these arguments, without calling its own constructor."""
     base = builtin_base(kind)
-    error: Exception = base.__new__(kind, *args)
+    try:
+        error: Exception = base.__new__(kind, *args)
+    except TypeError:  # a class that is written in C, such as psycopg2's, allocates its instances
+        allocators = (vars(each).get("__new__") for each in kind.__mro__)
+        error = next(filter(inspect.isbuiltin, allocators))(kind)
     base.__init__(error, *args)
     return error
 

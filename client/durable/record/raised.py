@@ -243,7 +243,7 @@ def encode_error(error: Exception, context: ExecutionContext) -> dict[str, Any]:
             return {**record, "state": state, "bases": bases_of(error)}
     with suppress(Exception):
         parts = msgspec.msgpack.decode(msgspec.msgpack.encode(Copier(masker).error(error)))
-        if type(copy := rebuilt(parts, "error", _not_stored)) is type(error):
+        if (copy := rebuilt(parts, "error", _not_stored)).__class__ is error.__class__:
             record["state"] = {_COPY: parts, "has_text": _has_same_text(copy, error)}
     return record
 
