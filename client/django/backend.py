@@ -174,10 +174,11 @@ class TimeballBackend(backends.BaseTaskBackend):
         on_commit = self.options.get("ENQUEUE_ON_COMMIT")
         if on_commit is not None:
             return adapter.open_transactions() if on_commit else []
-        if adapter.open_transactions():
+        if transactions := adapter.open_transactions():
+            outbox = "use an outbox, or " if all(map(adapter.may_have_outbox, transactions)) else ""
             warn_of_mistake(
                 f"{task.module_path} is enqueued inside a transaction, so it may run before the "
-                f"commit, or despite a rollback; use an outbox, or set ENQUEUE_ON_COMMIT in "
+                f"commit, or despite a rollback; {outbox}set ENQUEUE_ON_COMMIT in "
                 f"TASKS[{self.alias!r}]['OPTIONS'] to True to wait for the commit, or to False to "
                 "accept this"
             )

@@ -27,7 +27,6 @@ from timeball.client.runtime.mistakes import warn_of_mistake
 
 APP = "timeball.client.django.outbox"
 SETTING = "TIMEBALL_OUTBOX_DATABASES"
-_VENDORS = ("postgresql", "sqlite")
 
 
 def aliases() -> list[str]:
@@ -52,12 +51,17 @@ def is_outbox_cluster(urls: Sequence[str] | str | None) -> bool:
     return all(each.isdisjoint(resolve(urls, "").urls) for each in others)
 
 
+def may_have_outbox(connection: BaseDatabaseWrapper) -> bool:
+    """Whether the outbox supports this kind of database."""
+    return connection.vendor in ("postgresql", "sqlite")
+
+
 def check_vendor(alias: str) -> None:
     """Raise `ImproperlyConfigured` if a database cannot have an outbox."""
-    if (vendor := connections[alias].vendor) not in _VENDORS:
+    if not may_have_outbox(connection := connections[alias]):
         raise ImproperlyConfigured(
-            f"the outbox needs PostgreSQL or SQLite, and database {alias!r} is {vendor}: "
-            f"leave it out of {SETTING}"
+            f"the outbox needs PostgreSQL or SQLite, and database {alias!r} is "
+            f"{connection.vendor}: leave it out of {SETTING}"
         )
 
 
@@ -189,6 +193,8 @@ def warn_of_schedule_change(task: str) -> None:
     has_outbox = alias_in_transaction() is not None
     if has_outbox or not hasattr(settings, SETTING):
         remedy = "upgrade every node" if has_outbox else "give this database an outbox"
+        if not (has_outbox or any(map(may_have_outbox, open_transactions()))):
+            remedy = f"set {SETTING} = []"
         warn_of_mistake(
             f"{task}: a schedule is changed inside a transaction, but not through an outbox, so "
             f"the change is lost if this process or the cluster fails just after the commit; "
@@ -231,6 +237,9 @@ def _unprotected(other: str, chosen: str | None) -> str:
             f"..., using={other!r}), or accept this with using({chosen!r}), or for a Django task "
             "with ENQUEUE_ON_COMMIT = False"
         )
+    elif not may_have_outbox(connections[other]):
+        remedy = f"enqueue in transaction.on_commit(..., using={other!r})"
+        remedy += "" if aliases() else f", or set {SETTING} = [] to accept this"
     elif apps.is_installed(APP):
         remedy = f"add {other!r} to {SETTING} and migrate it, or enqueue in transaction.on_commit"
     else:
