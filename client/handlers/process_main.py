@@ -56,6 +56,7 @@ from timeball.client.handlers.log_capture import (
 )
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
+from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_handler
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
@@ -211,6 +212,7 @@ class _Child:
             ended: bytes | BaseException
             try:
                 function = pickle.loads(run.function)
+                observe_sqlalchemy()
                 if not logging.root.handlers:  # else the program has configured logging here too
                     logging.root.setLevel(run.log_level)
                     logging.root.addHandler(_Relay(self._send_record))

@@ -53,9 +53,9 @@ class TransactionMethods(HasDurableState):
         function's value with its writes. The function must not commit or roll back. It runs again
         after a serialization failure or a deadlock.
 
-        `database` is a SQLAlchemy engine or sessionmaker, a psycopg pool, a function that opens a
-        psycopg or sqlite3 connection, or a Django alias. It needs the tables of
-        `timeball.client.fencing`. An async database needs an async function.
+        `database` is a SQLAlchemy engine, sessionmaker or scoped session, a psycopg pool, a
+        function that opens a psycopg or sqlite3 connection, or a Django alias. It needs the tables
+        of `timeball.client.fencing`. An async database needs an async function.
 
         Raises:
             TransactionInDoubt: The database is unreachable, or lacks the table.

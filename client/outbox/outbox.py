@@ -15,7 +15,7 @@ from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import Conflict
 from timeball.client.messages import JobCreated, RowResult, WorkflowCreated
 from timeball.client.messages.durations import either
-from timeball.client.outbox import adapters, table
+from timeball.client.outbox import adapters, held_rows, table
 from timeball.client.outbox.adapters.base import Database, Engine
 from timeball.client.outbox.errors import NotCommitted, RowPending
 from timeball.client.outbox.table import OutboxTable, State, StoredRow
@@ -91,7 +91,7 @@ class Outbox:
         Args:
             client: Default: `current_sync_client`.
         """
-        with closing(self.database.connect()) as link:
+        with closing(held_rows.connect(self.database)) as link:
             relay_once(link, client)
 
     def created(
@@ -163,7 +163,7 @@ class Outbox:
 
     @contextmanager
     def _table(self) -> Iterator[OutboxTable]:
-        with closing(self.database.connect()) as link:
+        with closing(held_rows.connect(self.database)) as link:
             yield OutboxTable(link)
 
 

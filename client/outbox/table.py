@@ -11,6 +11,7 @@ insert, and names the states that it leaves, so that a late relay cannot move a 
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
@@ -162,6 +163,12 @@ class OutboxTable:
     def pending_changes(self, name: str) -> list[NewRow]:
         """Return the oldest pending changes of a schedule."""
         return self._pending(" AND kind = 'schedule' AND name = ?", [name], 10 * _INLINE_BYTES)
+
+    def pending_among(self, keys: Sequence[str]) -> list[NewRow]:
+        """Return the pending rows that have these keys."""
+        parts = (keys[start : start + BATCH] for start in range(0, len(keys), BATCH))
+        found = (self._pending(f" AND row_key IN ({_marks(x)})", x, sys.maxsize) for x in parts)
+        return [row for rows in found for row in rows]
 
     def _pending(self, condition: str, parameters: Sequence[Any], max_bytes: int) -> list[NewRow]:
         found = self._execute(

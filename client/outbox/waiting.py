@@ -11,6 +11,7 @@ from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import from_problem
 from timeball.client.messages import JobCreated, WorkflowCreated
+from timeball.client.outbox import held_rows
 from timeball.client.outbox.adapters.base import Database, Link
 from timeball.client.outbox.errors import NotCommitted, RowPending, RowRefused, Unsent
 from timeball.client.outbox.sender import Sender, log
@@ -65,7 +66,7 @@ def wait_for_row(
     key = handle_id.removeprefix(ID_PREFIX)
     for database in databases:
         watch = running.watch_for_call(is_wait=True)
-        with running.watching(watch), closing(database.connect()) as link:
+        with running.watching(watch), closing(held_rows.connect(database)) as link:
             if (row := _poll(database, link, key, wait_ms)) is not None:
                 return created_by(row)
     raise NotCommitted(

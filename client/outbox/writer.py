@@ -145,6 +145,9 @@ class Writer(Forwarder):
         keys = [row.key for row in rows]
         await connection.watch_for_commit()
         if self._current is not None and not uses_network(self._current):
+            # The engine of a test may be another one than that of the app's outbox.
+            named = [each for each in self._databases if each.name == database.name]
+            await connection.note_test_rows(named or self._databases, keys)
             await connection.relay_at_commit(relay_once)
         else:
             relay = await _active_relay(connection, dialect, outbox)

@@ -43,6 +43,7 @@ from timeball.client.handlers.outcomes import (
     is_final,
     original_error,
 )
+from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.hooks.registry import adopting
 from timeball.client.messages import (
@@ -105,6 +106,7 @@ class InlineWorker:
         self, node: InlineNode, catalog: Catalog, rules: Rules, lifespan: Lifespan
     ) -> None:
         observe_threads()
+        observe_sqlalchemy()
         self.errors: list[BaseException] = []
         """Of all failed attempts."""
         self.raised: list[BaseException] = []

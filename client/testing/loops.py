@@ -12,7 +12,13 @@ from functools import partial
 from typing import Any, TypeVar
 
 from timeball.client.hooks.registry import in_new_thread, run_in_new_loop
-from timeball.client.testing.virtual_time import OTHER_LOOP, TimeStood, real_s, start_from_thread
+from timeball.client.testing.virtual_time import (
+    OTHER_LOOP,
+    TimeStood,
+    finish_queries,
+    real_s,
+    start_from_thread,
+)
 from timeball.client.transport.scopes import current_loop
 
 T = TypeVar("T")
@@ -94,7 +100,9 @@ class SteppedLoop:
 
     def _drive(self, work: Coroutine[Any, Any, T]) -> T:
         try:
-            return self._runner.run(work, context=self._context())
+            result = self._runner.run(work, context=self._context())
+            finish_queries(self._runner)
+            return result
         except TimeStood:  # it comes from the loop, which leaves the call pending
             for task in asyncio.all_tasks(self.loop):
                 if task.get_coro() is work:

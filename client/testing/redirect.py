@@ -13,6 +13,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import parse_urls
 from timeball.client.api.current import configured_middleware, use_client
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.testing.asyncpg_pools import separating_loops
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Backoff, Nodes
@@ -77,7 +78,7 @@ class Redirect(Guard):
             from timeball.client.testing.django_transactions import treat_atomic_as_commit
 
             treat_atomic_as_commit()
-        with guards.guarding(self), use_client(self.client, self.sync_client):
+        with guards.guarding(self), use_client(self.client, self.sync_client), separating_loops():
             yield
 
     def route(self, own: Route, named_by_test: bool) -> Route | None:

@@ -81,6 +81,22 @@ def start_from_thread(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventL
     return future
 
 
+@contextmanager
+def querying() -> Iterator[None]:
+    """Apply `VirtualTime.elsewhere` to the use of a database, if the loop has virtual time."""
+    with ExitStack() as stack:
+        if (virtual := _OF_LOOP.get(asyncio.get_running_loop())) is not None:
+            virtual._queries.append(work := stack.enter_context(virtual._frozen()))
+            stack.callback(virtual._queries.remove, work)
+        yield
+
+
+def finish_queries(runner: asyncio.Runner) -> None:
+    """Call this before a thread leaves a loop: SQLAlchemy cannot resume a query in another one."""
+    if (virtual := _OF_LOOP.get(runner.get_loop())) is not None and virtual._queries:
+        runner.run(virtual.rest())
+
+
 class VirtualTime:
     """Controls the time of the running event loop, from construction until `release`.
 
@@ -108,6 +124,7 @@ class VirtualTime:
         self._start_ms = start_ms
         self._max_freeze_s = max_freeze_s
         self._outside: list[_OutsideWork] = []
+        self._queries: list[_OutsideWork] = []
         self._at_rest: list[asyncio.Future[None]] = []
         self._asked = 0
         self._waited_s = 0.0

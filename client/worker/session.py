@@ -20,6 +20,7 @@ from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAcc
 from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.flask_context import has_flask_context, with_own_flask_context
 from timeball.client.handlers.log_capture import capture_log_records
+from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
 from timeball.client.runtime.logs import enable_own_loggers
@@ -271,6 +272,7 @@ class Session:
     async def _work(self) -> None:
         observe_handlers(self.loop)
         observe_threads()
+        observe_sqlalchemy()
         warn_if_untested()
         fetchers = list(self.fetchers.values())
         services = [self.loop.create_task(self._keeper.run())]

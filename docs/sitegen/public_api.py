@@ -74,7 +74,13 @@ PAGES = {
         {MESSAGES: "TaskView TaskDefinition TaskLimit NewTaskJob TaskDeclarations DeclaredTask"},
     ),
     "limits": Page("Limits", {CLIENT: "Limit LimitUse LimitView LimitWait"}),
-    "outbox": Page("Outbox", {CLIENT: "Outbox OutboxStatus StoredRow NotCommitted RowRefused"}),
+    "outbox": Page(
+        "Outbox",
+        {
+            CLIENT: "Outbox OutboxStatus StoredRow NotCommitted RowRefused",
+            f"{CLIENT}.sqlalchemy": "add_tables",
+        },
+    ),
     "notifications": Page(
         "Notifications",
         {

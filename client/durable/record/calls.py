@@ -177,8 +177,8 @@ class ValueCall(DurableCall):
     async def create(self, blocking: bool) -> Fields:
         call = functools.partial(self._function, *self._args, **self._kwargs)
         # Other branches may well assign the fields of `self` meanwhile.
-        warn_of_changes = self._watch_data(lambda: blocking or is_alone(current_branch(blocking)))
-        with SessionWatch(self.given_name):
+        warn_of_changes = self._watch_data(alone := functools.partial(runs_alone, blocking))
+        with SessionWatch(self.given_name, alone):
             if blocking:
                 value = call()
             elif is_async(self._function):
@@ -438,6 +438,11 @@ def _delay_ms(duration: Duration, field: str) -> int:
     if (delay_ms := duration_ms(duration, field)) > MAX_DELAY_MS:
         raise ValueError(f"{field}: at most {MAX_DELAY_MS} ms, got {delay_ms}")
     return max(delay_ms, 0)
+
+
+def runs_alone(blocking: bool) -> bool:
+    """Whether no other branch of the task runs during the caller's call."""
+    return blocking or is_alone(current_branch(blocking))
 
 
 @functools.cache

@@ -125,6 +125,9 @@ class Borrowed:
     async def watch_for_commit(self) -> None:
         """Call this after an insert: warn if the application forgets the commit, if that shows."""
 
+    async def note_test_rows(self, databases: Sequence[Database], keys: Sequence[str]) -> None:
+        """In a test, call this after an insert that is meant for one of `databases`."""
+
     async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:  # noqa: ARG002
         """In a test, which has no worker: call `relay` after the commit, if there is a hook."""
         guards.note_outbox(is_relayed=False)

@@ -19,7 +19,7 @@ from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from timeball.client.api.sync_client import run_sync
-from timeball.client.outbox import adapters
+from timeball.client.outbox import adapters, held_rows
 from timeball.client.outbox.adapters.base import (
     Borrowed,
     Database,
@@ -27,7 +27,7 @@ from timeball.client.outbox.adapters.base import (
     postgresql_link,
     returns_rows,
 )
-from timeball.client.outbox.table import require_dialect
+from timeball.client.outbox.table import OutboxTable, require_dialect
 from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.outbox")
@@ -55,12 +55,22 @@ class _Connection(Borrowed):
         return await self._run(lambda connection: connection.connection.driver_connection)
 
     async def watch_for_commit(self) -> None:
-        session = self._given() if callable(self._given) else self._given  # a scoped session
-        session = getattr(session, "sync_session", session)
-        if hasattr(session, "flush") and not isinstance(session.bind, Connection):
+        session = self._session()
+        if session is not None and not isinstance(session.bind, Connection):
             if (watch := session.info.get(_CommitWatch)) is None:
                 watch = session.info[_CommitWatch] = _CommitWatch(session)
-            watch.has_rows |= not await self._run(_commits_each_statement)
+            watch.has_rows |= not await self._run(commits_each_statement)
+
+    async def note_test_rows(self, databases: Sequence[Database], keys: Sequence[str]) -> None:
+        if (session := self._session()) is not None:
+            if (watch := session.info.get(_TestCommits)) is None:
+                watch = session.info[_TestCommits] = _TestCommits(session)
+            watch.written.append((await self._run(lambda each: each), databases, keys))
+
+    def _session(self) -> Any:
+        """Return the blocking session, or None for a connection."""
+        given = self._given() if callable(self._given) else self._given  # a scoped session
+        return getattr(given, "sync_session", given) if hasattr(given, "flush") else None
 
     async def _run(self, function: Callable[[Connection], Any]) -> Any:
         given = self._given
@@ -93,7 +103,28 @@ class _CommitWatch:
                 )
 
 
-def _commits_each_statement(connection: Connection) -> bool:
+class _TestCommits:
+    """Passes a session's rows to `held_rows` if its commit leaves the test's transaction open."""
+
+    def __init__(self, session: Any) -> None:
+        self.written: list[tuple[Connection, Sequence[Database], Sequence[str]]] = []
+        event.listen(session, "after_commit", self._note_commit)
+        event.listen(session, "after_transaction_end", self._note_end)
+
+    def _note_commit(self, session: Any) -> None:
+        for connection, databases, keys in () if session.in_nested_transaction() else self.written:
+            if (outer := connection.get_transaction()) is not None:
+                link = Link(connection.dialect.name, partial(_execute, connection), lambda: None)
+                rows = OutboxTable(link).pending_among(keys)  # a savepoint may have removed some
+                held_rows.hold(databases, rows, partial(getattr, outer, "is_active"))
+
+    def _note_end(self, _session: Any, transaction: Any) -> None:
+        if transaction.parent is None:
+            self.written.clear()
+
+
+def commits_each_statement(connection: Connection) -> bool:
+    """Whether a connection that has just written is in autocommit mode."""
     driver = connection.connection.dbapi_connection
     return getattr(driver, "autocommit", False) is True or not getattr(driver, "in_transaction", 1)
 

@@ -20,18 +20,21 @@ from timeball.client.durable.errors import (
     CheckpointTypeError,
     TransactionInDoubt,
 )
-from timeball.client.durable.methods.transactions.databases import (
-    MIXED,
-    Transaction,
-    begin,
-    sqlstate_of,
-)
+from timeball.client.durable.methods.transactions.databases import MIXED, Transaction, begin
 from timeball.client.durable.methods.transactions.rows import Row
 from timeball.client.durable.methods.transactions.sizes import check_room
-from timeball.client.durable.record.calls import Fields, ValueCall, run_in_thread, wait_blocking
+from timeball.client.durable.record.calls import (
+    Fields,
+    ValueCall,
+    run_in_thread,
+    runs_alone,
+    wait_blocking,
+)
+from timeball.client.durable.record.uncommitted import SessionWatch
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.executors import is_async
 from timeball.client.handlers.transaction_methods import KEY_PREFIX_NOTE
+from timeball.client.runtime.sqlstate import sqlstate_of
 from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
@@ -40,6 +43,10 @@ T = TypeVar("T")
 _CONFLICTS = ("40001", "40P01")
 """A serialization failure and a deadlock, after which PostgreSQL expects another try."""
 _MAX_PAUSES_S = [min(0.005 * 2**tries, 1.0) for tries in range(19)]
+_OTHER_SESSION = (
+    "Write through the function's first argument, or pass a scoped session, such as db.session, "
+    "as the database"
+)
 
 
 class TransactionCall(ValueCall):
@@ -59,7 +66,8 @@ class TransactionCall(ValueCall):
 
     async def create(self, blocking: bool) -> Fields:
         try:
-            return await (self._run(self._apply, True) if blocking else self._apply_in_task())
+            with SessionWatch(self.given_name, partial(runs_alone, blocking), _OTHER_SESSION):
+                return await (self._run(self._apply, True) if blocking else self._apply_in_task())
         except (CheckpointError, CheckpointMismatch):
             raise
         except Exception as error:

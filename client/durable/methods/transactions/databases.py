@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import sqlite3
+import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager
 from typing import Any, NamedTuple
@@ -17,13 +18,15 @@ from timeball.client.runtime import django_project
 
 _EXPECTED = (
     "run.transaction opens its own connection to PostgreSQL or SQLite, so it takes a SQLAlchemy "
-    "engine or sessionmaker, a psycopg pool, a function that connects, or a Django alias"
+    "engine, sessionmaker or scoped session, a psycopg pool, a function that connects, or a Django "
+    "alias"
 )
 _NESTED = "run.transaction must commit by itself, but its connection is in a transaction already"
 MIXED = (
     "run.transaction needs an `async def` function for an async database, and a plain function "
     "for a blocking one"
 )
+_creating_session = threading.Lock()
 
 
 class Transaction(NamedTuple):
@@ -37,6 +40,8 @@ async def begin(database: Any, is_async: bool, stack: AsyncExitStack) -> Transac
     """Begin a transaction. The stack commits it or rolls it back, and releases its connection."""
     if isinstance(database, str) and _is_django_alias(database):
         return await _begin_django(database, stack)
+    if hasattr(database, "session_factory") and hasattr(database, "registry"):
+        return await _begin_scoped(database, is_async, stack)
     if not hasattr(database, "rollback"):  # a connection may be in use by other tasks
         if hasattr(database, "dialect"):
             return await _begin(database.connect, is_async, stack)
@@ -47,12 +52,6 @@ async def begin(database: Any, is_async: bool, stack: AsyncExitStack) -> Transac
     # A string is not shown, because a URL may have a password.
     got = "a string that is no alias" if isinstance(database, str) else type(database).__name__
     raise CheckpointTypeError(f"{_EXPECTED}; got {got}")
-
-
-def sqlstate_of(error: BaseException) -> str | None:
-    """Return PostgreSQL's code for an error, which SQLAlchemy or Django may have wrapped."""
-    codes = (getattr(x, y, None) for x in (error, error.__cause__) for y in ("sqlstate", "pgcode"))
-    return next(filter(None, codes), None)
 
 
 async def _begin(connect: Callable[[], Any], is_async: bool, stack: AsyncExitStack) -> Transaction:
@@ -94,6 +93,35 @@ async def _begin(connect: Callable[[], Any], is_async: bool, stack: AsyncExitSta
         await connection.commit() if is_async else connection.commit()
         await enter(connection.transaction())
     return Transaction(connection, borrowed.execute)
+
+
+async def _begin_scoped(scoped: Any, is_async: bool, stack: AsyncExitStack) -> Transaction:
+    """Use the scope's own session, which the function may also reach through its models."""
+    if borrow(scoped).is_async != is_async:
+        raise CheckpointTypeError(MIXED)
+
+    async def call(method: Callable[[], Any]) -> None:
+        await method() if is_async else method()
+
+    # In Flask, the threads of a task's concurrent calls have the same scope.
+    with _creating_session:
+        is_new, session = not scoped.registry.has(), scoped()
+        turn = session.info.setdefault(__name__, threading.RLock())
+    stack.enter_context(turn)
+    if is_new and is_async:  # its scope may be the asyncio task of this call, which now ends
+        stack.push_async_callback(scoped.remove)
+    if (earlier := getattr(session, "sync_session", session).get_transaction()) is not None:
+        if earlier.origin.name != "AUTOBEGIN" or session.in_nested_transaction():
+            raise CheckpointError(f"{_NESTED}; call it outside session.begin()")
+        try:  # any query of the task has begun one
+            await call(session.commit)
+        except Exception:
+            await call(session.rollback)
+            raise
+    block = session.begin()
+    await stack.enter_async_context(block) if is_async else stack.enter_context(block)
+    await _prepare_sqlalchemy(borrowed := borrow(session))
+    return Transaction(session, borrowed.execute)
 
 
 async def _prepare_sqlalchemy(borrowed: Borrowed) -> None:

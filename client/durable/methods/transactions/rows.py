@@ -14,9 +14,10 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.durable.methods.transactions.databases import Transaction, sqlstate_of
+from timeball.client.durable.methods.transactions.databases import Transaction
 from timeball.client.durable.record.calls import Fields
 from timeball.client.errors import LeaseLost
+from timeball.client.runtime.sqlstate import sqlstate_of
 
 _TAKE = (
     "INSERT INTO timeball_transactions AS t (key, token, state, call_hash) VALUES (?, ?, ?, ?) "

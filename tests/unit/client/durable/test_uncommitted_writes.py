@@ -1,8 +1,13 @@
 """A checkpoint whose function leaves writes in an open SQLAlchemy session."""
 
+import asyncio
+import subprocess
+import sys
+
 import pytest
 
 from support.tasks.replays import started
+from timeball.client import current_execution, task
 
 sqlalchemy = pytest.importorskip("sqlalchemy")
 orm = pytest.importorskip("sqlalchemy.orm")
@@ -16,6 +21,9 @@ class Order(Base):
     __tablename__ = "orders"
     id = orm.mapped_column(sqlalchemy.Integer, primary_key=True)
     state = orm.mapped_column(sqlalchemy.String)
+
+
+PAY = "UPDATE orders SET state = 'paid'"
 
 
 def assign(session):
@@ -39,6 +47,8 @@ WRITES = {
     "add": lambda session: session.add(Order(id=2)),
     "delete": lambda session: session.delete(session.get_one(Order, 1)),
     "statement": lambda session: session.execute(sqlalchemy.update(Order).values(state="paid")),
+    "text": lambda session: session.execute(sqlalchemy.text(PAY)),
+    "driver": lambda session: session.connection().exec_driver_sql(f"-- pay\n{PAY}"),
 }
 
 
@@ -81,3 +91,79 @@ async def test_the_watch_does_not_intercept_queries(session):
     """In SQLAlchemy 2.0, any such listener makes `yield_per` with `selectinload` raise."""
     await warnings_of()
     assert not session.dispatch.do_orm_execute
+
+
+async def warnings_of_task(body):
+    async with started(body) as execution:
+        await execution.result()
+        return (await execution.view()).warnings or ()
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+@pytest.mark.parametrize("has_committed", [False, True])
+async def test_change_of_an_object_that_was_loaded_earlier_is_warned_of(
+    session, has_committed, is_plain
+):
+    def load():
+        order = session.get_one(Order, 1)
+        if has_committed:
+            session.commit()
+        return lambda: setattr(order, "state", "paid")
+
+    @task
+    def plain() -> None:
+        current_execution().sync.checkpoint("pay", load())
+
+    body = plain if is_plain else lambda run: run.checkpoint("pay", load())
+    (warning,) = await warnings_of_task(body)
+    assert warning.startswith("checkpoint 'pay' has left uncommitted writes")
+
+
+async def test_changes_outside_the_function_cause_no_warning(session):
+    async def body(run):
+        order = session.get_one(Order, 1)
+
+        async def change():
+            order.state = "packed"
+
+        await asyncio.gather(run.checkpoint("wait", asyncio.sleep, 1), change())
+        await run.checkpoint("look", lambda: order.state)
+
+    assert not await warnings_of_task(body)
+
+
+@pytest.mark.parametrize(("level", "count"), [("SERIALIZABLE", 1), ("AUTOCOMMIT", 0)])
+async def test_write_on_a_connection_is_warned_of_unless_it_commits_itself(session, level, count):
+    with session.bind.connect().execution_options(isolation_level=level) as connection:
+        assert len(await warnings_of(lambda: connection.exec_driver_sql(PAY)) or ()) == count
+
+
+async def test_commit_inside_the_transaction_of_a_test_causes_no_warning(session):
+    with session.bind.begin() as connection, orm.Session(connection) as inner:
+        assert not await warnings_of(lambda: flush(inner), inner.commit)
+
+
+FIRST_CHECKPOINT = """
+import sys, threading
+from timeball import current_execution, task
+from timeball.testing import ImmediateCluster
+from sqlalchemy import create_engine, event, orm, text
+
+def first_checkpoint_meanwhile(*_):
+    thread = threading.Thread(target=step.enqueue)
+    thread.start()
+    thread.join()
+
+@task
+def step() -> None:
+    print(current_execution().sync.checkpoint("step", lambda: "done"))
+
+event.listen(orm.Session, "after_begin", first_checkpoint_meanwhile)
+with ImmediateCluster(), orm.Session(create_engine("sqlite://")) as session:
+    session.execute(text("SELECT 1"))
+"""
+
+
+def test_first_checkpoint_of_a_process_fails_no_query_of_another_thread():
+    command = [sys.executable, "-c", FIRST_CHECKPOINT]
+    assert subprocess.check_output(command, text=True, timeout=100) == "done\n"
