@@ -52,6 +52,10 @@ def parameters_of(function: Any, takes_context: bool) -> Parameters:
     given = list(signature.parameters.values())[1 if takes_context else 0 :]
     name = f"{function.__module__}.{function.__qualname__}"
 
+    for each in given:
+        if each.kind is each.POSITIONAL_ONLY:
+            raise TypeError(f"parameter {each.name!r} of task {name!r} is positional-only")
+
     def parameters(named: list[inspect.Parameter]) -> Parameters:
         stand_in: Any = functools.update_wrapper(functools.partial(function), function)
         stand_in.__signature__ = inspect.Signature(named)
@@ -60,7 +64,7 @@ def parameters_of(function: Any, takes_context: bool) -> Parameters:
     def usable(parameter: inspect.Parameter) -> inspect.Parameter:
         """Django ignores annotations, so one that cannot be used allows any value."""
         try:
-            parameters([parameter])
+            parameters([parameter]).resolve()
         except TypeError:
             return parameter.replace(annotation=parameter.empty)
         return parameter

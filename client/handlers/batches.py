@@ -166,7 +166,9 @@ def end_call(call: ExecutionContext, ended: object) -> Outcomes:
         if job.token not in outcomes:
             job.follow_ups = None  # its next call adds them again
         elif isinstance(outcome, BaseException):
-            job.output, job.retry_on = job.output or call.output, call.retry_on
+            job.output = job.output or call.output
+            if job.retry_on is None:  # else one of its hooks has failed
+                job.retry_on = call.retry_on
         elif follow_ups is not None:
             _add_follow_ups(job, follow_ups.encoded)
             follow_ups = None

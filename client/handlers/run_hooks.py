@@ -116,6 +116,7 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
     if not hooks.of_run:
         return handler(context)
     run, pid, handler = TaskRun(hooks.task, context), os.getpid(), after_hooks(handler)
+    context.retry_on = hooks.retry_on
     try:
         for hook in hooks.of_run.get("before_run", ()):
             call_blocking(hook, run)
@@ -139,6 +140,7 @@ async def run_async(hooks: Hooks, handler: Handler, context: ExecutionContext) -
     if not hooks.of_run:
         return await handler(context)
     run, caller = TaskRun(hooks.task, context), AsyncCaller()
+    context.retry_on = hooks.retry_on
     try:
         for hook in hooks.of_run.get("before_run", ()):
             await caller.call(hook, run)

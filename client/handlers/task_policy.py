@@ -1,7 +1,8 @@
 """Validates a task's `retry_on` and `soft_timeout_ms`, and calls its function under them.
 
 They start with the function. An earlier error, such as `InvalidArguments` during a rolling deploy,
-is retried whatever `retry_on` says.
+is retried whatever `retry_on` says. So is a hard timeout. With `strict_retry`, `retry_on` also
+decides about that, the task's hooks and the death of its process.
 """
 
 from __future__ import annotations
@@ -9,24 +10,36 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
+from msgspec.structs import replace
+
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.soft_timeout.delivery import LimitedCall, LimitedCoroutine
+from timeball.client.messages import Retry
 
 RetryOn = type[BaseException] | Collection[type[BaseException]]
 
 CLEANUP_MS = 30_000
 """A task with only a soft timeout gets a hard one this much later."""
+_ENDED_FROM_OUTSIDE = ("AttemptTimedOut", "ProcessDied")
 
 
 class TaskPolicy:
     """The policy of one task. Raises TypeError or ValueError, which name the task."""
 
     def __init__(
-        self, task: str, retry_on: RetryOn | None, soft_timeout_ms: Duration | None
+        self,
+        task: str,
+        retry_on: RetryOn | None,
+        soft_timeout_ms: Duration | None,
+        is_strict: bool = False,
     ) -> None:
         self._task = task
+        if is_strict and retry_on is None:
+            retry_on = ()
         self._retry_on = None if retry_on is None else _classes(retry_on, task)
+        self.strict_retry_on = self._retry_on if is_strict else None
+        """The errors of hooks that are retried; None for all."""
         self._soft_ms = 0
         if soft_timeout_ms is not None:
             field = f"task {task!r}: soft_timeout_ms"
@@ -46,6 +59,17 @@ class TaskPolicy:
                 f"timeout ({hard_ms} ms), so that the task has time to clean up"
             )
         return timeout_ms
+
+    def job_retry(self, retry: Retry | None) -> Retry | None:
+        """Return a job's policy. It names the failures that no handler sees, and so can judge."""
+        if self.strict_retry_on is None or not isinstance(retry := retry or Retry(), Retry):
+            return retry
+        listed = {each.__name__ for each in self.strict_retry_on}
+        if listed & {"Exception", "BaseException"}:
+            return retry
+        known = retry.non_retryable_errors
+        final = [name for name in _ENDED_FROM_OUTSIDE if name not in listed and name not in known]
+        return replace(retry, non_retryable_errors=(*known, *final))
 
     def call(
         self, function: Callable[..., Any], context: ExecutionContext, /, **kwargs: Any

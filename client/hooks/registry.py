@@ -56,6 +56,12 @@ class Hooks:
         """A handler's process gets the hooks by name, because it imports only the task's module."""
         return {"task": self.task, "of_run": self.of_run}
 
+    @property
+    def retry_on(self) -> tuple[type[BaseException], ...] | None:
+        """The errors of a task's hooks that are retried; None for all."""
+        policy = self.task._limits
+        return None if policy is None else policy.strict_retry_on
+
     def add(self, kind: HookKind, hook: Hook) -> None:
         """Register a hook, once. Raises TypeError if it cannot be one."""
         _check(kind, hook)

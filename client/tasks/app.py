@@ -96,7 +96,8 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         middleware: Wraps each run of the app's tasks in any worker, inside the worker's own.
         create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
             the client's own. In a blocking call it may await nothing except `call_next`.
-        **defaults: Defaults for the other arguments of `task`, such as `limits` or `tags`.
+        **defaults: Defaults for the other arguments of `task`, such as `limits`. For code that
+            comes from Celery, see `strict_retry=True` and `check_arguments="warn"`.
 
     Attributes:
         name: The app's name.

@@ -4,7 +4,7 @@ Arguments travel as JSON-compatible values, and their annotations convert them b
 such as `Any` or `Sequence[int]` is not specific enough for that: bytes would arrive as a string, a
 tuple as a list. So a submit decodes its own arguments and compares them with the originals. Where a
 standard type was lost, it adds a *type hint*, ``[type, argument, step, ...]``, which the worker
-applies after decoding. Any other difference rejects the submit.
+applies after decoding. Any other difference rejects the submit, unless the task only warns.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import tzinfo
-from typing import Any, Unpack, get_origin
+from types import GenericAlias, NoneType
+from typing import Any, Optional, ParamSpecArgs, ParamSpecKwargs, Unpack, get_origin
 
 import msgspec
 from msgspec import UNSET
@@ -21,13 +23,14 @@ from msgspec import UNSET
 from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.definitions.code_digest import LoadedCode
 from timeball.client.definitions.sensitive import MASK, Masker
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_STORED_BYTES
 from timeball.client.messages.hints import OPTIONS, START_OPTIONS
 from timeball.client.messages.validation import explain, suggestion
 from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.tasks.call_shape import CallShape
 from timeball.client.values import surrogates
-from timeball.client.values.annotations import signature_of
+from timeball.client.values.annotations import Unresolved, members
 from timeball.client.values.plain import (
     CODEC_HINT,
     apply_hints,
@@ -39,7 +42,8 @@ from timeball.client.values.plain import (
 from timeball.client.values.plain import TypeHint as TypeHint
 from timeball.client.values.rewriting import Altered
 from timeball.client.values.simple import SimpleArguments
-from timeball.client.values.value_types import ANY, ValueType
+from timeball.client.values.unchecked import UNCHECKED, log_misfit
+from timeball.client.values.value_types import ANY, ValueType, item_type
 
 _OPTIONS_GO = " (job options go in with_options)"
 _GOT_VALUE = re.compile(r""", got (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL)
@@ -50,32 +54,37 @@ class InvalidArguments(Exception):
 
 
 class Parameters:
-    """The parameters of one task. The keywords of `**kwargs` travel like named arguments."""
+    """The parameters of one task, by the names that `CallShape` gives them.
+
+    An annotation that cannot be resolved yet, as in a cycle of imports, is resolved at first use.
+    """
 
     def __init__(
-        self, function: Callable[..., Any], task: str, sensitive: Sequence[str] | None = ()
+        self,
+        function: Callable[..., Any],
+        task: str,
+        sensitive: Sequence[str] | None = (),
+        only_warns: bool = False,
     ) -> None:
         """Raises TypeError, naming the parameter, if a job could not call the function."""
-        self._task = task
-        self.signature = signature_of(function)
-        self._named: dict[str, ValueType] = {}
-        self._others_name = ""
-        self._others: ValueType | None = None
-        fields: list[Any] = []
-        for name, each in self.signature.parameters.items():
-            what = f"parameter {name!r} of task {task!r}"
-            if each.kind is each.POSITIONAL_ONLY:
-                raise TypeError(
-                    f"{what} is positional-only, but jobs pass arguments by name; remove '/'"
-                )
-            if each.kind is each.VAR_POSITIONAL:
-                raise TypeError(f"{what}: jobs pass arguments by name, not as *args; take a list")
-            if each.kind is each.VAR_KEYWORD:
-                self._others_name, self._others = name, _keyword_type(function, each, what)
-            else:
-                self._named[name] = kind = ValueType.of(function, each.annotation, what)
-                field = (name, kind.kind if kind.needs_only_msgspec else Any)
-                fields.append(field + (() if each.default is each.empty else (UNSET,)))
+        self._function, self._task, self._only_warns = function, task, only_warns
+        self.shape = CallShape(function)
+        self.signature = self.shape.signature
+        self._types: dict[str, ValueType] = {}
+        for name in self.signature.parameters:
+            with suppress(Unresolved):
+                self._resolve(name, may_wait=True)
+        self._named = {k: v for k, v in self.signature.parameters.items() if k != self.shape.others}
+        self._loaded = {
+            name
+            for name in self._named
+            if name not in self._types or not self._types[name].needs_only_msgspec
+        }
+        self._fields = [
+            (name, Any if name in self._loaded else self._types[name].kind)
+            + (() if each.default is each.empty else (UNSET,))
+            for name, each in self._named.items()
+        ]
         named = self.signature.parameters.values()
         self.defaults = {x.name: x.default for x in named if x.default is not x.empty}
         self.fixed_costs: set[float] = set()
@@ -91,24 +100,67 @@ class Parameters:
                     f"task {task!r}: {name!r} is listed as sensitive, but the function takes no "
                     f"such argument{suggestion(name, self._named)}"
                 )
-        self._loaded = [name for name, kind in self._named.items() if not kind.needs_only_msgspec]
-        self._needs_only_msgspec = self._others is None and not self._loaded
-        kinds = [*self._named.values(), self._others or ANY]
-        self._has_records = any(kind.fields.has_records for kind in kinds)
-        self._fields = fields
-        simple_types = {name: kind.simple_types for name, kind in self._named.items()}
+        self._needs_only_msgspec = not (self.shape.others or self.shape.rest or self._loaded)
+        self._has_records = len(self._types) < len(self.signature.parameters) or any(
+            kind.fields.has_records for kind in self._types.values()
+        )
+        simple_types = {
+            name: frozenset() if name in self._loaded else self._types[name].simple_types
+            for name in self._named
+        }
         self.simple = SimpleArguments(self.signature, simple_types)
         self._type = self._define(frozenset())
         self._partial_types = {frozenset[str](): self._type}
 
     def type_of(self, name: str) -> ValueType:
-        """Return the type of a parameter, or of a keyword of `**kwargs`."""
-        return self._named.get(name) or self._others or ANY
+        """Return the type of a parameter, of an item of `*args` or of a keyword of `**kwargs`."""
+        if name not in self._named:
+            is_item = self.shape.position_of(name) is not None
+            name = self.shape.item_name(0) if is_item else self.shape.others
+        return self._types.get(name) or (self._resolve(name) if name else ANY)
+
+    def item_type_of(self, name: str) -> Any:
+        """Return the annotation of the items of a list or of `*args`; None for any other type."""
+        if name == self.shape.rest:
+            return self.type_of(self.shape.item_name(0)).kind
+        return item_type(self.type_of(name).kind)
+
+    def resolve(self) -> None:
+        """Evaluate all annotations, once their modules are imported. Raises TypeError."""
+        for name in self.signature.parameters:
+            self.type_of(name)
+
+    def _resolve(self, name: str, may_wait: bool = False) -> ValueType:
+        parameter = self.signature.parameters[self.shape.parameter_of(name)]
+        what = f"parameter {parameter.name!r} of task {self._task!r}"
+        annotation = parameter.annotation
+        if name == self.shape.others and isinstance(annotation, str) and "Unpack[" in annotation:
+            annotation = Any  # its class need not exist
+
+        def adjust(kind: Any) -> Any:
+            if get_origin(kind) is Unpack or isinstance(kind, ParamSpecArgs | ParamSpecKwargs):
+                kind = Any
+            if name == self.shape.rest:
+                return GenericAlias(tuple, (kind, ...))
+            forgets_none = parameter.default is None and all(
+                each not in (Any, NoneType) for each in members(kind)
+            )
+            return Optional[kind] if forgets_none else kind  # noqa: UP045 (any kind may lack `|`)
+
+        try:
+            kind = ValueType.of(self._function, annotation, what, adjust)
+        except TypeError as error:
+            if not self._only_warns or (may_wait and isinstance(error, Unresolved)):
+                raise
+            log_misfit(what, error)
+            kind = ValueType(adjust(Any))
+        self._types[name] = kind
+        return kind
 
     def warn_if_method(self) -> None:
         """Warn of a `self` or `cls` that would silently take the first argument of each call."""
         first = next(iter(self._named), "")
-        if first in ("self", "cls") and self._named[first].kind is Any:
+        if first in ("self", "cls") and first in self._types and self._types[first].kind is Any:
             warn_of_mistake(
                 f"task {self._task!r}: no instance or class is passed to a task, so {first!r} gets "
                 "the first argument of each call; remove it, and pass the data that the task "
@@ -118,23 +170,23 @@ class Parameters:
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raises TypeError if they do not fit."""
         try:
-            sent = self.signature.bind(*args, **kwargs).arguments
+            sent = self.shape.bind(args, kwargs)
         except TypeError as error:
-            unknown = () if self._others else sorted(kwargs.keys() - self._named.keys())
+            known = self._named.keys() - {self.shape.rest}
+            unknown = () if self.shape.others else sorted(kwargs.keys() - known)
             hint = "".join(_option_hint(name) or self._spelling_hint(name) for name in unknown)
             raise TypeError(f"{self._task}: {error}{hint}") from None
-        others = sent.pop(self._others_name, {})
-        for name in others.keys() & START_OPTIONS:
-            if isinstance(others[name], str | None):
+        for name in kwargs.keys() & START_OPTIONS:
+            if name in self._named or isinstance(kwargs[name], str | None):
                 continue
             warn_of_mistake(
                 f"{self._task}: {name} is passed to the function, and does not delay the job; "
                 f"{START_OPTIONS[name]}, or give the function a parameter of that name"
             )
-        return {**sent, **others}
+        return sent
 
     def _spelling_hint(self, name: str) -> str:
-        meant = suggestion(name, self._named)
+        meant = suggestion(name, self._named.keys() - {name})
         return meant and f"; {name!r} is not a parameter{meant}"
 
     def encode(
@@ -146,8 +198,40 @@ class Parameters:
         """Return arguments as they travel, and their type hints. `later` names those left out.
 
         Raises `InvalidRequest`, naming the argument, for a value that its annotation forbids or
-        that would not arrive as it is.
+        that would not arrive as it is. If the task only warns, a plain value is sent anyway.
         """
+        try:
+            return self._encode(sent, later, max_bytes)
+        except InvalidRequest as error:
+            if not self._only_warns or isinstance(error, TooLarge):
+                raise
+        plain: dict[str, Any] = {}
+        hints: list[TypeHint] = []
+        for name, value in sent.items():
+            try:
+                plain[name], own = self.encode_one(name, value, max_bytes)
+            except InvalidRequest as error:
+                field = f"{self._task}.{name}"
+                try:
+                    plain[name] = ANY.encode(value, field, max_bytes)
+                    own = [*find_hints(name, value, plain[name], {}), [UNCHECKED, name]]
+                except Altered:
+                    raise error from None
+                ANY.sort_sets(value, plain[name], own)
+                log_misfit(field, Masker(self.sensitive, sent).mask(str(error)), of_caller=True)
+            hints += own
+        return plain, hints
+
+    def encode_one(
+        self, name: str, value: Any, max_bytes: float = MAX_STORED_BYTES
+    ) -> tuple[Any, list[TypeHint]]:
+        """Like `encode`, for a single argument, which must fit its annotation."""
+        plain, hints = self._encode({name: value}, frozenset(self._named) - {name}, max_bytes)
+        return plain[name], hints
+
+    def _encode(
+        self, sent: Mapping[str, Any], later: frozenset[str], max_bytes: float
+    ) -> tuple[dict[str, Any], list[TypeHint]]:
         kind = self._partial_types.get(later) or self._define_partial(later)
         plain: dict[str, Any] = {}
         try:
@@ -197,22 +281,58 @@ class Parameters:
         left_out: frozenset[str] | None = None,
     ) -> dict[str, Any]:
         """Return the function's keyword arguments, except `left_out`. Raises `InvalidArguments`."""
+        unchecked: set[str] = set()
         if hints:  # they change values in place, and `args` may be decoded again
             args = copy_plain(args)
+            unchecked = {name for name in args if [UNCHECKED, name] in hints}
+            hints = [hint for hint in hints if hint[:1] != [UNCHECKED]]
         try:
-            values = self._convert(args, self._define_partial(left_out) if left_out else self._type)
+            try:
+                values = self._decode(args, left_out, unchecked)
+            except Altered:
+                if not self._only_warns:
+                    raise
+                unchecked.update(
+                    name for name in args.keys() - unchecked if self._is_misfit(name, args)
+                )
+                values = self._decode(args, left_out, unchecked)
         except Altered as altered:
             raise InvalidArguments(": ".join(self._masked(altered, args))) from None
         if self._has_records:
             for name, value in values.items():
-                if (check := self.type_of(name).fields).has_records:
+                if name not in unchecked and (check := self.type_of(name).fields).has_records:
                     check.warn(f"the argument {name!r}", args[name], value)
         if hints:
             try:
                 apply_hints(values, hints, {name: self.type_of(name).choices for name in values})
             except ValueError as error:
                 raise InvalidArguments(f"{self._task}: {error}") from None
-        return values
+        return self.shape.with_items_in_place(values) if self.shape.rest else values
+
+    def _decode(
+        self, args: dict[str, Any], left_out: frozenset[str] | None, unchecked: set[str]
+    ) -> dict[str, Any]:
+        if not unchecked:
+            return self._convert(args, self._define_partial(left_out) if left_out else self._type)
+        checked = {name: value for name, value in args.items() if name not in unchecked}
+        return args | self._convert(
+            checked, self._define_partial(frozenset(unchecked).union(left_out or ()))
+        )
+
+    def _is_misfit(self, name: str, args: dict[str, Any]) -> bool:
+        """Whether to pass on a value that no enqueue has checked, although it does not fit.
+
+        Under an annotation such as a dataclass it may be an older form of that, and must fail.
+        """
+        if name in self._named and name != self.shape.rest and self.type_of(name).is_json:
+            try:
+                self._convert(
+                    {name: args[name]}, self._define_partial(frozenset(self._named) - {name})
+                )
+            except Altered as altered:
+                log_misfit(f"{self._task}.{name}", ": ".join(self._masked(altered, args)))
+                return True
+        return False
 
     def _masked(self, error: Altered, args: Mapping[str, Any]) -> tuple[str, str]:
         """Return the full field and the detail of an error, without any sensitive value."""
@@ -229,7 +349,7 @@ class Parameters:
             f"{self._task} arguments",
             [field for field in self._fields if field[0] not in left_out],
             kw_only=True,
-            forbid_unknown_fields=self._others is None,
+            forbid_unknown_fields=not self.shape.others,
         )
 
     def _define_partial(self, later: frozenset[str]) -> type[msgspec.Struct]:
@@ -239,10 +359,13 @@ class Parameters:
         return self._partial_types[named]
 
     def _convert(self, args: dict[str, Any], struct: type[msgspec.Struct]) -> dict[str, Any]:
+        named = args
+        if self.shape.rest:
+            named = {k: v for k, v in args.items() if self.shape.position_of(k) is None}
         try:
-            decoded = convert(args, struct)
+            decoded = convert(named, struct)
         except msgspec.ValidationError as error:
-            field, detail = explain(error, struct, args)
+            field, detail = explain(error, struct, named)
             raise Altered(detail, (field,)) from None
         if self._needs_only_msgspec:
             return {name: getattr(decoded, name) for name in args}
@@ -250,9 +373,9 @@ class Parameters:
         for name, plain in args.items():
             if name in self._named and name not in self._loaded:
                 values[name] = getattr(decoded, name)
-            elif kind := self._named.get(name, self._others):
+            else:
                 try:
-                    values[name] = kind.decode(plain)
+                    values[name] = self.type_of(name).decode(plain)
                 except ValueError as error:
                     raise Altered(str(error), (name,)) from None
         return values
@@ -282,12 +405,3 @@ def takes_argument(signature: inspect.Signature, name: str) -> bool:
         return named.kind is not named.VAR_KEYWORD
     others = any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values())
     return others and "." not in name  # which would look like a path into an argument
-
-
-def _keyword_type(
-    function: Callable[..., Any], parameter: inspect.Parameter, what: str
-) -> ValueType:
-    """Return the type of each keyword of `**kwargs`; `Any` for `Unpack[SomeTypedDict]`."""
-    written = parameter.annotation
-    unpacks = "Unpack[" in written if isinstance(written, str) else get_origin(written) is Unpack
-    return ValueType.of(function, Any if unpacks else written, what)

@@ -58,7 +58,7 @@ from timeball.client.tasks.step_arguments import (
     read_parents,
     read_parents_blocking,
 )
-from timeball.client.values.annotations import fields_of, members, resolve, signature_of
+from timeball.client.values.annotations import Unresolved, fields_of, members, resolve, signature_of
 from timeball.client.values.numpy_values import is_array_class
 from timeball.client.values.plain import copy_plain
 from timeball.client.values.value_types import item_type
@@ -249,8 +249,10 @@ class _JobHooks:
         self.runs = {job: TaskRun(task, job) for job in jobs} if self._hooks.of_run else {}
 
     async def before(self, job: ExecutionContext) -> None:
+        job.retry_on = self._hooks.retry_on
         for hook in self._hooks.of_run.get("before_run", ()):
             await self._call(hook, self.runs[job])
+        job.retry_on = None
 
     async def after(self, outcomes: Outcomes, error: BaseException | None) -> None:
         """A job without an outcome gets only `after_run`, with the call's `error`."""
@@ -331,11 +333,8 @@ def _for_one_item(function: Callable[..., Any], task: str) -> Callable[..., Any]
     try:
         listed = resolve(function, parameters[0].annotation) if len(parameters) == 1 else None
         returned = resolve(function, signature.return_annotation)
-    except NameError as error:
-        raise TypeError(
-            f"task {task!r}: cannot resolve {error.name!r} in its annotations; define or import it "
-            "at module level, before the task and outside of `if TYPE_CHECKING`"
-        ) from None
+    except (NameError, AttributeError) as error:
+        raise Unresolved(f"the function of batch task {task!r}", error) from None
     item = Any if listed in (Any, list) else item_type(listed)
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if item is None or is_generator or parameters[0].kind > parameters[0].POSITIONAL_OR_KEYWORD:

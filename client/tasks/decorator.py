@@ -14,6 +14,7 @@ from timeball.client.messages import Retry, Schedule
 from timeball.client.messages.durations import either
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.options import OtherTaskOptions, TaskOptions
+from timeball.client.values.unchecked import CheckArguments
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -55,6 +56,8 @@ def task(
     sensitive: Sequence[str] | None = (),
     wait_for_worker: timedelta | None = None,
     strict_replay: bool = False,
+    strict_retry: bool = False,
+    check_arguments: CheckArguments = "strict",
     **options: Unpack[TaskOptions],
 ) -> Any:
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
@@ -82,6 +85,10 @@ def task(
             worker with other code, before its attempts fail. Default: an hour.
         strict_replay: Refuse a replay that differs from the stored calls even if the task's code is
             the same, as when a prompt has live data. Default: it goes on with a warning.
+        strict_retry: Retry nothing but `retry_on`, which then defaults to `()`: neither a hard
+            timeout, nor an error of a hook, nor a crash of the task's own process.
+        check_arguments: With "warn", a plain argument or result that does not fit its annotation
+            passes as it is, and is logged once. Default: "strict", which refuses it.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
             `deadline`, `expires_after` and `cleanup_timeout` take a timedelta for the `…_ms` ones.
 
@@ -100,5 +107,7 @@ def task(
         sensitive=sensitive,
         wait_for_worker=wait_for_worker,
         strict_replay=strict_replay,
+        strict_retry=strict_retry,
+        check_arguments=check_arguments,
     )
     return make if function is None else make(function)

@@ -76,8 +76,10 @@ from timeball.client.tasks.step_arguments import (
     describe_outputs,
     read_parents,
     read_parents_blocking,
+    with_outputs_apart,
 )
 from timeball.client.transport import guards
+from timeball.client.values.unchecked import CheckArguments, only_warns
 from timeball.client.workflows.steps import INPUTS, Step, take_outputs
 
 P = ParamSpec("P")
@@ -148,6 +150,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         sensitive: Sequence[str] | None = (),
         wait_for_worker: timedelta | None = None,
         strict_replay: bool = False,
+        strict_retry: bool = False,
+        check_arguments: CheckArguments = "strict",
         app: Any = None,  # an `App`, whose module imports this one
     ) -> None:
         self.function = function
@@ -161,8 +165,12 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         self.options = cast("Options", checked)
         check_schedule(self.options.get("schedule"), self.name)
         self._limits: TaskPolicy | None = None
-        if retry_on is not None or soft_timeout_ms is not None:
-            self._limits = TaskPolicy(self.name, retry_on, soft_timeout_ms)
+        if not isinstance(strict_retry, bool):
+            raise TypeError(f"task {self.name!r}: strict_retry is a bool, got {strict_retry!r}")
+        if retry_on is not None or soft_timeout_ms is not None or strict_retry:
+            self._limits = TaskPolicy(self.name, retry_on, soft_timeout_ms, strict_retry)
+            if strict_retry:
+                self.options["retry"] = self._limits.job_retry(self.options.get("retry"))
             if (
                 timeout_ms := self._limits.hard_timeout(self.options.get("timeout_ms"))
             ) is not None:
@@ -172,7 +180,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                 f"task {self.name!r} is a generator, so a call would not run its body; "
                 "return a list instead of yielding"
             )
-        self._parameters = Parameters(function, self.name, sensitive)
+        is_lenient = only_warns(check_arguments, f"task {self.name!r}")
+        self._parameters = Parameters(function, self.name, sensitive, is_lenient)
         self._parameters.warn_if_method()
         self.sensitive = self._parameters.sensitive
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
@@ -184,7 +193,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         self._parameters.code = LoadedCode(function, strict_replay)
         warn_if_refused(self.options, self.name)
         self._simple = self._parameters.simple
-        self._result_type = ResultType(function, self.name, check_result)
+        self._result_type = ResultType(function, self.name, check_result, is_lenient)
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
         self.__name__ = str(getattr(function, "__name__", self.name))
@@ -267,6 +276,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         check_limits(checked.get("limits"), self._parameters, self.name)
         if self._limits is not None:
             self._limits.hard_timeout(checked.get("timeout_ms"))
+            if "retry" in checked:
+                checked["retry"] = self._limits.job_retry(checked["retry"])
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
         vars(changed).update(vars(self), options={**self.options, **checked})
@@ -447,8 +458,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         if INPUTS in sent:
             raise TypeError(f"{self.name}: the keyword {INPUTS!r} is reserved")
         given = dict(sent)
+        outputs = dict(sent := with_outputs_apart(self._parameters, sent))
         inputs, parents = take_outputs(sent)
-        headers = describe_outputs(self._parameters, {name: given[name] for name in inputs})
+        headers = describe_outputs(self._parameters, {name: outputs[name] for name in inputs})
         plain, types = self._parameters.encode(sent, later=frozenset(inputs))
         if inputs:
             plain[INPUTS] = inputs
@@ -460,7 +472,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                     "client.put_job(name, schedule=..., steps=workflow.steps)"
                 )
             del options["schedule"]
-        options = dict(self._step_options(options, sent, inputs))
+        later = set(map(self._parameters.shape.parameter_of, inputs))
+        options = dict(self._step_options(options, sent, later))
         for guard in guards.ACTIVE:
             guard.note_task(self)
         call = Envelope(self.name, plain, self._sent_headers | headers, types, self._marks(plain))
@@ -571,7 +584,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         return options
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
-        may_be_simple = self._limits is None and not self.sensitive
+        may_be_simple = self._limits is None and not (
+            self.sensitive or self._parameters.shape.needs_positions
+        )
         if is_async(self.function):
             general = partial(run_async, self._hooks, self._handle_async)
             return self._handle_simple_async if may_be_simple else general
@@ -600,8 +615,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         return self.options, self._parameters
 
     def _handle(self, context: ExecutionContext) -> object:
-        function: Callable[..., R] = self.function
+        function: Callable[..., R] = self._parameters.shape.by_name(self.function)
         if self._limits is not None:
+            context.retry_on = None  # that of its hooks does not cover the decoding
             function = partial(self._limits.call, function, context)
         envelope = envelope_of(context.payload)
         if INPUTS in envelope.args and context.step is not None:
@@ -614,8 +630,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         return self._result_type.encode(function(**kwargs))
 
     async def _handle_async(self, context: ExecutionContext) -> object:
-        function: Callable[..., Any] = self.function
+        function: Callable[..., Any] = self._parameters.shape.by_name(self.function)
         if self._limits is not None:
+            context.retry_on = None  # that of its hooks does not cover the decoding
             function = partial(self._limits.call_async, function, context)
         envelope = envelope_of(context.payload)
         if INPUTS in envelope.args and context.step is not None:

@@ -43,7 +43,7 @@ class Fit:
         if names == self._known:
             return ""
         if type(inputs := args.get(INPUTS)) is dict:  # the outputs of other steps
-            names = names - {INPUTS} | inputs.keys()
+            names = names - {INPUTS} | {name.partition("[")[0] for name in inputs}
         if not (self._takes_any or names <= self._known):
             return f"{self._task}.{min(map(str, names - self._known))}: unknown field"
         if not names >= self._required:

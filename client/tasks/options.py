@@ -40,6 +40,7 @@ from timeball.client.messages.validation import suggestion, validated
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.values.task_aliases import record_aliases
+from timeball.client.values.unchecked import CheckArguments
 
 
 class _Keep(Enum):
@@ -76,6 +77,8 @@ class _OtherRunSettings(TypedDict, total=False):
     soft_timeout_ms: Duration | None
     wait_for_worker: timedelta | None
     strict_replay: bool
+    strict_retry: bool
+    check_arguments: CheckArguments
 
 
 class OtherDefaults(_OtherJobOptions, _OtherRunSettings, total=False):
@@ -276,7 +279,7 @@ def with_debounced_defaults(
             continue
         default = {name: known[name].default}
         with suppress(InvalidRequest, KeyError, TypeError):
-            plain, _ = parameters.encode(default, later=frozenset(known.keys() - {name}))
+            plain = {name: parameters.encode_one(name, default[name])[0]}
             for path in debounce.paths:
                 if (fields := path.split("."))[0] == name:
                     reduce(getitem, fields, plain)  # the cluster refuses a missing field

@@ -32,6 +32,7 @@ from timeball.client.values.annotations import signature_of
 from timeball.client.values.decoders import has_other_keys
 from timeball.client.values.plain import pack, to_plain, with_native_types
 from timeball.client.values.rewriting import Altered
+from timeball.client.values.unchecked import UNCHECKED, log_misfit
 from timeball.client.values.value_types import (
     ANY,
     ValueType,
@@ -47,7 +48,10 @@ _numbers = itertools.count()
 class ResultType:
     """The return type of one task. It is resolved on first use, so any annotation is accepted."""
 
-    def __init__(self, function: Callable[..., Any], task: str, is_checked: bool) -> None:
+    def __init__(
+        self, function: Callable[..., Any], task: str, is_checked: bool, only_warns: bool = False
+    ) -> None:
+        self._only_warns = only_warns
         self._function = function
         self.task = task
         self.is_checked = is_checked
@@ -69,7 +73,14 @@ class ResultType:
     def type(self) -> ValueType:
         """The return annotation. Raises TypeError if it cannot be evaluated or sent."""
         annotation = signature_of(self._function).return_annotation
-        return ValueType.of(self._function, annotation, f"the result of task {self.task!r}")
+        what = f"the result of task {self.task!r}"
+        try:
+            return ValueType.of(self._function, annotation, what)
+        except TypeError as error:
+            if not self._only_warns:
+                raise
+            log_misfit(what, error)
+            return ANY
 
     def encode(self, result: Any) -> Any:
         """Return a return value itself, or `Prepared` if it is stored in another form."""
@@ -92,6 +103,8 @@ class ResultType:
         has_timestamps = utc_offsets.TIMESTAMP.search(packed) is not None
         del packed
         types = _describe(result, plain, kind) if self.is_checked else ResultTypes()
+        if self._only_warns and self.is_checked:
+            types = self._unchecked(result, plain, kind, types)
         if has_timestamps and self.is_checked:
             with suppress(TypeError, ValueError):  # only MessagePack can encode it
                 builtins = with_native_types(kind.adapt(result), str_keys=other_keys)
@@ -104,6 +117,24 @@ class ResultType:
             typed[TYPES_KEY] = ResultTypes(altered=types.altered or problem)
         return typed
 
+    def _unchecked(
+        self, result: Any, plain: Any, kind: ValueType, types: ResultTypes
+    ) -> ResultTypes:
+        """Return the types with which a plain result that does not fit arrives as it is."""
+        try:
+            kind.decode(plain)
+            if not types.altered:
+                return types
+        except ValueError:
+            pass
+        if (own := compare_result(result, plain, ANY)).altered:
+            return types
+        problem = (
+            f"the {type(result).__name__} that {self.task} returns does not fit its annotation"
+        )
+        log_misfit(self.task, problem)
+        return ResultTypes(own.hints, actual_type=UNCHECKED)
+
     def __call__(self, stored: Any, types: ResultTypes | None = None) -> Any:
         """Return the value that the task returned. Raises TypeError if that is not possible."""
         remedy = "client.execution(...).result has the stored value"
@@ -114,6 +145,8 @@ class ResultType:
                 f"the result of task {self.task!r} was not stored as it was returned "
                 f"({types.altered}); {remedy}"
             )
+        if stored is None and self._only_warns:
+            return None
         try:
             return decode_result(self.type, stored, types)
         except ValueError as error:

@@ -87,6 +87,7 @@ class TaskRoute:
                     raise ValueError(f"two tasks of queue {each.queue!r} are named {name!r}")
                 named[name] = each
             check_importable(each.handling, f"the task {each.name!r}")
+            each._parameters.resolve()
         return {queue: cls(queue, list(named.values())) for queue, named in queues.items()}
 
     def task_of(self, context: ExecutionContext) -> Task[..., Any] | None:

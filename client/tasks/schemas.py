@@ -63,8 +63,7 @@ def schema_of(parameters: Parameters, compared: Collection[str]) -> Schema:
             own["default"] = None
         elif is_compared or (is_harmless and not is_secret):
             with suppress(InvalidRequest):  # a caller could not pass it either, such as a sentinel
-                others = frozenset(named.keys() - {name})
-                own["default"] = parameters.encode({name: default}, others)[0][name]
+                own["default"] = parameters.encode_one(name, default)[0]
     return schema
 
 

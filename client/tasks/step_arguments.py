@@ -23,15 +23,10 @@ from timeball.client.messages import ParentResult, ResultTypes, split_result
 from timeball.client.tasks.arguments import InvalidArguments, Parameters, TypeHint
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.result_type import ResultType
+from timeball.client.values.unchecked import UNCHECKED
 from timeball.client.values.utc_offsets import with_offsets
-from timeball.client.values.value_types import (
-    ANY,
-    ValueType,
-    decode_result,
-    decodes_alike,
-    item_type,
-)
-from timeball.client.workflows.steps import INPUTS, Output, select
+from timeball.client.values.value_types import ANY, ValueType, decode_result, decodes_alike
+from timeball.client.workflows.steps import INPUTS, Output, select, take_outputs
 
 OUTPUTS = "timeball-outputs"
 
@@ -59,13 +54,23 @@ def read_parents_blocking(context: ExecutionContext) -> list[ParentResult]:
     return parents
 
 
+def with_outputs_apart(parameters: Parameters, sent: dict[str, Any]) -> dict[str, Any]:
+    """Give each output among `*args` a name, unless that is a plain list of outputs."""
+    shape = parameters.shape
+    if shape.rest not in sent or take_outputs({"": sent[shape.rest]})[0]:
+        return sent
+    items = {shape.item_name(at): item for at, item in enumerate(sent[shape.rest])}
+    names, _ = take_outputs(others := dict(items))
+    return sent | {shape.rest: tuple(others.values())} | {name: items[name] for name in names}
+
+
 def describe_outputs(parameters: Parameters, outputs: Mapping[str, Any]) -> dict[str, str]:
     """Return the envelope's headers for these arguments, each an output or a list of them."""
     described: dict[str, list[_Run]] = {}
     for name, given in outputs.items():
         wanted = parameters.type_of(name).kind
         if not isinstance(given, Output) or given.added_task is not None:
-            wanted = item_type(wanted)
+            wanted = parameters.item_type_of(name)
         listed = [given] if isinstance(given, Output) else given
         groups = [(kind, len(list(run))) for kind, run in groupby(each.returns for each in listed)]
         with suppress(TypeError):  # a return annotation that cannot be evaluated says nothing
@@ -157,7 +162,7 @@ class _Argument:
         except (InvalidRequest, LookupError, TypeError) as error:
             raise InvalidArguments(str(error)) from None
         if self._is_list:  # the annotation chooses the container
-            hints = [hint for hint in hints if len(hint) > 2]
+            hints = [hint for hint in hints if len(hint) > 2 or hint[0] == UNCHECKED]
         return plain[self._name], hints
 
     def _returned_by(self, task: str, key: str) -> ValueType:
@@ -195,7 +200,9 @@ class _Argument:
         kind = self._parameters.type_of(self._name)
         if not self._is_list:
             return kind
-        return None if (item := item_type(kind.kind)) is None else ValueType(item)
+        return (
+            None if (item := self._parameters.item_type_of(self._name)) is None else ValueType(item)
+        )
 
 
 def _listed(chosen: ParentResult | list[ParentResult]) -> list[ParentResult]:

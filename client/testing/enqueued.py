@@ -17,6 +17,7 @@ from timeball.client.tasks import Task
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.envelope import envelope_of
 from timeball.client.testing.inline_node import InlineJob
+from timeball.client.values.annotations import signature_of
 from timeball.client.values.plain import have_equal_parts
 
 _SHOWN = 10
@@ -69,22 +70,15 @@ def _arguments(task: Task[..., Any], decoded: dict[str, Any], due: datetime) -> 
 
         defined = backend.imported_tasks()[task.name]
         call = jobs.call_of(defined, decoded, due)
-        bound = signature_of(defined).bind(*call.args, **call.kwargs)
+        bound = _django_signature(defined).bind(*call.args, **call.kwargs)
         bound.apply_defaults()
         return dict(bound.arguments)
-    defaults = {
-        name: each.default
-        for name, each in signature_of(task).parameters.items()
-        if each.default is not each.empty and name not in decoded
-    }
-    return {**decoded, **defaults}
+    return decoded | {k: v for k, v in task._parameters.defaults.items() if k not in decoded}
 
 
-def signature_of(task: Any) -> inspect.Signature:
-    """Return the parameters with which a task or a Django task is enqueued."""
-    if not django_project.is_django_task(task):
-        return inspect.signature(task.function)
-    signature = inspect.signature(task.func)
+def _django_signature(task: Any) -> inspect.Signature:
+    """Return the parameters with which a Django task is enqueued."""
+    signature = signature_of(task.func)
     parameters = list(signature.parameters.values())
     return signature.replace(parameters=parameters[1:] if task.takes_context else parameters)
 
@@ -95,7 +89,10 @@ def by_name(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[s
         if args:
             raise TypeError(f"pass the arguments of {task!r} by name, or pass the task itself")
         return dict(kwargs)
-    return dict(signature_of(task).bind_partial(*args, **kwargs).arguments)
+    if not django_project.is_django_task(task):
+        named: dict[str, Any] = task._parameters.shape.bind_some(args, kwargs)
+        return named
+    return dict(_django_signature(task).bind_partial(*args, **kwargs).arguments)
 
 
 def differences(job: Enqueued, expected: Mapping[str, Any]) -> list[str]:

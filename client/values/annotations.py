@@ -20,6 +20,17 @@ SETS: tuple[Any, ...] = (set, frozenset, abc.Set, abc.MutableSet)
 MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
 
 
+class Unresolved(TypeError):
+    """An annotation names something that does not exist, or not yet, as during an import."""
+
+    def __init__(self, what: str, error: NameError | AttributeError) -> None:
+        name = repr(error.name) if error.name else f"a name ({error})"
+        super().__init__(
+            f"{what}: cannot resolve {name} in its annotation; define or import it at module "
+            "level, outside of `if TYPE_CHECKING`"
+        )
+
+
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Return a signature, in which a name that is not defined yet is a forward reference."""
     if sys.version_info >= (3, 14):
@@ -30,7 +41,10 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def resolve(function: Callable[..., Any], annotation: Any) -> Any:
-    """Evaluate an annotation of `function`; a missing one is `Any`. Raises NameError."""
+    """Evaluate an annotation of `function`; a missing one is `Any`.
+
+    Raises NameError or AttributeError.
+    """
     if annotation is inspect.Parameter.empty:
         return Any
     function = inspect.unwrap(function)

@@ -142,6 +142,8 @@ def _encode_other(value: Any) -> Any:
         return int.__int__(value) if isinstance(value, int) else float.__float__(value)
     if isinstance(value, date):
         return encode_time(value)
+    if hasattr(value, "casefold") and (value == (text := str(value))) is True:
+        return str.__str__(text)  # a lazy text, such as a translation
     if type(value).__module__ == "timeball.client.workflows.steps":  # which imports `Client`
         raise Altered(
             f"{value!r} cannot be sent here; give task.step(...) a step's `output` as a whole "

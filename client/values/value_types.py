@@ -23,6 +23,7 @@ from timeball.client.values.annotations import (
     LISTS,
     MAPPINGS,
     SETS,
+    Unresolved,
     expand,
     is_hashable,
     members,
@@ -40,6 +41,7 @@ from timeball.client.values.record_defaults import note_records
 from timeball.client.values.renamed_fields import FieldCheck
 from timeball.client.values.rewriting import INSIDE, Altered, alternatives, rewrite
 from timeball.client.values.set_order import sort_sets
+from timeball.client.values.unchecked import UNCHECKED
 from timeball.client.values.utc_offsets import with_offsets
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
@@ -192,15 +194,18 @@ class ValueType:
         return set(items) if is_set else items
 
     @classmethod
-    def of(cls, function: Callable[..., Any], annotation: Any, what: str) -> ValueType:
-        """Evaluate an annotation of a function. Raises TypeError, naming `what`."""
+    def of(
+        cls,
+        function: Callable[..., Any],
+        annotation: Any,
+        what: str,
+        adjust: Callable[[Any], Any] = lambda kind: kind,
+    ) -> ValueType:
+        """Evaluate an annotation of a function. Raises TypeError or `Unresolved`, naming `what`."""
         try:
-            return cls(resolve(function, annotation))
-        except NameError as error:
-            raise TypeError(
-                f"{what}: cannot resolve {error.name!r} in its annotation; define or import it at "
-                "module level, before the task and outside of `if TYPE_CHECKING`"
-            ) from None
+            return cls(adjust(resolve(function, annotation)))
+        except (NameError, AttributeError) as error:
+            raise Unresolved(what, error) from None
         except TypeError as error:
             raise TypeError(
                 f"{what} has a type that cannot be sent ({error}); {REMEDY} before the task"
@@ -243,6 +248,8 @@ def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> An
     """Convert a stored result and apply its hints. Raises ValueError."""
     if types is not None:
         stored = with_offsets(stored, types.utc_offsets)
+        if types.actual_type == UNCHECKED:
+            kind = ANY
     if types is None or not types.hints:
         return kind.decode_stored(stored)
     values = {"result": kind.decode_stored(copy.deepcopy(stored))}

@@ -1,5 +1,6 @@
 """Tasks with `retry_on` or a soft timeout, which a process can import."""
 
+import os
 import time
 from time import sleep
 
@@ -64,3 +65,13 @@ def connect(run) -> None:
 
     database = run.arguments["database"]
     CONNECTIONS[database] = psycopg.connect(database, autocommit=True)
+
+
+@task(run_in="process", strict_retry=True)
+def crash_strictly():
+    os._exit(3)
+
+
+@task(run_in="process")
+def add_in_process(first: int, *rest: int) -> int:
+    return first + sum(rest)

@@ -1,5 +1,6 @@
 """The app in the guide for users of Celery behaves as its comments say."""
 
+import asyncio
 import sys
 from types import ModuleType
 
@@ -7,7 +8,8 @@ import pytest
 
 from support import samples
 from support.building import ROOT
-from timeball.client import TaskFailed, Worker, current_execution
+from timeball.client import Retry, TaskFailed, Worker, current_execution
+from timeball.client.testing import VirtualCluster
 
 FILES = samples.files_of(ROOT / "docs/guides/coming-from-celery.md")
 
@@ -39,3 +41,14 @@ def test_errors_of_the_app_are_not_retried(app, timeball_immediate):
 
     with pytest.raises(TaskFailed, match="OSError: attempt 1"):
         broken.enqueue().result()
+
+
+async def test_a_task_of_the_app_that_overruns_runs_once(app):
+    @app.task(timeout_ms=1_000, retry_on=ConnectionError, retry=Retry(max_attempts=4))
+    async def slow() -> None:
+        await asyncio.sleep(5)
+
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[slow]):
+        with pytest.raises(TaskFailed) as caught:
+            await (await slow.submit(client)).result()
+    assert len(caught.value.execution.attempts) == 1

@@ -115,5 +115,6 @@ async def test_task_return_type_may_be_a_forward_reference(define):
 
 
 def test_unresolvable_parameter_type_is_named_in_the_error(define):
-    with pytest.raises(TypeError, match="'count' of task 'receipts': cannot resolve 'Receipt'"):
-        define(LATER.replace("(count: int)", "(count: Receipt)"))
+    module = define(LATER.replace("(count: int)", "(count: Missing)"))
+    with pytest.raises(TypeError, match="'count' of task 'receipts': cannot resolve 'Missing'"):
+        module.receipts.envelope(1)

@@ -17,7 +17,16 @@ import pytest
 from asgiref.sync import sync_to_async
 
 from support.tasks import limited
-from timeball.client import App, Retry, SoftTimeout, TaskFailed, Worker, current_execution, task
+from timeball.client import (
+    App,
+    AttemptTimedOut,
+    Retry,
+    SoftTimeout,
+    TaskFailed,
+    Worker,
+    current_execution,
+    task,
+)
 from timeball.client.handlers.soft_timeout import delivery
 from timeball.client.handlers.soft_timeout.delivery import LimitedCall
 from timeball.client.testing import VirtualCluster
@@ -61,6 +70,37 @@ async def test_an_unlisted_error_ends_the_job_under_its_own_type(chosen):
 )
 async def test_retry_on_covers_subclasses_retry_later_and_whole_groups(error, attempts):
     assert len((await failure_of(limited.raise_in_thread, error)).execution.attempts) == attempts
+
+
+@pytest.mark.parametrize(("retry_on", "attempts"), [((), 1), (AttemptTimedOut, 2), (Exception, 2)])
+async def test_strict_retry_repeats_a_timeout_only_if_it_is_listed(retry_on, attempts):
+    hooks = []
+
+    @task(strict_retry=True, retry_on=retry_on, timeout_ms=1_000)
+    async def work():
+        await asyncio.sleep(5)
+
+    work.on_failure(lambda run: hooks.append(run.context.attempt))
+    assert len((await failure_of(work)).execution.attempts) == attempts
+    assert hooks == [attempts]
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+@pytest.mark.parametrize(("is_strict", "attempts"), [(True, 1), (False, 2)])
+async def test_strict_retry_covers_the_errors_of_hooks(is_strict, attempts, is_batch):
+    app = App("strict", retry_on=(), strict_retry=is_strict)
+    app.before_run(lambda run: 1 / 0)
+
+    async def work(items): ...
+
+    chosen = app.batch(size=2)(work) if is_batch else app.task(work)
+    assert len((await failure_of(chosen, 1)).execution.attempts) == attempts
+
+
+@pytest.mark.slow
+async def test_strict_retry_does_not_repeat_a_crash():
+    failure = await failure_of(limited.crash_strictly)
+    assert (failure.error_type, len(failure.execution.attempts)) == ("ProcessDied", 1)
 
 
 async def test_invalid_arguments_are_retried_despite_retry_on():
