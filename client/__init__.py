@@ -93,6 +93,7 @@ from timeball.client.messages import Purged as Purged
 from timeball.client.messages import QueueDetails as QueueDetails
 from timeball.client.messages import QueueSettings as QueueSettings
 from timeball.client.messages import RateLimit as RateLimit
+from timeball.client.messages import Reaction as Reaction
 from timeball.client.messages import Replayed as Replayed
 from timeball.client.messages import Report as Report
 from timeball.client.messages import RequestView as RequestView
@@ -163,6 +164,7 @@ if TYPE_CHECKING:
     from timeball.client.runtime.mistakes import UsageWarning as UsageWarning
     from timeball.client.tasks import App as App
     from timeball.client.tasks import BatchTask as BatchTask
+    from timeball.client.tasks import Ending as Ending
     from timeball.client.tasks import Envelope as Envelope
     from timeball.client.tasks import InvalidArguments as InvalidArguments
     from timeball.client.tasks import SyncTaskJob as SyncTaskJob
@@ -209,8 +211,8 @@ _LAZY = {
     "outbox.errors": "NotCommitted RowRefused",
     "outbox.outbox": "Outbox OutboxStatus",
     "outbox.table": "StoredRow",
-    "tasks": "App BatchTask Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob "
-    "UnknownTask task",
+    "tasks": "App BatchTask Ending Envelope InvalidArguments SyncTaskJob Task TaskFailed "
+    "TaskJob UnknownTask task",
     "tasks.replies": "ReplyTimeout RequestFailed",
     "tasks.streams": "StreamReader SyncStreamReader",
     "definitions.times": "ScheduleWarning",

@@ -214,6 +214,7 @@ class Client(
             cleanup_timeout_ms: A cancelled durable task resumes for this long at most, to clean up.
             pin: The name of an app, to keep each execution on the version of it that began it.
             batch: Has the job delivered together with others; `App.batch` sets it.
+            on_end: A task that takes an `Ending`. It gets a job when this one ends, in any way.
             hold_key: Whether it keeps its `concurrency_key` from its first start until it ends.
             limits: Named limits that must all allow an attempt, such as `[tenant.key("acme")]`.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.

@@ -1,6 +1,6 @@
 """The keyword arguments that define a job, declared once for `create`, `put_job` and tasks.
 
-To add an optional job field, add it to `JobOptions` and `JobOptionKeywords` in `messages/options`.
+To add an optional job field, add it to `LaterJobOptions`, `JobPut` and `JobOptionKeywords`.
 Every method that takes these keywords then accepts it, in both clients.
 """
 

@@ -106,8 +106,9 @@ def needing_durable_tasks(what: str = "durable tasks") -> Iterator[None]:
 
 
 def explain_newer_options(error: TimeballError) -> None:
-    """Replace the error for an unknown `limits` or `batch`, which would look like a mistake."""
-    for field, what in (("limits", "named limits"), ("batch", "batch tasks")):
+    """Replace the error for an unknown option, which would look like a mistake."""
+    newer = {"limits": "named limits", "batch": "batch tasks", "on_end": "on_end"}
+    for field, what in newer.items():
         if any(x.field.endswith(field) and x.detail == "unknown field" for x in error.errors):
             detail = f"this cluster is too old for {what}: upgrade it"
             raise InvalidRequest(detail, errors=error.errors) from error

@@ -198,6 +198,10 @@ def _limit(value: Any, _field: str) -> Any:
     return limit.use() if isinstance(limit, Limit) else value
 
 
+def _reaction(value: Any, field: str) -> Any:
+    return value._as_reaction() if hasattr(value, "_as_reaction") else _nested(value, field)
+
+
 def _expression(value: Any, field: str) -> Any:
     if isinstance(value, str) and (hint := quartz_hint(value)):
         warn_of_mistake(f"{field}: {hint}", category=ScheduleWarning)
@@ -225,6 +229,7 @@ _CONVERTERS: dict[str, _Convert] = {
     **dict.fromkeys(SCHEDULE_FIELDS, _nested),
     **dict.fromkeys(("retry", "idempotency", "debounce", "rate_limit", "jobs", "items"), _nested),
     "schedule": _schedule,
+    "on_end": _reaction,
     "expression": _expression,
     "dates": _date,
     "non_retryable_errors": _error_name,

@@ -79,6 +79,10 @@ class _Check:
         async for job in self._client.search_executions(
             state="unfinished", page_size=MAX_BATCH, consistency="strong"
         ):
+            reaction = None if _is_replaced(job, redeclared) else job.on_end
+            if reaction and (verdict := self._code.judge_reaction(reaction)):
+                verdict = verdict._replace(detail=f"as on_end of {job.task}: {verdict.detail}")
+                self.findings.add(reaction.queue, reaction.task, job.execution_id, verdict)
             if self._code.stays_with_its_app(job):
                 if verdict := self._code.if_renamed(job):
                     self.findings.add(job.queue, job.task, job.execution_id, verdict)
@@ -193,6 +197,10 @@ def _escapes_new_code(job: FoundExecution, redeclared: Collection[str]) -> bool:
     """A running plain job ends on its worker, and a deploy replaces its schedules' next runs."""
     if job.state in ("leased", "running"):
         return not (job.checkpoints or job.internal_records)
+    return _is_replaced(job, redeclared)
+
+
+def _is_replaced(job: FoundExecution, redeclared: Collection[str]) -> bool:
     return job.job_name in redeclared and not (job.attempts or job.due)
 
 

@@ -10,9 +10,10 @@ from typing import Any
 from timeball.client.definitions.sensitive import names_in
 from timeball.client.deploy_check.report import Verdict
 from timeball.client.handlers.outcomes import failed
-from timeball.client.messages import FoundExecution, TaskView, is_reference
+from timeball.client.messages import FoundExecution, Reaction, TaskView, is_reference
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.tasks import Task
+from timeball.client.tasks.endings import ending_parameter
 from timeball.client.tasks.envelope import envelope_of
 from timeball.client.worker.hosting.discovery import Discovered
 from timeball.client.workflows.steps import INPUTS
@@ -46,6 +47,12 @@ class NewCode:
         """Judge a call that has no job yet."""
         task = self.task(queue, name)
         return check_arguments(task, payload) if task else self.without_task(queue, name)
+
+    def judge_reaction(self, reaction: Reaction) -> Verdict | None:
+        """Judge the job that a job's ending will create."""
+        if (task := self.task(reaction.queue, reaction.task)) is None:
+            return self.without_task(reaction.queue, reaction.task, reaction.app)
+        return _unless_reacting(task)
 
     def if_renamed(self, job: FoundExecution) -> Verdict | None:
         """Judge a job that stays with its app. A renamed app looks exactly like a new one."""
@@ -101,6 +108,8 @@ def check_arguments(task: Task[..., Any], payload: Any) -> Verdict | None:
 
 def _decode(task: Task[..., Any], payload: Any) -> Verdict | None:
     call = envelope_of(payload)
+    if call.ending is not None:  # it gets any arguments of the job that has ended
+        return _unless_reacting(task)
     if misfit := task.fit.misfit(call.args):
         return _misfit(misfit)
     masked = names_in(payload)
@@ -116,6 +125,10 @@ def _decode(task: Task[..., Any], payload: Any) -> Verdict | None:
     if lost_fields:
         return Verdict("error", lost_fields[0])
     return _UNREAD if unread else None
+
+
+def _unless_reacting(task: Task[..., Any]) -> Verdict | None:
+    return None if ending_parameter(task._parameters) else _misfit("the task takes no Ending")
 
 
 def _misfit(detail: str) -> Verdict:

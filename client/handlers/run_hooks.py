@@ -86,7 +86,7 @@ class TaskRun:
         stored = payload.get("args")
         args = {k: v for k, v in stored.items() if k != INPUTS} if type(stored) is dict else {}
         try:
-            decoded = self.task.arguments(copy.deepcopy(args), payload.get("types", ()))
+            decoded = self.task._arguments_in({**payload, "args": copy.deepcopy(args)})
         except Exception:  # noqa: BLE001 (the attempt fails with this error, and reports it)
             decoded = args
         return MappingProxyType(decoded)

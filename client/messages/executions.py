@@ -16,6 +16,7 @@ from timeball.client.messages.base import (
 )
 from timeball.client.messages.jobs import Paused
 from timeball.client.messages.named_limits import LimitUses, LimitWait
+from timeball.client.messages.options import Reaction
 
 UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended", "paused"]
 SearchState = Literal["any", "finished", EndedStateName, UnfinishedFilterState]
@@ -211,6 +212,23 @@ class FoundExecution(ExecutionView, frozen=True, kw_only=True):
     """The name of a recurring job, if it has one."""
     app: str = ""
     """The app that has enqueued it, if the cluster has recorded one."""
+    on_end: Reaction | None = None
+
+
+class EndedJob(Answer, frozen=True, kw_only=True):
+    """The `ending` in the payload of a reaction. A step that never got a job has no execution."""
+
+    task: str
+    app: str = ""
+    queue: str
+    state: EndedStateName
+    reason: str = ""
+    finished_ms: int
+    execution_id: str = ""
+    nominal_ms: int = 0
+    workflow_id: str | None = None
+    error_type: str = ""
+    message: str = ""
 
 
 class SearchProgress(Answer, frozen=True, kw_only=True):

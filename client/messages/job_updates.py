@@ -21,7 +21,7 @@ from timeball.client.messages.base import (
 )
 from timeball.client.messages.executions import HistoryStatus, Wait
 from timeball.client.messages.jobs import TimetableView
-from timeball.client.messages.options import ExpiresAfter, JobOptions, Tags
+from timeball.client.messages.options import ExpiresAfter, JobOptions, Reaction, Tags
 from timeball.client.messages.schedules import Retry, Schedule, Timetable
 from timeball.client.messages.workflows import NewSteps
 
@@ -79,6 +79,7 @@ class JobPut(JobOptions, frozen=True, kw_only=True, omit_defaults=True):
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
     steps: NewSteps | None = None
     """The workflow that each occurrence starts, instead of going to a worker."""
+    on_end: Reaction | None = None
 
 
 class JobChanged(Answer, frozen=True, omit_defaults=True):

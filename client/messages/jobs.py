@@ -28,7 +28,14 @@ from timeball.client.messages.base import (
 )
 from timeball.client.messages.durations import PlainDurations
 from timeball.client.messages.named_limits import LimitUse, LimitWait
-from timeball.client.messages.options import MAX_TAG, MAX_TAGS, Batch, JobOptionKeywords, JobOptions
+from timeball.client.messages.options import (
+    MAX_TAG,
+    MAX_TAGS,
+    Batch,
+    JobOptionKeywords,
+    LaterJobOptions,
+    Reaction,
+)
 from timeball.client.messages.schedules import Retry, Schedule
 
 RESULT_TAG = "django:"
@@ -106,7 +113,7 @@ class Debounce(Request, frozen=True, metaclass=PlainDurations):
         return (self.per,) if isinstance(self.per, str) else tuple(self.per)
 
 
-class NewJob(JobOptions, frozen=True, omit_defaults=True):
+class NewJob(LaterJobOptions, frozen=True, omit_defaults=True):
     """A job to create. Without a schedule it is due immediately.
 
     `priority` is 0 to 9; higher runs first. Jobs with different `partition_key`s share their queue
@@ -271,6 +278,7 @@ class JobView(Answer, frozen=True):
     """The named limits that stop one of its due executions. Lists leave them out."""
     pin: str = ""
     batch: Batch | None = None
+    on_end: Reaction | None = None
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

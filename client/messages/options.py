@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, TypedDict
+from typing import Annotated, Any, Protocol, TypedDict
 
 from msgspec import Meta
 
-from timeball.client.messages.base import MAX_BATCH, MAX_DELAY_MS, Duration, Request
+from timeball.client.messages.base import MAX_BATCH, MAX_DELAY_MS, Duration, NamedQueue, Request
 from timeball.client.messages.named_limits import LimitUses
+from timeball.client.messages.schedules import Retry
 
 MAX_TAG = 64
 MAX_TAGS = 16
@@ -36,6 +37,36 @@ class Batch(Request, frozen=True, omit_defaults=True):
     size: Annotated[int, Meta(ge=1, le=MAX_BATCH)]
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
     key: Annotated[str, Meta(max_length=255)] = ""
+
+
+class Reaction(Request, frozen=True, omit_defaults=True):
+    """The job that the cluster creates when an execution ends, however it ends.
+
+    Its payload is the ended job's call, with this `task` and an `ending`. It belongs to `app`. The
+    other fields are those of any job.
+    """
+
+    task: TaskName
+    queue: NamedQueue = "default"
+    app: Annotated[str, Meta(max_length=MAX_TAG)] = ""
+    priority: Annotated[int, Meta(ge=0, le=9)] = 5
+    partition_key: Annotated[str, Meta(max_length=255)] = ""
+    retry: Retry = Retry()
+    timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
+    concurrency_key: Annotated[str, Meta(max_length=255)] = ""
+    requires: Tags = ()
+    tags: Tags = ()
+    cleanup_timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
+    hold_key: bool | None = None
+    limits: LimitUses = ()
+    pin: Annotated[str, Meta(max_length=MAX_TAG)] = ""
+    batch: Batch | None = None
+
+
+class ReactingTask(Protocol):
+    """A task whose function takes an `Ending`."""
+
+    def _as_reaction(self) -> Reaction: ...
 
 
 class JobOptions(Request, frozen=True, kw_only=True):
@@ -70,8 +101,14 @@ class JobOptions(Request, frozen=True, kw_only=True):
     batch: Batch | None = None
 
 
+class LaterJobOptions(JobOptions, frozen=True, kw_only=True):
+    """Further settings. `JobPut` repeats them last, so that its own fields keep their positions."""
+
+    on_end: Reaction | None = None
+
+
 class JobOptionKeywords(TypedDict, total=False):
-    """The fields of `JobOptions` as keyword arguments, with the types that the client accepts."""
+    """The optional settings as keyword arguments, with the types that the client accepts."""
 
     concurrency_key: str
     requires: Sequence[str]
@@ -84,3 +121,4 @@ class JobOptionKeywords(TypedDict, total=False):
     deadline_ms: Duration | None
     limits: Sequence[Any]
     batch: Batch | None
+    on_end: ReactingTask | Reaction | None

@@ -16,6 +16,7 @@ from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.decorator import task
 from timeball.client.tasks.definition import Options, Task
+from timeball.client.tasks.endings import Ending
 from timeball.client.tasks.enqueue import CallArguments
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob
@@ -25,6 +26,7 @@ __all__ = [
     "App",
     "BatchTask",
     "CallArguments",
+    "Ending",
     "Envelope",
     "InvalidArguments",
     "Options",

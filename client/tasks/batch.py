@@ -52,6 +52,7 @@ from timeball.client.messages import MAX_BATCH, MAX_DELAY_MS, Batch
 from timeball.client.messages.tasks import batch_key
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.definition import Task
+from timeball.client.tasks.endings import reaction_arguments
 from timeball.client.tasks.envelope import envelope_of
 from timeball.client.tasks.step_arguments import (
     decode_with_parents,
@@ -177,6 +178,8 @@ class BatchTask(Task[[T], R]):
         if self.sensitive:
             mark_sensitive(job, self.sensitive)
         envelope = envelope_of(copy_plain(job.payload))
+        if envelope.ending is not None:
+            return await reaction_arguments(self, envelope, job, blocking=blocking)
         if INPUTS not in envelope.args or job.step is None:
             return self._parameters.decode(envelope.args, envelope.types)
         parents = read_parents_blocking(job) if blocking else await read_parents(job)

@@ -28,7 +28,7 @@ from timeball.client.hooks.enqueue import (
     send_prepared,
 )
 from timeball.client.hooks.registry import Hooks
-from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring, Retry
+from timeball.client.messages import DeclaredJob, NewJob, NewStep, Reaction, Recurring, Retry
 from timeball.client.messages.hints import TASK_ATTRIBUTES, explain_attributes
 from timeball.client.outbox.destination import refuse_other_use, wait_limit
 from timeball.client.runtime.internals import internal
@@ -41,6 +41,12 @@ from timeball.client.tasks.declared_job import (
     owner_module,
     submit_declared,
     with_periodic_warning,
+)
+from timeball.client.tasks.endings import (
+    note_definition,
+    reaction_arguments,
+    reaction_of,
+    stored_arguments,
 )
 from timeball.client.tasks.enqueue import CallArguments, EnqueueMethods
 from timeball.client.tasks.envelope import Envelope, envelope_of
@@ -204,6 +210,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             declared_options=self.options,
             declared_schedules=[],
         )
+        note_definition(self)
         for recording in _recordings:
             recording.append(self)
 
@@ -508,6 +515,16 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         """A payload without `args` is a task's call to older servers only if it has no mark."""
         return self.sensitive if args else ()
 
+    def _arguments_in(self, payload: object) -> dict[str, Any]:
+        """Decode the function's arguments from a payload, which may be that of a reaction."""
+        call = envelope_of(payload)
+        if call.ending is not None:
+            return stored_arguments(self, call)
+        return self._parameters.decode(call.args, call.types)
+
+    def _as_reaction(self) -> Reaction:
+        return reaction_of(self)
+
     def _bound(
         self, client: Client | SyncClient, create: Callable[[], Any], is_declared: bool = False
     ) -> Any:
@@ -620,12 +637,14 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             context.retry_on = None  # that of its hooks does not cover the decoding
             function = partial(self._limits.call, function, context)
         envelope = envelope_of(context.payload)
-        if INPUTS in envelope.args and context.step is not None:
+        if envelope.ending is not None:
+            kwargs = run_sync(reaction_arguments(self, envelope, context, blocking=True))
+        elif INPUTS in envelope.args and context.step is not None:
             kwargs = decode_with_parents(self._parameters, envelope, read_parents_blocking(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
         context.task_call = self._parameters, kwargs
-        if self.sensitive or envelope.sensitive:
+        if (self.sensitive or envelope.sensitive) and envelope.ending is None:
             mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
         return self._result_type.encode(function(**kwargs))
 
@@ -635,12 +654,14 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             context.retry_on = None  # that of its hooks does not cover the decoding
             function = partial(self._limits.call_async, function, context)
         envelope = envelope_of(context.payload)
-        if INPUTS in envelope.args and context.step is not None:
+        if envelope.ending is not None:
+            kwargs = await reaction_arguments(self, envelope, context, blocking=False)
+        elif INPUTS in envelope.args and context.step is not None:
             kwargs = decode_with_parents(self._parameters, envelope, await read_parents(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
         context.task_call = self._parameters, kwargs
-        if self.sensitive or envelope.sensitive:
+        if (self.sensitive or envelope.sensitive) and envelope.ending is None:
             mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
         return self._result_type.encode(await function(**kwargs))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from timeball.client.definitions.headers import TaskCall
+from timeball.client.messages import EndedJob
 from timeball.client.messages.validation import explain
 from timeball.client.tasks.arguments import InvalidArguments, TypeHint
 
@@ -14,11 +15,13 @@ class Envelope(TaskCall, frozen=True, omit_defaults=True, dict=True):
 
     `headers` carry metadata of the call, such as a trace context. `types` restore Python types that
     the annotations do not specify, such as bytes in a `dict[str, Any]`. `sensitive` names the
-    arguments that lists and logs mask.
+    arguments that lists and logs mask. With an `ending`, the job is a reaction, and the arguments
+    are those of the job that has ended.
     """
 
     types: list[TypeHint] = msgspec.field(default_factory=list)
     sensitive: tuple[str, ...] = ()
+    ending: EndedJob | None = None
 
 
 def envelope_of(payload: object) -> Envelope:

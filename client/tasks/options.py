@@ -29,6 +29,7 @@ from timeball.client.messages import (
     Every,
     Idempotency,
     NewJob,
+    Reaction,
     Retry,
     Schedule,
     Time,
@@ -177,6 +178,10 @@ def checked_options(
     fields = job_fields(options, allowed, caller)
     _check_retry(options.get("retry"), caller)
     check_interval(options.get("schedule"), task)
+    if (reacting := options.get("on_end")) is not None and not isinstance(reacting, Reaction):
+        if not hasattr(reacting, "_as_reaction"):
+            raise TypeError(f"{caller}: on_end takes a function with @app.task, got {reacting!r}")
+        fields["on_end"] = reacting._as_reaction()
     return _with_pin({**options, **fields}, app, task)
 
 

@@ -105,7 +105,7 @@ class TaskRoute:
             misfit = fit.misfit(payload.get("args", {}))
         except (AttributeError, KeyError, TypeError):  # running it gives a clear error
             return None
-        if not (misfit and fit.wait_ms):
+        if not (misfit and fit.wait_ms) or "ending" in payload:
             return None
         return Decline(delivery.execution_id, delivery.token, self.code, misfit, fit.wait_ms)
 

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from timeball.client.api.client import Client
+from timeball.client.api.sync_client import run_sync
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
 from timeball.client.messages import ParentResult, ResultTypes, split_result
@@ -40,7 +41,7 @@ async def read_parents(context: ExecutionContext) -> list[ParentResult]:
     assert context.step is not None
     if context.step.parents is not None:
         return context.step.parents
-    return await context.client._all_parent_results(context.execution_id)
+    return await fetch_parents(context, context.execution_id, blocking=False)
 
 
 def read_parents_blocking(context: ExecutionContext) -> list[ParentResult]:
@@ -48,8 +49,17 @@ def read_parents_blocking(context: ExecutionContext) -> list[ParentResult]:
     assert context.step is not None
     if context.step.parents is not None:
         return context.step.parents
+    return run_sync(fetch_parents(context, context.execution_id, blocking=True))
+
+
+async def fetch_parents(
+    context: ExecutionContext, execution_id: str, *, blocking: bool
+) -> list[ParentResult]:
+    """Read the results of a step's parents from the cluster."""
+    if not blocking:
+        return await context.client._all_parent_results(execution_id)
     parents: list[ParentResult] = context.sync_client._invoke(
-        Client._all_parent_results, (context.execution_id,), {}
+        Client._all_parent_results, (execution_id,), {}
     )
     return parents
 

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import Any, TypeAlias
 
-from timeball.client.messages import QueueDeclarations
+from timeball.client.messages import QueueDeclarations, Reaction
 from timeball.client.runtime import django_project
 from timeball.client.tasks import App, Task
+from timeball.client.tasks.endings import defined_task
 from timeball.client.tasks.queues import queue_declarations
 from timeball.client.tasks.routing import tasks_in
 
@@ -68,6 +69,12 @@ class Catalog:
             )
         self._seen[task.queue, task.name] = task
         self._use(task, task.queue)
+        reaction = task.options.get("on_end")
+        if isinstance(reaction, Reaction):
+            reacting = defined_task(reaction.task, reaction.app, reaction.queue)
+            if reacting is not None:
+                self._seen.setdefault((reaction.queue, reaction.task), reacting)
+                self._use(reacting, reaction.queue)
 
     def can_run(self, queue: str, name: str) -> bool:
         """Return whether there is a task for a job."""

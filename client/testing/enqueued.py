@@ -60,7 +60,7 @@ def decode(recorded: InlineJob, task: Task[..., Any] | None) -> Enqueued:
         args = envelope.args
         headers = {name: text for name, text in envelope.headers.items() if not is_reserved(name)}
         if task is not None:
-            args = _arguments(task, task.arguments(envelope.args, envelope.types), due)
+            args = _arguments(task, task._arguments_in(job.payload), due)
     return Enqueued(job.task, args, headers, job, due, timedelta(milliseconds=recorded.delay_ms))
 
 

@@ -18,6 +18,7 @@ from timeball.cluster.history.replays import MAX_ARCHIVED
 from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import QueueScope, ScopedCall
+from timeball.cluster.state.apply.reactions import is_reaction
 from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import DeadFilter
@@ -111,6 +112,9 @@ class Selection:
         starts_work = self.request.kind in (RETRY, RUN_NOW, MOVE)
         if starts_work and not self.call.has_limits_of(match.execution.job.options):
             return obstacles.FOREIGN_LIMIT
+        is_named = self._wanted.task is not None or self._wanted.job is not None
+        if not (starts_work or is_named) and is_reaction(match.execution.job):
+            return obstacles.REACTION
         machine = self._machine
         reason = obstacles.obstacle(
             self.request, match.execution, now_ms, machine.workflows, machine.keys

@@ -14,7 +14,7 @@ _BYTES_PER_WEIGHT = 256
 
 
 class WorkflowDriver:
-    """Keeps entries coming while workflows or cancelled parents have work left from the last one.
+    """Keeps entries coming while workflows, cancelled parents or endings have work left.
 
     It proposes one `ContinueWorkflows` at a time, for one leader term.
     """
@@ -27,7 +27,7 @@ class WorkflowDriver:
     def check(self) -> None:
         """Propose an entry if there is work and none is on its way."""
         state = self._context.state
-        if state.workflows.busy or state.durable.abandoned:
+        if state.workflows.busy or state.durable.abandoned or state.owed_reactions:
             self.request_entry()
 
     def request_entry(self) -> None:

@@ -76,7 +76,7 @@ def outline_of(packed: bytes) -> Any:
         if len(packed) <= MAX_DECODED_BYTES:
             return _decode(packed)
         payload = _opened(msgspec.Raw(packed), "args", "call", "kwargs")
-        for key in ("task", "sensitive"):
+        for key in ("task", "sensitive", "ending"):
             if type(payload) is dict and key in payload:
                 payload[key] = _decode(payload[key])
     except _UNDECODABLE:
@@ -145,7 +145,10 @@ def marked(declared: SensitiveNames, queue: str, packed: bytes) -> bytes:
     payload = outline_of(packed) if declared else None
     if type(payload) is not dict or not _is_call(payload):
         return packed
-    changed = with_declared_mark(declared, queue, payload["task"], payload)
+    called = payload["task"]
+    if type(ending := payload.get("ending")) is dict:  # a reaction has the ended task's arguments
+        called, queue = str(ending.get("task")), str(ending.get("queue"))
+    changed = with_declared_mark(declared, queue, called, payload)
     return packed if changed is payload else _encode(changed)
 
 

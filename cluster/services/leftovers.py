@@ -151,7 +151,8 @@ def _schema(state: StateMachine, queue: str, task: str) -> _Schema | None:
 def _is_misfit(packed: bytes, schema: _Schema | None) -> bool:
     """Compare the names of the arguments, as a worker does before it declines a job."""
     payload = None if schema is None else outline_of(packed)
-    args = payload.get("args", {}) if isinstance(payload, dict) else None
+    is_own_call = isinstance(payload, dict) and "ending" not in payload
+    args = payload.get("args", {}) if payload and is_own_call else None
     if schema is None or not isinstance(args, dict) or django_call(args):
         return False
     inputs = args.pop("$inputs", None)

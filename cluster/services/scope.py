@@ -144,6 +144,8 @@ class ScopedCall:
         if options.workflow is not None:
             steps = decode_steps(options.workflow.steps)
             return all(map(self.has_limits_of, [step.job.options for step in steps]))
+        if options.on_end is not None and not self.has_limits_of(options.on_end.options):
+            return False
         return all(map(self.scope.allows_limit, [use.limit for use in options.limits]))
 
     def require_limits_of(self, job: Job | None, options: Options | None = None) -> None:

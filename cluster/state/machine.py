@@ -58,6 +58,7 @@ from timeball.cluster.state.features import (
     named_limits,
     notifications,
     outbox,
+    reactions,
     workers,
 )
 from timeball.cluster.state.features.bulk import steps as bulk_steps
@@ -100,6 +101,7 @@ FEATURES: Final[Sequence[Feature]] = (
     named_limits.FEATURE,
     notifications.FEATURE,
     outbox.FEATURE,
+    reactions.FEATURE,
     workers.FEATURE,
 )
 SECTIONS: Final = SectionTable([section for feature in FEATURES for section in feature.sections])
@@ -342,6 +344,8 @@ class StateMachine(StateReader):
             children.cancel_abandoned(store)
         if store.durable.stopped:
             children.resume_stopped(store)
+        if store.owed_bytes:
+            reactions.create_owed(store)
         trim(store)
         return ApplyResult(
             None,

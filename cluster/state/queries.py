@@ -135,6 +135,8 @@ class StateReader:
         """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
         self.worker_profiles = store.worker_profiles
         self.draining_versions: Collection[str] = store.draining_versions
+        self.owed_reactions: Collection[object] = store.owed_reactions
+        """The reactions to endings that have no job yet."""
         self.pending = store.pending
         """Every scheduled execution by its due time."""
         self.deadlines = store.deadlines

@@ -7,7 +7,7 @@ The rules that change them are in `apply`, `archived` and `features`.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from functools import lru_cache
 from typing import Final
 
@@ -48,7 +48,7 @@ from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import Options, RetryPolicy
+from timeball.cluster.state.schema.definitions import Options, Reaction, RetryPolicy
 from timeball.cluster.state.schema.feature_levels import (
     BOUNDED_AUDIT_LOG,
     BOUNDED_REGISTRIES,
@@ -160,6 +160,9 @@ class Store:
         self.outbox = RowReceipts()
         self.bulk_actions = BulkActions()
         self.notification_rules: dict[str, NotificationRule] = {}
+        self.owed_reactions: deque[tuple[Reaction, bytes]] = deque()
+        """The reactions that have no job yet, each with its payload, oldest first."""
+        self.owed_bytes = 0
         self.staged_letter: tuple[bytes, ...] = ()
         """The parts of a dead letter that is about to be replayed from the archive."""
         self.scope: Scope = ()
@@ -313,6 +316,7 @@ class Store:
             + _STORE_USE_BYTES * len(self.store_uses)
             + self.worker_profiles.size
             + self.outbox.size
+            + self.owed_bytes
             + self.api_keys.size
             + _QUEUE_BYTES * len(self.queues)
             + _SETTING_BYTES * (len(self.configured) + len(self.instructions))

@@ -27,7 +27,7 @@ PAGES = {
         "Tasks",
         {
             CLIENT: "App task Task BatchTask SyncTaskJob TaskJob TaskFailed InvalidArguments "
-            "UnknownTask "
+            "UnknownTask Ending "
             "Envelope"
         },
     ),
@@ -62,8 +62,8 @@ PAGES = {
         {
             CLIENT: "At After Every Cron Union EveryRule CronRule AtRule DatesExcluded "
             "WindowExcluded Schedule Timetable ScheduleWarning Retry Idempotency Debounce "
-            "Batch",
-            MESSAGES: "Recurring JobOptions Duration Time",
+            "Batch Reaction",
+            MESSAGES: "Recurring JobOptions LaterJobOptions Duration Time",
         },
     ),
     "workflows": Page(

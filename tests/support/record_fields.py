@@ -14,13 +14,22 @@ import msgspec
 from compatibility.golden import record as golden
 from support.workflows.durable_driver import DurableDriver
 from support.workflows.state_driver import Driver, steps
+from timeball.cluster.state.apply.reactions import owe
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
 from timeball.cluster.state.schema.declarations import StoreUse, TaskDeclaration, Variant
-from timeball.cluster.state.schema.definitions import Batch, Debounce, Every, Options, Timetable
+from timeball.cluster.state.schema.definitions import (
+    Batch,
+    Debounce,
+    Every,
+    Options,
+    Reaction,
+    RetryPolicy,
+    Timetable,
+)
 from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
@@ -242,14 +251,19 @@ def requests_state():
     driver.receive(asker, "ask", AwaitedReply(run.job.id, run.nominal_ms, "open").message)
     driver.suspend(asker, "ask")
     driver.apply(DeclareLimit("api", "shop", Allowance(3), None))
+    reaction = Reaction("r", Options(task="ended", tags=("a",)), 9, "key", RetryPolicy(2), 500)
     for options in (
         Options(task="t", batch=Batch(5, 10, "key")),
         Options(debounce=Debounce(b"digest", 10, 50, "key", ("user",))),
         Options(limits=(LimitUse("api", "key", 2),)),
+        Options(on_end=Reaction("q", Options(task="ended"))),
+        Options(on_end=reaction),
     ):
         run = driver.submit(options=options)
         driver.now_ms += 10
         driver.fail(run)
+    owe(driver.machine._store, reaction, b"\x80")  # as after an entry without job ids left
+    driver.machine._store.count_other_bytes()
     return driver.machine
 
 

@@ -80,6 +80,7 @@ TIERS = {
         *_in("properties", "buckets_model catchup_model core_interpreted cron_model ready_"),
         *_in("properties", "state_model timetable_model wheel_model workflow_model"),
         *_in("unit/cluster/dispatch", "dispatch_nights"),
+        "unit/cluster/bulk/test_reactions_on_nodes.py::test_bulk_cancel_of_100_000",
         # These need other versions of Python.
         "unit/client/durable/test_code_digest.py::test_the_digest_is_the_same_in_every_release",
         "unit/client/durable/test_introspection.py",

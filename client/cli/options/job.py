@@ -80,6 +80,7 @@ def describe_job_options(view: JobView) -> list[tuple[str, object]]:
         ("expires at", view.expires_at),
         ("expires after", None if after_ms is None else format_duration(after_ms)),
         ("deadline", view.deadline_ms and format_duration(view.deadline_ms)),
+        ("on end", view.on_end and f"{view.on_end.task} in queue {view.on_end.queue}"),
     ]
 
 

@@ -136,8 +136,8 @@ def _key(key: str) -> str:
 
 
 def _value(value: object) -> str:
-    if isinstance(value, messages.LimitUse):
-        value = msgspec.to_builtins(value)
+    if isinstance(value, messages.Request):
+        value = {key: item for key, item in msgspec.to_builtins(value).items() if item is not None}
     if isinstance(value, dict):
         pairs = ", ".join(f"{_key(key)} = {_value(item)}" for key, item in value.items())
         return f"{{ {pairs} }}" if pairs else "{}"

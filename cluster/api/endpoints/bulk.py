@@ -56,6 +56,7 @@ _EXPLANATIONS: Final = {
     obstacles.CLEANING_UP: "They are cancelled, and clean up. A forced cancel ends them now.",
     obstacles.FOREIGN_LIMIT: "They have a named limit that the caller was not given.",
     obstacles.HANDLED: "Their parents have handled their failure. Replay one by its id if need be.",
+    obstacles.REACTION: "They react to the ends of other jobs. To cancel them, name their task.",
     obstacles.PAUSED: "They are paused. Resume them.",
     obstacles.SUSPENDED: (
         "They wait for a sleep, a message or a child. End the sleep, or send the message."

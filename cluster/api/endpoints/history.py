@@ -21,6 +21,7 @@ from timeball.cluster.api.encoding.masking import without_repeats
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.executions import render_execution
 from timeball.cluster.api.views.executions import rendered_size
+from timeball.cluster.api.views.jobs import render_reaction
 from timeball.cluster.archive.interface import ArchiveUnavailable, Page
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory, search_text
@@ -218,6 +219,7 @@ def _found_view(call: ApiCall, execution: Execution, now_ms: int) -> messages.Fo
         payload=render_value(masked_payload(payload), call.request.response_format),
         tags=job.options.tags,
         app=job.options.app,
+        on_end=render_reaction(call, job.options),
         idempotency_key=job.idempotency_key or None,
         job_name=(job.recurrence and job.recurrence.name) or None,
     )

@@ -207,6 +207,8 @@ def _parse_change(
     warnings: list[str] = []
     plan: SchedulePlan | None = None
     if body.payload is not msgspec.UNSET:
+        if job.options.on_end is not None:  # its reaction gets these arguments too
+            call.require_access(job.options.on_end.queue, "on_end.")
         payload = with_references(job.payload, decode_value(body.payload, "payload"))
         payload = split_app(payload)[0] if called_task(payload) else payload
         declared = services.state.declarations.tasks.sensitive

@@ -102,7 +102,9 @@ def weight_of_options(options: definitions.Options | None) -> int:
         texts += [options.batch.key, str(options.batch.wait_ms)]
     for use in options.limits:
         texts.append(f"{use.limit}{use.key}{use.cost}")
-    return sum(4 * len(text) + 2 for text in texts)
+    weight = sum(4 * len(text) + 2 for text in texts)
+    reaction = options.on_end
+    return weight if reaction is None else weight + len(msgspec.msgpack.encode(reaction))
 
 
 def _parse_expiry(expires_at: str | int, first_ms: int, prefix: str) -> int:

@@ -285,8 +285,31 @@ class JobParser:
             given = self._parse_options(spec, plan, value, called, app, prefix)
         named = called and self._tasks().accepts(queue, called)
         reusable = not expires and plan.timetable is None and spec.debounce is None
-        return _Settings(
-            source, reusable, policy, given, with_task(given, called, app) if named else given
+        options = with_task(given, called, app) if named else given
+        if spec.on_end is not None:  # not in `given`: a deploy that adds it must not break keys
+            reaction = self._parse_reaction(spec.on_end, called, plan, f"{prefix}on_end")
+            options = replace(options or NO_OPTIONS, on_end=reaction)
+        return _Settings(source, reusable, policy, given, options)
+
+    def _parse_reaction(
+        self, given: messages.Reaction, called: str, plan: SchedulePlan, field: str
+    ) -> definitions.Reaction:
+        self._services.require_level(feature_levels.REACTIONS, "`on_end`")
+        if not called:
+            raise InvalidRequest.at(field, 'needs a payload like {"task": …, "args": {…}}')
+        fields, prefix = asdict(given), f"{field}."
+        app = fields.pop("app")
+        self.call.require_access(given.queue, prefix)
+        self._services.require_queue(given.queue, prefix)
+        spec = messages.NewJob(**fields)
+        options = self._parse_options(spec, plan, None, "", "", prefix)
+        return definitions.Reaction(
+            given.queue,
+            with_task(options, given.task, app),
+            given.priority,
+            given.partition_key,
+            parse_retry_policy(given.retry, prefix),
+            given.timeout_ms or 0,
         )
 
     def _parse_options(

@@ -201,7 +201,19 @@ def render_settings(call: ScopedCall, job: Job | NewJob, options: Options) -> di
         "batch": options.batch and messages.Batch(*msgspec.structs.astuple(options.batch)),
         "limits": visible_uses(call, options.limits),
         "deadline_ms": options.deadline_ms or None,
+        "on_end": render_reaction(call, options),
     }
+
+
+def render_reaction(call: ScopedCall, options: Options) -> messages.Reaction | None:
+    """Render a job's `on_end` in the form that requests use."""
+    if (reaction := options.on_end) is None:
+        return None
+    settings = render_settings(call, reaction.job(b""), reaction.options)
+    if reaction.retry is not None:
+        settings["retry"] = render_policy(reaction.retry)
+    fields = {k: v for k, v in settings.items() if k in messages.Reaction.__struct_fields__}
+    return messages.Reaction(app=reaction.options.app, **fields)
 
 
 def render_policy(policy: RetryPolicy) -> messages.Retry:

@@ -39,6 +39,7 @@ _OF_STEPS = (
     "pin",
     "batch",
     "limits",
+    "on_end",
 )
 """The settings that have no meaning for an occurrence that no worker runs."""
 _NOT_WITH_STEPS = "has no effect on a job with `steps`: set it on the steps"

@@ -233,7 +233,8 @@ def _digest_of(
     name: str, spec: messages.NewStep, job: operations.NewJob, ignore_headers: bool
 ) -> int:
     """Hash a step. The packed payload would depend on the order of its keys."""
-    options = None if job.options is None else replace(job.options, task=spec.task, app="").stored()
+    compared = job.options and replace(job.options, task=spec.task, app="", on_end=None)
+    options = None if compared is None else compared.stored()
     timing = (job.first_ms, job.delay_ms, job.timeout_ms, canonical_settings(job.retry))
     placing = (job.queue, job.priority, job.partition_key, canonical_settings(options))
     payload = spec.payload

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import notification_counts
+from timeball.cluster.state.apply import notification_counts, reactions
 from timeball.cluster.state.apply.durable import endings, idle, replies, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
@@ -188,6 +188,8 @@ def finish(
     _leave(store, execution, counts)
     move(execution, event, target)
     execution.finished_ms = store.log_time_ms
+    if (reaction := job.options.on_end) is not None:
+        reactions.execution_ended(store, execution, reaction)
     if job.recurrence is not None:
         _leave_line(store, job.recurrence, execution)
     execution.size = execution_bytes(execution)

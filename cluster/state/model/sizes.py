@@ -23,6 +23,7 @@ from timeball.cluster.state.schema.definitions import (
     Dates,
     NewJob,
     Options,
+    Reaction,
     RetryPolicy,
     Timetable,
 )
@@ -45,6 +46,8 @@ _SCHEDULE: Final = 1_500
 _DEADLINE: Final = 600
 _DEBOUNCE: Final = 450
 """The setting, and the job's line in the index."""
+_ENDING: Final = 400
+"""What a reaction's payload has beyond that of the ended job, with a short error."""
 _STRUCT: Final = 120
 _STRING: Final = 60
 _NUMBER: Final = 40
@@ -165,7 +168,16 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         debounce = options.debounce
         if debounce is not None:
             size += _DEBOUNCE + string_bytes(debounce.key) + _strings_bytes(debounce.per)
+        reaction = options.on_end
+        if reaction is not None:  # so that its job needs no further room
+            size += _ENDING + reaction_bytes(reaction)
     return size
+
+
+def reaction_bytes(reaction: Reaction) -> int:
+    """Return the size of the settings of a reaction's job."""
+    size = _STRUCT + string_bytes(reaction.queue) + string_bytes(reaction.partition_key)
+    return size + settings_bytes(reaction.retry or DEFAULT_POLICY, reaction.options)
 
 
 def _uses_bytes(uses: Uses) -> int:

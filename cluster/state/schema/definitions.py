@@ -141,6 +141,28 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: str = ""
 
 
+class Reaction(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The job to create when an execution ends, without its payload; see `apply.reactions`."""
+
+    queue: str
+    options: Options
+    priority: int = 5
+    partition_key: str = ""
+    retry: RetryPolicy | None = None
+    timeout_ms: int = 0
+
+    def job(self, payload: bytes) -> NewJob:
+        """Return the job with this payload."""
+        queue, options, priority, partition_key, retry, timeout_ms = msgspec.structs.astuple(self)
+        return NewJob(
+            queue, payload, 0, 0, None, priority, partition_key, retry, timeout_ms, options=options
+        )
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields as snapshots contain them; see `Options.stored`."""
+        return self.queue, self.options.stored(), *msgspec.structs.astuple(self)[2:]
+
+
 _FIRST_LEVEL_OPTIONS = 5
 OPTION_LEVELS: dict[str, int] = {
     "task": feature_levels.TASKS,
@@ -153,6 +175,7 @@ OPTION_LEVELS: dict[str, int] = {
     "pin": feature_levels.PINNED_RUNS,
     "batch": feature_levels.BATCH_JOBS,
     "app": feature_levels.JOB_APPS,
+    "on_end": feature_levels.REACTIONS,
 }
 """The feature level of each field of `Options` that was added after level 1."""
 
@@ -189,6 +212,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     batch: Batch | None = None
     app: str = ""
     """The app that has enqueued it; see `dispatch.claims.roster`."""
+    on_end: Reaction | None = None
 
     def replacing(self, before: Options) -> Options:
         """Keep the app of a job that is redefined. Its view and a schedule file name none."""
@@ -206,6 +230,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
         end = len(fields)
         while end > _FIRST_LEVEL_OPTIONS and fields[end - 1] == self.__struct_defaults__[end - 1]:
             end -= 1
+        if self.on_end is not None:
+            return tuple(x.stored() if x is self.on_end else x for x in fields[:end])
         return fields[:end]
 
     def required_level(self) -> int:

@@ -170,3 +170,4 @@ COMPACTION: Final = 18  # and a queue's retention in memory
 BACKUP_ROLE: Final = 18  # an API key may have it
 CONFIRMED_BACKUPS: Final = 18  # the state has the time of the last one
 PREVIOUS_SUCCESS: Final = 18  # a run of a schedule knows it, as do the steps of a scheduled run
+REACTIONS: Final = 18  # the option `on_end`

@@ -20,12 +20,14 @@ from timeball.cluster.state.schema.definitions import (
     Every,
     KeyRule,
     Options,
+    Reaction,
     RetryPolicy,
     Timetable,
     Window,
 )
 from timeball.cluster.state.schema.named_limits import MAX_COST, MAX_USES, Allowance, Uses
 from timeball.cluster.state.schema.settings import QUEUE_STATES, QueueSettings, RateLimit
+from timeball.wheel import PRIORITIES
 
 
 def is_valid_policy(retry: RetryPolicy) -> bool:
@@ -63,6 +65,9 @@ def is_valid_options(options: Options) -> bool:
     debounce = options.debounce
     if debounce is not None and not _is_valid_debounce(debounce, options):
         return False
+    reaction = options.on_end
+    if reaction is not None and not (workflow is None and is_valid_reaction(reaction)):
+        return False
     return (
         len(options.concurrency_key) <= bounds.MAX_KEY_CHARS
         and len(options.task) <= bounds.MAX_TASK_CHARS
@@ -75,6 +80,24 @@ def is_valid_options(options: Options) -> bool:
         and 0 <= options.expires_after_ms <= bounds.MAX_DURATION_MS
         and 0 <= options.cleanup_timeout_ms <= bounds.MAX_DURATION_MS
         and 0 <= options.deadline_ms <= bounds.MAX_DURATION_MS
+    )
+
+
+def is_valid_reaction(reaction: Reaction) -> bool:
+    """Check a job's `on_end`. Nothing may merge or drop a reaction, and it has none of its own."""
+    options = reaction.options
+    return (
+        0 < len(reaction.queue) <= bounds.MAX_QUEUE_CHARS
+        and 0 <= reaction.priority < PRIORITIES
+        and len(reaction.partition_key) <= bounds.MAX_KEY_CHARS
+        and (reaction.retry is None or is_valid_policy(reaction.retry))
+        and 0 <= reaction.timeout_ms <= bounds.MAX_DURATION_MS
+        and options.task != ""
+        and not (options.expires_ms or options.expires_after_ms or options.deadline_ms)
+        and options.on_end is None
+        and options.debounce is None
+        and options.workflow is None
+        and is_valid_options(options)
     )
 
 

@@ -48,6 +48,7 @@ from timeball.cluster.state.schema.definitions import (
     Every,
     KeyRule,
     Options,
+    Reaction,
     RetryPolicy,
     StoredWorkflow,
     Timetable,
@@ -613,6 +614,23 @@ class Recorder:
             claim = Claim("w0", "", 60_000, [(x.job.id, x.nominal_ms) for x in known])
             chosen = [operations.WriteCheckpoints([wait]), *rng.sample(ends, 2), claim]
             self.apply(self.entries[-1][0] + 1, chosen)
+
+    def record_reactions(self) -> None:
+        """Append endings with `on_end`: of a job, of a step, and of a step that gets no job."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        append(SetBudget(Budget()), Lead("a", ClusterSettings()))
+        reaction = Reaction("reactions", Options(task="ended"), 9, "", RetryPolicy(2), 500)
+        call = msgspec.msgpack.encode({"task": "t", "args": {"card": "1"}, "sensitive": ["card"]})
+        job = NewJob("ending", call, options=Options(task="t", on_end=reaction))
+        steps = [StepDefinition("a", job), StepDefinition("b", job, (0,))]
+        append(CreateJobs("", [job]), CreateWorkflow(GraphPart(steps)))
+        step, alone = self.machine.list_executions(queue="ending", limit=2).items
+        append(CancelJobs([alone.job.id]), Claim("w0", "", 5_000, [(step.job.id, step.nominal_ms)]))
+        append(Fail([Failure(step.job.id, step.nominal_ms, step.token, "E", non_retryable=True)]))
+        assert self.machine.queues["reactions"].scheduled == 3
 
     def record_kept_arguments(self) -> None:
         """Append a run of a schedule that ends with a checkpoint. Retention must not follow it."""
@@ -1229,6 +1247,7 @@ def main() -> None:
     recorder.record_early_claims(30)
     recorder.record_stalled_queues(12)
     recorder.record_audit_log(60)
+    recorder.record_reactions()
     recorder.record_kept_arguments()
     recorder.record_compaction()
     recorder.record_backups()

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply import reactions
 from timeball.cluster.state.apply.dead_letters import replay_dead
 from timeball.cluster.state.apply.durable import overdue
 from timeball.cluster.state.apply.durable.endings import child_of
@@ -72,6 +73,7 @@ def _end_unrun(
     _unlink(store, subgraph, place, WORKFLOW_RETRIED)
     end = StepEnd(failed, reason, store.log_time_ms)
     store.workflows.end_step(subgraph, place, state, end, store.events)
+    reactions.step_ended(store, subgraph, place, reason)
 
 
 def _release(store: Store, subgraph: Subgraph, place: int) -> None:

@@ -37,6 +37,7 @@ PAUSED: Final = "paused"
 CLEANING_UP: Final = "cleaning_up"
 HANDLED: Final = "handled_by_parent"
 FOREIGN_LIMIT: Final = "foreign_limit"
+REACTION: Final = "reaction"
 
 
 def obstacle(

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from support.sim.checks.reactions import ReactionsChecker
 from support.sim.checks.requests import RequestsChecker
 from support.sim.clients.base import MIXED_QUEUES, Environment
 from support.sim.mixed.draws import APP, BATCH_SIZE, ENTITIES, KEYS, LIMITS, Program
@@ -112,6 +113,7 @@ class MixedChecker:
         self.state = StateMachine()
         self.runs: dict[str, Tracked] = {}
         self.requests = RequestsChecker(self)
+        self.reactions = ReactionsChecker(self)
         self.progress = 0
         """Grows when an execution gets further than it has been."""
         self._index = 0
@@ -126,7 +128,8 @@ class MixedChecker:
         return [job for key in KEYS if (job := self.state.named(f"mixed-{key}"))]
 
     def has_work(self) -> bool:
-        return bool(self._unfinished or any(map(self.state.workflows.oldest_of, MIXED_QUEUES)))
+        has_workflows = any(map(self.state.workflows.oldest_of, MIXED_QUEUES))
+        return bool(self._unfinished or has_workflows or self.reactions.are_pending(self.state))
 
     # --- what clients and tasks report ---------------------------------------------------------
 
@@ -200,6 +203,7 @@ class MixedChecker:
         for run in runs:
             self.requests.follow(run)
             self._follow(run)
+        self.reactions.applied(state, applied)
 
     def _track(self, one: Execution) -> Tracked:
         name = f"{one.job.id}-{one.nominal_ms}"

@@ -53,6 +53,7 @@ RELAYED = "relayed"
 SHARED_QUEUES = ("shared-1", "shared-2")
 DURABLE = "durable"
 MIXED_QUEUES = ("mixed-1", "mixed-2")
+REACTIONS = "mixed-reactions"
 STORED = "stored"
 DEPLOYED = "deployed"
 AUDITED = "audited"
@@ -72,6 +73,7 @@ SEPARATE = (
     LIMITED,
     NOTIFIED,
     *MIXED_QUEUES,
+    REACTIONS,
     *STEP_QUEUES,
     *TASK_QUEUES,
 )

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from support.sim.clients.base import MIXED_QUEUES
+from support.sim.clients.base import MIXED_QUEUES, REACTIONS
 from support.sim.node import EPOCH_MS
 from timeball.client.messages import (
     After,
@@ -22,6 +22,7 @@ from timeball.client.messages import (
     Idempotency,
     LimitUse,
     RateLimit,
+    Reaction,
     Retry,
 )
 
@@ -83,6 +84,7 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
     "limits": draw_uses,
     "pin": _one_of(APP),
     "batch": _one_of(Batch(BATCH_SIZE, 300)),
+    "on_end": _one_of(Reaction("ended", REACTIONS, APP, retry=_PATIENT)),
 }
 """A draw for each field of `NewJob`, except the payload and its task."""
 _RARER = {"batch", "schedule", "expires_at", "expires_after_ms", "debounce"}

@@ -12,13 +12,14 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from support.sim.clients.base import MIXED_QUEUES
+from support.sim.clients.base import MIXED_QUEUES, REACTIONS
 from support.sim.clients.task_programs import SUSPENDING_MS
 from support.sim.mixed.draws import APP, BATCH_SIZE, DAY_MS, MAX_DEPTH, Program, draw_uses
 from timeball.client import (
     App,
     BlockTimeout,
     ChildFailed,
+    Ending,
     NonRetryable,
     ReceiveTimeout,
     RequestFailed,
@@ -67,6 +68,10 @@ def make_app(version: str, workload: MixedWorkload) -> App:
             raise NonRetryable("the whole call fails")
         failed = NonRetryable("the item fails")
         return [failed if item.steps[-1][0] == "fail" else item.number for item in program]
+
+    @app.task(name="ended", queue=REACTIONS)
+    async def ended(ending: Ending) -> None:
+        workload.checker.reactions.called(ending)
 
     return app
 

@@ -276,5 +276,6 @@ class _Host(WorkerHost):
 
     def _new_worker(self, client: Client, name: str) -> Worker:
         self._workload.starts.watch(client, self._process)
-        tasks = [x.with_options(queue=y) for x in self.app.tasks.values() for y in MIXED_QUEUES]
+        *programs, ended = self.app.tasks.values()
+        tasks = [ended, *(x.with_options(queue=y) for x in programs for y in MIXED_QUEUES)]
         return Worker(client, tasks=tasks, name=name, tags=[TAG], **self._options)

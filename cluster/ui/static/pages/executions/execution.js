@@ -90,6 +90,8 @@ function summary(execution, job) {
   const { job_id, workflow_id, origin, queue } = execution;
   const latest = execution.attempts.at(-1);
   const inProgress = latest?.outcome === "open" || (latest?.suspended && !execution.finished_at);
+  const call = /** @type {{ ending?: { execution_id?: string } } | undefined} */ (job?.payload);
+  const ended = job?.task && call?.ending?.execution_id;
   return facts([
     ["Progress", inProgress && reportedProgress(latest.progress)],
     ["Queue", link("queues", queue)],
@@ -103,6 +105,8 @@ function summary(execution, job) {
     ],
     ["Continues", execution.continued_from && link("executions", execution.continued_from)],
     ["Called by", execution.parent_id && link("executions", execution.parent_id)],
+    ["Reacts to", ended && link("executions", ended)],
+    ["On end", job?.on_end?.task],
     ["Started by", origin !== "timetable" && origin],
     ["Reason", words(execution.reason)],
     ["Attempts", attemptSummary(execution)],

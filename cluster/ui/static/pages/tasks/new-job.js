@@ -65,6 +65,7 @@ function optionsOf(job) {
     pin: job.pin,
     limits,
     retry,
+    on_end: job.on_end,
   };
   return Object.fromEntries(
     Object.entries(options).filter(([, value]) => value != null && String(value) !== ""),

@@ -1,0 +1,97 @@
+"""Records the reaction that each ending is owed, for `features.reactions` (decision 0052).
+
+An entry may end more executions than it has job ids, so no job is created here. The record has all
+that the job needs. It does not refer to the ended job, which may be deleted or replayed meanwhile.
+
+A reaction's payload is the ended job's call with another `task`, and one more key, `ending`. Its
+arguments therefore stay where searches, masks and the object store look for them.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec import Raw, msgpack
+
+from timeball.cluster.state.model.expiry import EXPIRED
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, payload_of
+from timeball.cluster.state.model.sizes import reaction_bytes
+from timeball.cluster.state.model.workflows import ID_PREFIX, SKIPPED, Subgraph
+from timeball.cluster.state.schema.definitions import Options, Reaction
+from timeball.cluster.state.store import Store
+
+_MAX_MESSAGE_CHARS: Final = 500
+_COPIED: Final = ("args", "headers", "types", "sensitive")
+_FIRST_KEY: Final = msgpack.encode("ending")
+_decode_map: Final = msgpack.Decoder(dict[str, Raw]).decode
+
+
+def execution_ended(store: Store, execution: Execution, reaction: Reaction) -> None:
+    """Owe a reaction, unless the execution is a run that its schedule has never let happen."""
+    job = execution.job
+    if job.recurrence is not None and not execution.token and not _was_offered(store, execution):
+        return
+    ending = _ending(store, job.queue, job.options, execution.state.name.lower(), execution.reason)
+    ending["execution_id"] = f"{job.id}-{execution.nominal_ms}"
+    ending["nominal_ms"] = execution.nominal_ms
+    step = store.workflows.steps_by_job.get(job.id)
+    if step is not None:
+        ending["workflow_id"] = f"{ID_PREFIX}{step[0].workflow.id}"
+    for attempt in execution.attempts:
+        if attempt.error is not None and execution.state is not ExecutionState.SUCCEEDED:
+            ending["error_type"] = attempt.error.error_type
+            ending["message"] = attempt.error.message[:_MAX_MESSAGE_CHARS]
+    owe(store, reaction, _payload(reaction, payload_of(execution), ending))
+
+
+def _was_offered(store: Store, run: Execution) -> bool:
+    """Whether a run was due, and no rule of its schedule has skipped it."""
+    is_skipped_by_rule = run.state is ExecutionState.SKIPPED and run.reason != EXPIRED
+    return run.due_ms <= store.log_time_ms and not is_skipped_by_rule
+
+
+def step_ended(store: Store, subgraph: Subgraph, place: int, reason: str) -> None:
+    """Owe a reaction, if it has one, for a step that has ended without getting a job."""
+    new = subgraph.graph.steps[place].job
+    if new.options is None or new.options.on_end is None:
+        return
+    state = "skipped" if subgraph.states[place] == SKIPPED else "cancelled"
+    ending = _ending(store, new.queue, new.options, state, reason)
+    ending["workflow_id"] = f"{ID_PREFIX}{subgraph.workflow.id}"
+    owe(store, new.options.on_end, _payload(new.options.on_end, new.payload, ending))
+
+
+def owe(store: Store, reaction: Reaction, payload: bytes) -> None:
+    """Add a reaction to those that await their jobs."""
+    store.owed_reactions.append((reaction, payload))
+    store.owed_bytes += reaction_bytes(reaction) + len(payload)
+
+
+def is_reaction(job: Job) -> bool:
+    """Return whether the cluster has created a job for an ending, or it is a copy of such a job."""
+    return bool(job.options.task) and job.payload.startswith(_FIRST_KEY, 1)
+
+
+def _ending(store: Store, queue: str, options: Options, state: str, reason: str) -> dict[str, Any]:
+    return {
+        "task": options.task,
+        "app": options.app,
+        "queue": queue,
+        "state": state,
+        "reason": reason,
+        "finished_ms": store.log_time_ms,
+    }
+
+
+def _payload(reaction: Reaction, ended: bytes, ending: dict[str, Any]) -> bytes:
+    payload: dict[str, Any] = {"ending": ending, "task": reaction.options.task, "args": {}}
+    try:
+        call = _decode_map(ended)
+    except (ValueError, RecursionError):  # an update has replaced the call with other data
+        return msgpack.encode(payload)
+    for key in _COPIED:
+        if key in call:
+            payload[key] = call[key]
+    return msgpack.encode(payload)

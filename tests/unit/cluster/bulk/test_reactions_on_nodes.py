@@ -1,0 +1,78 @@
+"""Reactions on whole nodes: API keys, feature levels, and a failover amid a bulk cancel."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from support.auth_nodes import AuthNodes
+from support.raft_harness import virtual
+from timeball.client import Conflict, NewJob, Overloaded, PermissionDenied, Reaction
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema import operations as op
+
+CALL = {"task": "export", "args": {}}
+
+
+async def started(names="a", **levels):
+    nodes = AuthNodes(names)
+    nodes.levels = levels
+    await nodes.start()
+    state = (await nodes.serving()).group.state
+    await nodes.wait(lambda: state.level == min([*levels.values(), feature_levels.SUPPORTED_LEVEL]))
+    return nodes
+
+
+@virtual
+async def test_limited_key_needs_the_queue_of_the_reaction():
+    nodes = await started()
+    client = nodes.client(await nodes.create_key("k", "submit", queues=["mine"]))
+    await client.create(queue="mine", payload=CALL, on_end=Reaction("ended", "mine"))
+    foreign = {"queue": "mine", "payload": CALL, "on_end": Reaction("ended", "other")}
+    job = await nodes.client().create(**foreign)
+    with pytest.raises(PermissionDenied, match=r"on_end\.queue"):
+        await client.create(**foreign)
+    with pytest.raises(PermissionDenied, match=r"on_end\.queue"):
+        await client.update_job(job.job_id, payload={**CALL, "args": {"report": 1}})
+    await client.cancel(job.job_id)
+    with pytest.raises(PermissionDenied, match=r"on_end\.queue"):
+        await client.rerun(job.job_id)
+    assert (await nodes.serving()).group.state.queues["other"].scheduled == 1
+
+
+@virtual
+async def test_option_is_refused_while_a_node_is_older():
+    nodes = await started("abc", c=feature_levels.REACTIONS - 1)
+    with pytest.raises(Conflict, match="`on_end`"):
+        await nodes.client().create(payload=CALL, on_end=Reaction("ended"))
+
+
+@virtual
+async def test_leader_writes_entries_until_no_reaction_is_owed():
+    nodes = await started()
+    job = await nodes.client().create(payload=CALL, on_end=Reaction("ended", "status"))
+    group = (await nodes.serving()).group
+    full = op.CreateJobs("", [op.NewJob("q", b"\xc0", 0, 10**9)] * op.NUMBERED_PER_ENTRY)
+    await asyncio.gather(*map(group.commit.propose, [op.CancelJobs([int(job.job_id)]), full]))
+    await asyncio.sleep(0.05)
+    assert group.state.queues["status"].scheduled == 1
+
+
+@virtual
+async def test_bulk_cancel_of_100_000_jobs_in_a_full_queue_reacts_for_each_despite_a_failover():
+    count, reaction = 100_000, Reaction("ended")
+    nodes = await started("abc")
+    client = nodes.client()
+    await client.update_queue("default", max_pending=count)
+    for start in range(0, count, 1_000):
+        calls = [{**CALL, "args": {"report": n}} for n in range(start, start + 1_000)]
+        await client.create_many([NewJob(payload=x, on_end=reaction) for x in calls])
+    with pytest.raises(Overloaded):
+        await client.create(payload=CALL)
+    action, leader = await client.start_bulk("empty", queue="default"), await nodes.serving()
+    await nodes.wait(lambda: leader.group.state.counters.cancelled > count // 3)
+    assert leader.group.state.counters.cancelled < count
+    nodes.kill(leader.name)
+    assert (await client.wait_for_bulk(action.bulk_id)).changed == count
+    found = Counter([x.payload["args"]["report"] async for x in client.jobs(task="ended")])
+    assert found == Counter(range(count))
