@@ -67,6 +67,7 @@ from timeball.client.messages import FoundExecution as FoundExecution
 from timeball.client.messages import Heartbeat as Heartbeat
 from timeball.client.messages import Hold as Hold
 from timeball.client.messages import Idempotency as Idempotency
+from timeball.client.messages import Interval as Interval
 from timeball.client.messages import JobBackfilled as JobBackfilled
 from timeball.client.messages import JobCancelled as JobCancelled
 from timeball.client.messages import JobChanged as JobChanged

@@ -96,10 +96,20 @@ CONSTRUCTOR_KEYWORDS = {
                 'use an expression, such as Cron("30 7 * * mon") for 07:30 on Mondays'
             ),
             "timezone tz": OPTIONS["timezone"],
+            "after_end": "only an interval has it: Every(timedelta(...), after_end=True)",
+            "immediately": "only an interval has it; trigger the schedule for one run now",
         }
     ),
-    "Every": _by_name({"seconds minutes hours days weeks": "use Every(timedelta(...))"}),
+    "Every": _by_name(
+        {
+            "seconds minutes hours days weeks": "use Every(timedelta(...))",
+            "month year years": "use Every(months=...), with 12 for a year",
+            "timezone tz": "use Every(..., time_zone=...)",
+        }
+    ),
 }
+
+CONSTRUCTOR_KEYWORDS["Interval"] = CONSTRUCTOR_KEYWORDS["Every"]
 
 DELAY_KEYWORDS = _by_name(
     {"countdown defer delay after seconds eta": "pass timedelta(seconds=...) as the first argument"}

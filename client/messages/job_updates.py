@@ -22,7 +22,14 @@ from timeball.client.messages.base import (
 from timeball.client.messages.executions import HistoryStatus, Wait
 from timeball.client.messages.jobs import TimetableView
 from timeball.client.messages.options import ExpiresAfter, JobOptions, Reaction, Tags
-from timeball.client.messages.schedules import Retry, Schedule, Timetable
+from timeball.client.messages.schedules import (
+    Interval,
+    Retry,
+    Schedule,
+    ShownSchedule,
+    Timetable,
+    use_exact_schedule,
+)
 from timeball.client.messages.workflows import NewSteps
 
 FateName = Literal["fired", "coalesced", "skipped", "missed", "planned", "triggered", "backfilled"]
@@ -210,7 +217,7 @@ class JobExplained(Answer, frozen=True):
     job_id: str
     state: JobStateName
     version: int
-    schedule: Schedule
+    schedule: ShownSchedule
     timetable: TimetableView
     past: list[FateView]
     next: list[FireView]
@@ -221,6 +228,11 @@ class JobExplained(Answer, frozen=True):
     """The schedule in English. The wording may change between releases."""
     health: ScheduleHealth | None = None
     """None once the job has ended, and from nodes before release 0.7.0."""
+    exact_schedule: Interval | UnsetType = UNSET
+    """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
+
+    def __post_init__(self) -> None:
+        use_exact_schedule(self)
 
 
 class SchedulePreview(Request, frozen=True, kw_only=True):
@@ -235,9 +247,14 @@ class SchedulePreview(Request, frozen=True, kw_only=True):
 class SchedulePreviewed(Answer, frozen=True, omit_defaults=True):
     """The parsed schedule with all defaults filled in, and its next occurrences."""
 
-    schedule: Schedule
+    schedule: ShownSchedule
     fires: list[FireView]
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
     description: str = ""
     """The schedule in English. The wording may change between releases."""
+    exact_schedule: Interval | UnsetType = UNSET
+    """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
+
+    def __post_init__(self) -> None:
+        use_exact_schedule(self)

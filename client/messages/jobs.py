@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from timeball.client.messages.base import (
     MAX_BATCH,
@@ -36,7 +36,13 @@ from timeball.client.messages.options import (
     LaterJobOptions,
     Reaction,
 )
-from timeball.client.messages.schedules import Retry, Schedule
+from timeball.client.messages.schedules import (
+    Interval,
+    Retry,
+    Schedule,
+    ShownSchedule,
+    use_exact_schedule,
+)
 
 RESULT_TAG = "django:"
 """With a result id after it, the tag of a job that was created after its `enqueue` had returned."""
@@ -238,7 +244,7 @@ class JobView(Answer, frozen=True):
     state: JobStateName
     payload: Any
     """In lists, the value of each sensitive argument of a task is "***"."""
-    schedule: Schedule | None
+    schedule: ShownSchedule | None
     priority: int
     partition_key: str
     retry: Retry
@@ -279,6 +285,11 @@ class JobView(Answer, frozen=True):
     pin: str = ""
     batch: Batch | None = None
     on_end: Reaction | None = None
+    exact_schedule: Interval | UnsetType = UNSET
+    """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
+
+    def __post_init__(self) -> None:
+        use_exact_schedule(self)
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

@@ -7,11 +7,12 @@ the client converts when it sends a request; the `__init__` stubs declare this t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import date, timedelta, tzinfo
-from typing import TYPE_CHECKING, Annotated, TypedDict, Unpack, cast
+from datetime import date, datetime, timedelta, tzinfo
+from typing import TYPE_CHECKING, Annotated, Any, TypedDict, Unpack, cast
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import force_setattr
 
 from timeball.client.messages.base import (
     MAX_DELAY_MS,
@@ -55,7 +56,7 @@ class DatesExcluded(Request, frozen=True, tag_field="type", tag="dates"):
 
     dates: Annotated[list[Annotated[str, Meta(max_length=21)]], Meta(min_length=1, max_length=366)]
     time_zone: TimeZone | None = None
-    """Default: the zone of the schedule's first cron rule, or UTC."""
+    """Default: the zone of the schedule, or of a union's first cron rule, or else UTC."""
 
     if TYPE_CHECKING:
 
@@ -152,8 +153,33 @@ class AtRule(Request, frozen=True, tag_field="type", tag="at"):
         def __init__(self, times: Sequence[Time]) -> None: ...
 
 
-class Every(Recurring, frozen=True, tag_field="type", tag="every"):
-    """Run every `interval_ms` from `anchor` (default: `start`, or creation), without drift."""
+INTERVAL_OPTIONS = ("months", "time_zone", "after_end", "immediately")
+"""The fields that `Interval` adds to `Every`."""
+
+
+class _EveryOrInterval(PlainDurations):
+    """The metaclass that makes `Every(...)` return an `Interval` if it is given such an option."""
+
+    if not TYPE_CHECKING:
+
+        def __call__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
+            given = {name: keywords.pop(name, None) for name in INTERVAL_OPTIONS}
+            options = {k: v for k, v in given.items() if v is not None and v is not False}
+            if "months" in options and "time_zone" not in options:
+                first = (args[1:] and args[1]) or keywords.get("anchor") or keywords.get("start")
+                zone = first.tzinfo if isinstance(first, datetime) else None
+                options["time_zone"] = getattr(zone, "key", getattr(zone, "zone", None))
+            return PlainDurations.__call__(
+                Interval if options else cls, *args, **keywords, **options
+            )
+
+
+class Every(Recurring, frozen=True, tag_field="type", tag="every", metaclass=_EveryOrInterval):
+    """Run every `interval_ms` from `anchor` (default: `start`, or creation), without drift.
+
+    In Python it also takes `months`, `time_zone`, `after_end` and `immediately`, and is then an
+    `Interval`, which describes them.
+    """
 
     interval_ms: IntervalMs
     anchor: Instant | None = None
@@ -166,8 +192,34 @@ class Every(Recurring, frozen=True, tag_field="type", tag="every"):
             anchor: Time | None = None,
             *,
             interval: timedelta = ...,
+            months: int | None = None,
+            time_zone: str | tzinfo | None = None,
+            after_end: bool = False,
+            immediately: bool = False,
             **options: Unpack[_RecurringOptions],
         ) -> None: ...
+
+
+class Interval(Every, frozen=True, tag="interval"):
+    """An interval that follows the calendar, counts from the end of a run, or also runs at once.
+
+    It has either `interval_ms` or `months`. Months follow the calendar: from 31 January, the next
+    times are 28 February and 31 March.
+    """
+
+    interval_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
+    months: Annotated[int, Meta(ge=0, le=1_200)] = 0
+    time_zone: TimeZone | None = None
+    """Count whole days or months in this zone, and keep the anchor's local time of day. The default
+    for months is UTC, or in Python the `ZoneInfo` of `anchor` or `start`.
+    """
+    after_end: bool = False
+    """Count the interval from the end of the previous run, however that ended."""
+    immediately: bool = False
+    """Also run when the job is created, even before `start`. A later put or update does not."""
+
+    if TYPE_CHECKING:
+        __init__ = Every.__init__
 
 
 class Cron(Recurring, frozen=True, tag_field="type", tag="cron"):
@@ -205,8 +257,24 @@ class Union(Recurring, frozen=True, tag_field="type", tag="union"):
         ) -> None: ...
 
 
-Timetable = Every | Cron | Union
-Schedule = At | After | Every | Cron | Union
+Timetable = Every | Interval | Cron | Union
+Schedule = At | After | Every | Interval | Cron | Union
+ShownSchedule = At | After | Every | Cron | Union
+"""The types that every client reads. A response shows an `Interval` as the nearest `Every`, and has
+the `Interval` itself in its field `exact_schedule`.
+"""
+
+
+def use_exact_schedule(view: Any) -> None:
+    """Make a decoded response's `schedule` the exact one."""
+    if type(view.exact_schedule) is Interval:
+        force_setattr(view, "schedule", view.exact_schedule)
+
+
+def time_zone_of(schedule: object) -> str:
+    """Return the `time_zone` of a schedule's first rule that has one; "" if none has."""
+    rules: Sequence[object] = schedule.schedules if isinstance(schedule, Union) else [schedule]
+    return next((zone for rule in rules if (zone := getattr(rule, "time_zone", ""))), "")
 
 
 DelayMs = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]

@@ -19,6 +19,7 @@ import msgspec
 from msgspec import UNSET, inspect
 
 from timeball.client.messages.base import NAME_RULE, QUEUE_NAME, clip
+from timeball.client.messages.schedules import INTERVAL_OPTIONS
 
 MAX_FIELD = 200
 MAX_DETAIL = 500
@@ -263,6 +264,8 @@ def _unknown_field(name: str, types: list[inspect.Type]) -> str:
     known = [f.encode_name for each in types if isinstance(each, _RECORDS) for f in each.fields]
     if not known:
         return "unknown field; none is allowed here"
+    if name in INTERVAL_OPTIONS and "interval_ms" in known and "months" not in known:
+        return "only a schedule of type interval has this field, and a union cannot contain one"
     return f"unknown field{suggestion(name, known)}; allowed: {', '.join(dict.fromkeys(known))}"
 
 

@@ -30,6 +30,7 @@ from timeball.client.hooks.enqueue import (
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Reaction, Recurring, Retry
 from timeball.client.messages.hints import TASK_ATTRIBUTES, explain_attributes
+from timeball.client.messages.schedules import time_zone_of
 from timeball.client.outbox.destination import refuse_other_use, wait_limit
 from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
@@ -61,7 +62,6 @@ from timeball.client.tasks.options import (
     check_schedule,
     checked_aliases,
     checked_options,
-    cron_zone,
     given_options,
     warn_if_refused,
     with_debounced_defaults,
@@ -193,7 +193,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
         check_limits(self.options.get("limits"), self._parameters, self.name)
         self._parameters.fixed_costs = fixed_costs(self.options.get("limits"))
-        self._parameters.time_zone = cron_zone(self.options.get("schedule"))
+        self._parameters.time_zone = time_zone_of(self.options.get("schedule"))
         if not isinstance(strict_replay, bool):
             raise TypeError(f"task {self.name!r}: strict_replay is a bool, got {strict_replay!r}")
         self._parameters.code = LoadedCode(function, strict_replay)

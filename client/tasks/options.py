@@ -6,7 +6,7 @@ import inspect
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import date, datetime, timedelta, tzinfo
+from datetime import date, datetime, timedelta
 from enum import Enum
 from functools import reduce
 from operator import getitem
@@ -23,8 +23,6 @@ from timeball.client.messages import (
     QUEUE_NAME,
     After,
     At,
-    Cron,
-    CronRule,
     Debounce,
     Every,
     Idempotency,
@@ -33,7 +31,6 @@ from timeball.client.messages import (
     Retry,
     Schedule,
     Time,
-    Union,
 )
 from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.options import JobOptionKeywords
@@ -221,7 +218,7 @@ def check_interval(schedule: object, task: str) -> None:
     if not isinstance(schedule, Every | After):
         return
     number = schedule.interval_ms if isinstance(schedule, Every) else schedule.delay_ms
-    if not isinstance(number, timedelta):
+    if number and not isinstance(number, timedelta):
         warn_if_seconds(number, f"task {task!r}: {type(schedule).__name__}({number})")
 
 
@@ -236,12 +233,6 @@ def warn_if_refused(options: Mapping[str, Any], task: str) -> None:
         except (ValueError, InvalidRequest) as error:
             hint = " (9 runs first)" if name == "priority" else ""
             warn_of_mistake(f"{error}{hint}; the cluster will refuse this task's jobs")
-
-
-def cron_zone(schedule: object) -> str | tzinfo:
-    """Return the time zone of a schedule's first cron rule; "" if it has none."""
-    rules: Sequence[object] = schedule.schedules if isinstance(schedule, Union) else [schedule]
-    return next((rule.time_zone for rule in rules if isinstance(rule, Cron | CronRule)), "")
 
 
 def check_debounce(debounce: object, signature: inspect.Signature, task: str) -> None:

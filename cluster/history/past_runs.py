@@ -43,6 +43,9 @@ def past_runs(job: Job, nominals: Sequence[int]) -> PastRuns:
             continue
         known = sum(entry.count for entry in group) + len(_within(in_memory, first_ms, last_ms))
         ends = {end_ms for entry in fired for end_ms in (entry.first_ms, entry.last_ms)}
+        is_immediate = timetable.immediately and first_ms <= job.created_ms
+        if is_immediate and _has_at_most(timetable, first_ms, first_ms, 0):  # no rule names it
+            known, ends = known - 1, ends - {first_ms}
         is_accounted_for = _has_at_most(timetable, first_ms, last_ms, known) and not any(
             _has_at_most(timetable, end_ms, end_ms, 0) for end_ms in ends
         )

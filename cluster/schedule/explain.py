@@ -5,24 +5,32 @@ The first few excluded times between two fires are listed too.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
-from timeball.cluster.schedule import rules
+from timeball.cluster.schedule import calendar_intervals, rules
 from timeball.cluster.schedule.cron import fire_times
-from timeball.cluster.schedule.cron.expression import CronExpression, parse
+from timeball.cluster.schedule.cron.expression import parse
 from timeball.cluster.schedule.exclusions import coverage_at
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.timetable import bounds, union_times, walk
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone, zone
-from timeball.cluster.state.schema.definitions import Cron, Dates, Timetable, Window
+from timeball.cluster.state.schema.definitions import (
+    Cron,
+    Dates,
+    Interval,
+    Timetable,
+    Window,
+    zone_of,
+)
 
 EXCLUDED_SHOWN: Final = 3
 """Excluded times listed between two fires."""
 GAP_TIMES_SHOWN: Final = 3
 """How many skipped times of day are named when one fire replaces them."""
+_FIRST_PASS_ONLY: Final = "a fixed time of day fires the first time only"
 
 
 class Fire(NamedTuple):
@@ -60,6 +68,20 @@ def explain_fires(
     return explained
 
 
+def explain_from(timetable: Timetable, first_ms: int, count: int, offset_ms: int = 0) -> list[Fire]:
+    """Like `explain_fires`, from a planned time that `immediately` or `after_end` has given.
+
+    With `after_end`, no later time is known.
+    """
+    if not count:
+        return []
+    first = _explain(timetable, first_ms, first_ms, offset_ms)
+    if timetable.after_end:
+        first.why.append("later times count from the end of the previous run")
+        return [first]
+    return [first, *explain_fires(timetable, first_ms, count - 1, offset_ms)]
+
+
 def _excluded(timetable: Timetable, after_ms: int, before_ms: int, offset_ms: int) -> list[Fire]:
     """Return the first excluded times between two fires, or between a fire and the end."""
     if not timetable.exclusions:
@@ -84,12 +106,16 @@ def _explain(timetable: Timetable, at_ms: int, before_ms: int, offset_ms: int) -
     ]
     if len(timetable.rules) > 1:
         why.append("named by " + " and ".join(f"rules[{position}]" for position in named))
-    time_zone = ""
+    time_zone = "" if named else timetable.time_zone
     for position in named:
         rule = timetable.rules[position]
+        if own_zone := zone_of(rule):
+            time_zone = time_zone or own_zone
+            why.extend(_explain_zone(own_zone, at_ms // 1000, before_ms // 1000))
         if isinstance(rule, Cron):
-            time_zone = time_zone or rule.time_zone
-            why.extend(_explain_offsets(rule, at_ms // 1000, before_ms // 1000))
+            why.extend(_explain_cron(rule, at_ms // 1000))
+        elif isinstance(rule, Interval) and own_zone:
+            why.extend(_explain_calendar(rule, at_ms))
     if offset_ms:
         why.append(f"jitter makes it due {offset_ms} ms later")
     time_zone = time_zone or "UTC"
@@ -103,39 +129,64 @@ def _explain(timetable: Timetable, at_ms: int, before_ms: int, offset_ms: int) -
     )
 
 
-def _explain_offsets(rule: Cron, at_s: int, before_s: int) -> Iterator[str]:
-    """Yield notes on how the rule's zone affects a fire. `before_s` is the previous fire."""
-    expression, tz = parse(rule.expression), zone(rule.time_zone)
+def _explain_zone(name: str, at_s: int, before_s: int) -> Iterator[str]:
+    """Yield notes on a zone's offset at a fire. `before_s` is the previous fire."""
+    tz = zone(name)
     period = tz.period(at_s)
-    if rule.time_zone.startswith(("Etc/GMT+", "Etc/GMT-")) and period.offset_s:
+    if name.startswith(("Etc/GMT+", "Etc/GMT-")) and period.offset_s:
         offset = _offset(period.offset_s)
-        yield f"{rule.time_zone} means UTC{offset}: the sign of Etc/GMT names is inverted"
+        yield f"{name} means UTC{offset}: the sign of Etc/GMT names is inverted"
     before = tz.offset(max(before_s, 0))
     if before != period.offset_s:
         yield (
-            f"clocks in {rule.time_zone} have gone from UTC{_offset(before)} "
+            f"clocks in {name} have gone from UTC{_offset(before)} "
             f"to UTC{_offset(period.offset_s)} since the previous time"
         )
+
+
+def _explain_calendar(rule: Interval, at_ms: int) -> Iterator[str]:
+    """Yield notes on how a short month or a clock change affects a fire."""
+    tz, at_s = zone(rule.time_zone), at_ms // 1000
+    period = tz.period(at_s)
+    wall = next(calendar_intervals.steps_after(rule, at_ms - 1)).wall_ms // 1000
+    day = calendar_intervals.anchor_date(rule).day
+    if rule.months and datetime.fromtimestamp(wall, UTC).day != day:
+        yield f"this month has no day {day}, so its last day is used"
+    if wall != at_s + period.offset_s:
+        yield _explain_gap([wall], period)
+    if _comes_again(tz, period, wall):
+        yield f"clocks show {_clock(wall)} twice on this day; {_FIRST_PASS_ONLY}"
+
+
+def _comes_again(tz: Zone, period: OffsetPeriod, wall_s: int) -> bool:
+    following = tz.period(period.end_s)
+    return fire_times.repeats(following) and wall_s >= following.start_s + following.offset_s
+
+
+def _explain_cron(rule: Cron, at_s: int) -> Iterator[str]:
+    """Yield notes on how a clock change affects a fire."""
+    expression, tz = parse(rule.expression), zone(rule.time_zone)
+    period = tz.period(at_s)
     if at_s == period.start_s and fire_times.fires_after_gap(expression, period):
-        yield _explain_gap(expression, period)
+        gap = period.start_s + period.before_s, period.start_s + period.offset_s
+        yield _explain_gap(expression.matches(*gap), period)
     wall = at_s + period.offset_s
     if fire_times.repeats(period) and wall < period.start_s + period.before_s:
         yield (
             f"clocks show {_clock(wall)} twice on this day; "
             "a wildcard expression fires both times, and this is the second"
         )
-    following = tz.period(period.end_s)
-    if fire_times.repeats(following) and wall >= following.start_s + following.offset_s:
+    if _comes_again(tz, period, wall):
         yield f"clocks show {_clock(wall)} twice on this day; " + (
             "a wildcard expression fires both times, and this is the first"
             if expression.is_wildcard
-            else "a fixed time of day fires the first time only"
+            else _FIRST_PASS_ONLY
         )
 
 
-def _explain_gap(expression: CronExpression, period: OffsetPeriod) -> str:
+def _explain_gap(walls_s: Iterable[int], period: OffsetPeriod) -> str:
     wall, end = period.start_s + period.before_s, period.start_s + period.offset_s
-    skipped = [_clock(at) for at in islice(expression.matches(wall, end), GAP_TIMES_SHOWN + 1)]
+    skipped = [_clock(at) for at in islice(walls_s, GAP_TIMES_SHOWN + 1)]
     if len(skipped) > GAP_TIMES_SHOWN:
         skipped[GAP_TIMES_SHOWN] = "others"
     times = " and ".join(skipped)

@@ -7,11 +7,12 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
+from timeball.cluster.schedule import calendar_intervals
 from timeball.cluster.schedule.cron import fire_times
 from timeball.cluster.schedule.cron.expression import parse
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone
-from timeball.cluster.state.schema.definitions import At, Cron, Every
+from timeball.cluster.state.schema.definitions import At, Cron, Every, Interval
 
 MIN_INTERVAL_MS: Final = 100
 MAX_INTERVAL_MS: Final = 100 * 366 * 86_400_000
@@ -29,7 +30,10 @@ def validate_rule(rule: Every | Cron | At) -> None:
         parse(rule.expression)
         zone(rule.time_zone)
     elif isinstance(rule, Every):
-        require_range("interval_ms", rule.interval_ms, MIN_INTERVAL_MS, MAX_INTERVAL_MS)
+        if isinstance(rule, Interval) and rule.time_zone:
+            zone(rule.time_zone)
+        if not (isinstance(rule, Interval) and rule.months):
+            require_range("interval_ms", rule.interval_ms, MIN_INTERVAL_MS, MAX_INTERVAL_MS)
         if not 0 <= rule.anchor_ms <= LAST_INSTANT_MS:
             raise TimetableError("anchor", f"expected a time {_RANGE}")
     else:
@@ -43,6 +47,8 @@ def first_after(rule: Every | Cron | At, after_ms: int) -> int | None:
             parse(rule.expression), zone(rule.time_zone), _second_after(after_ms)
         )
         return None if found is None else found * 1000
+    if isinstance(rule, Interval) and rule.time_zone:
+        return next(times_after(rule, after_ms), None)
     if isinstance(rule, Every):
         first = _first_of_every(rule, after_ms)
         return first if first <= LAST_INSTANT_MS else None
@@ -60,6 +66,8 @@ def times_after(rule: Every | Cron | At, after_ms: int) -> Iterator[int]:
             parse(rule.expression), zone(rule.time_zone), _second_after(after_ms)
         )
         return (second * 1000 for second in seconds)
+    if isinstance(rule, Interval) and rule.time_zone:
+        return (step.at_ms for step in calendar_intervals.steps_after(rule, after_ms))
     if isinstance(rule, Every):
         return itertools.count(_first_of_every(rule, after_ms), rule.interval_ms)
     return iter(rule.times_ms[bisect_right(rule.times_ms, after_ms) :])
@@ -75,6 +83,8 @@ def count_between(rule: Every | Cron | At, after_ms: int, to_ms: int) -> int:
     if isinstance(rule, Cron):
         expression, tz = parse(rule.expression), zone(rule.time_zone)
         return fire_times.count(expression, tz, _second_after(after_ms), to_ms // 1000 + 1)
+    if isinstance(rule, Interval) and rule.time_zone:
+        return calendar_intervals.count_between(rule, after_ms, to_ms)
     if isinstance(rule, Every):
         first = _first_of_every(rule, after_ms)
         return 0 if first > to_ms else (to_ms - first) // rule.interval_ms + 1

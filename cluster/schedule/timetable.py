@@ -1,7 +1,8 @@
 """Computes the nominal times of a recurring schedule (timetable), as pure functions.
 
 The nominal times are the union of the times of all rules, from start to end inclusive, minus those
-that an exclusion covers. All times are epoch milliseconds.
+that an exclusion covers. All times are epoch milliseconds. A timetable with `after_end` has no such
+times: only `first_time`, `time_after` and `next_after_end` apply to it.
 
 Every result is checked to be strictly later than the time asked about; otherwise the leader would
 loop forever. Excluded periods are skipped in one step, and the work of a walk is bounded: a
@@ -18,6 +19,8 @@ import heapq
 from collections.abc import Iterator, Sequence
 from itertools import groupby, islice
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.cron.expression import HORIZON_YEARS
@@ -60,6 +63,37 @@ def first_after(timetable: Timetable, after_ms: int) -> int | None:
     if found <= after_ms:
         raise _not_later(found, after_ms)
     return found
+
+
+def first_time(timetable: Timetable, now_ms: int) -> int | None:
+    """Return the first nominal time of a job that is created now. Raises as `first_after` does."""
+    if timetable.immediately and _first_allowed(replace(timetable, start_ms=0), now_ms) == now_ms:
+        return now_ms
+    return time_after(timetable, now_ms)
+
+
+def time_after(timetable: Timetable, after_ms: int) -> int | None:
+    """Like `first_after`. With `after_end`, it is the time after a run that ends at `after_ms`."""
+    if timetable.after_end:
+        return next_after_end(timetable, after_ms, after_ms)
+    return first_after(timetable, after_ms)
+
+
+def next_after_end(timetable: Timetable, ended_ms: int, now_ms: int) -> int | None:
+    """Return the time of the run that follows one that ended at `ended_ms`, or None if none does.
+
+    It is one interval later, or at a `start` that has yet to come, but neither past nor excluded.
+    Raises as `first_after` does.
+    """
+    rule = timetable.rules[0]
+    assert isinstance(rule, Every)
+    next_ms = timetable.start_ms if timetable.start_ms > ended_ms else ended_ms + rule.interval_ms
+    return _first_allowed(timetable, max(next_ms, now_ms))
+
+
+def _first_allowed(timetable: Timetable, from_ms: int) -> int | None:
+    """Return the first millisecond from `from_ms` on that is within the bounds and not excluded."""
+    return first_after(replace(timetable, rules=(Every(1, 0),)), from_ms - 1)
 
 
 def next_fires(timetable: Timetable, after_ms: int, count: int) -> list[int]:

@@ -60,7 +60,7 @@ PAGES = {
     "schedules": Page(
         "Schedules and job options",
         {
-            CLIENT: "At After Every Cron Union EveryRule CronRule AtRule DatesExcluded "
+            CLIENT: "At After Every Interval Cron Union EveryRule CronRule AtRule DatesExcluded "
             "WindowExcluded Schedule Timetable ScheduleWarning Retry Idempotency Debounce "
             "Batch Reaction",
             MESSAGES: "Recurring JobOptions LaterJobOptions Duration Time",

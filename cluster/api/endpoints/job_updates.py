@@ -59,7 +59,7 @@ from timeball.cluster.api.parsing.preconditions import (
     reject_conditions,
 )
 from timeball.cluster.api.parsing.repeated_steps import require_unique_names
-from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
+from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule, require_level_of
 from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task, split_app, task_after_update
 from timeball.cluster.api.views.durable import cleanup_deadline
@@ -228,6 +228,7 @@ def _parse_change(
         given["timeout_ms"] = body.timeout_ms or 0
     if body.schedule is not msgspec.UNSET:
         plan = parse_schedule(body.schedule, "", services.now_ms(), former=job.timetable).settled()
+        require_level_of(services, plan)
         if plan.timetable is not None:
             given["timetable"] = plan.timetable
             warnings += zone_warnings(job, plan.timetable)

@@ -20,6 +20,7 @@ from timeball.cluster.api.views.schedules import (
     NEXT_FIRES,
     describe_timetable,
     health_view,
+    render_exact,
     render_timetable,
 )
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
@@ -27,7 +28,7 @@ from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.health.schedule_health import UNHEALTHY
 from timeball.cluster.history.lookups import find_job, history_status, not_found, with_archived
 from timeball.cluster.schedule.errors import TimetableError
-from timeball.cluster.schedule.explain import Fire, explain_fires
+from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.queries import MAX_SCANNED
@@ -110,6 +111,7 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
         state=job_state(job),
         version=job.version,
         schedule=render_timetable(recurrence.timetable),
+        exact_schedule=render_exact(recurrence.timetable),
         timetable=timetable,
         past=history_views(call, recurrence, executions, limit, now_ms, archived, before_ms),
         next=upcoming,
@@ -131,22 +133,32 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
 async def preview_schedule(call: ApiCall) -> messages.SchedulePreviewed:
     body: messages.SchedulePreview = call.body()
     now_ms = call.services.now_ms()
-    after_ms = now_ms if body.after is None else parse_timestamp(body.after, "after")
+    after_ms = None if body.after is None else parse_timestamp(body.after, "after")
     plan = parse_schedule(body.schedule, "", now_ms, after_ms=after_ms).settled()
     if plan.timetable is None:
         message = _preview_one_shot(plan, now_ms)
     else:
-        fires = _preview_fires(plan.timetable, after_ms, body.count)
+        fires = _preview_fires(
+            plan.timetable, now_ms if after_ms is None else after_ms, plan.first_ms, body.count
+        )
         message = messages.SchedulePreviewed(
-            render_timetable(plan.timetable), fires, description=describe_timetable(plan.timetable)
+            render_timetable(plan.timetable),
+            fires,
+            description=describe_timetable(plan.timetable),
+            exact_schedule=render_exact(plan.timetable),
         )
     return msgspec.structs.replace(message, warnings=warnings_for(body))
 
 
-def _preview_fires(timetable: Timetable, after_ms: int, count: int) -> list[messages.FireView]:
+def _preview_fires(
+    timetable: Timetable, after_ms: int, first_ms: int, count: int
+) -> list[messages.FireView]:
     count = min(count, timetable.max_runs or count)
     try:
-        fires = explain_fires(timetable, after_ms, count)
+        if timetable.after_end or first_ms == after_ms:
+            fires = explain_from(timetable, first_ms, count)
+        else:
+            fires = explain_fires(timetable, after_ms, count)
     except TimetableError as error:
         raise InvalidRequest.at("schedule", str(error)) from error
     if timetable.jitter_ms:

@@ -232,6 +232,11 @@ def _in_memory(call: ApiCall, job: Job, nominals: list[int]) -> dict[int, Execut
 def _nominal_times(job: Job, start_ms: int, until_ms: int, request: Request) -> list[int]:
     if job.timetable is None:
         raise not_recurring(request)
+    if job.timetable.after_end:
+        raise Conflict(
+            f"job {job.id} counts from the end of each run, so it has no past times to backfill:"
+            " trigger it instead"
+        )
     try:
         nominals, reached_ms = walk_far(job.timetable, start_ms - 1, until_ms, MAX_BACKFILL + 1)
     except TimetableError as error:

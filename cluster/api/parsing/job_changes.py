@@ -36,8 +36,8 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
 
 def zone_warnings(job: Job | None, new: definitions.Timetable | None) -> list[str]:
     """Warn if a job's new schedule falls back to UTC, as it does if the time zone is left out."""
-    former = _cron_zones(None if job is None else job.timetable)
-    if not former or "UTC" in former or _cron_zones(new) != {"UTC"}:
+    former = _zones(None if job is None else job.timetable)
+    if not former or "UTC" in former or _zones(new) != {"UTC"}:
         return []
     return [
         f"schedule.time_zone: this moves the schedule from {', '.join(sorted(former))} to UTC, "
@@ -45,9 +45,9 @@ def zone_warnings(job: Job | None, new: definitions.Timetable | None) -> list[st
     ]
 
 
-def _cron_zones(timetable: definitions.Timetable | None) -> set[str]:
+def _zones(timetable: definitions.Timetable | None) -> set[str]:
     rules = () if timetable is None else timetable.rules
-    return {rule.time_zone for rule in rules if isinstance(rule, definitions.Cron)}
+    return set(filter(None, map(definitions.zone_of, rules)))
 
 
 def require_same_keys(call: ApiCall, job: Job, new: operations.NewJob) -> None:

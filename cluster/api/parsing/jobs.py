@@ -22,7 +22,12 @@ from timeball.cluster.api.parsing.job_options import (
     weight_of_options,
 )
 from timeball.cluster.api.parsing.named_limits import parse_uses, warnings_of_secrets
-from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
+from timeball.cluster.api.parsing.schedules import (
+    SchedulePlan,
+    parse_one_shot,
+    parse_schedule,
+    require_level_of,
+)
 from timeball.cluster.api.parsing.tasks import (
     TaskNamer,
     called_task,
@@ -211,6 +216,7 @@ class JobParser:
             if self._now_ms is None:
                 self._now_ms = self._services.now_ms()
             plan = parse_schedule(schedule, prefix, self._now_ms, former=former)
+            require_level_of(self._services, plan)
         if not (self._repeatable or key):  # otherwise it may be a retry, which the log decides
             plan.settled()
         value = decode_value(sent, "payload", prefix)

@@ -15,12 +15,15 @@ from datetime import date
 from typing import Any, Final, cast
 
 from timeball.client import messages
+from timeball.client.definitions.intervals import check_combination
 from timeball.client.errors import InvalidRequest
+from timeball.client.messages.schedules import time_zone_of
 from timeball.cluster.api.parsing.cron_dialects import canonical_expression, canonical_zone
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
-from timeball.cluster.schedule.timetable import first_after
+from timeball.cluster.schedule.timetable import first_time, time_after
 from timeball.cluster.schedule.validation import validate
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.state.schema.canonical import canonical_settings
 from timeball.cluster.wire.timestamps import parse_timestamp
@@ -95,8 +98,14 @@ def parse_schedule(
     if once is not None:
         return once
     timetable = cast("messages.Timetable", schedule)
-    after_ms = now_ms if after_ms is None else after_ms
     return _TimetableParser(timetable, f"{prefix}schedule").plan(now_ms, after_ms, former)
+
+
+def require_level_of(services: Services, plan: SchedulePlan) -> None:
+    """Raise as `Services.require_level` does, if a member's release cannot store the schedule."""
+    if plan.timetable is not None:
+        feature = "an interval with `months`, `time_zone`, `after_end` or `immediately`"
+        services.require_level(plan.timetable.required_level(), feature)
 
 
 def parse_one_shot(schedule: messages.Schedule | None, prefix: str) -> SchedulePlan | None:
@@ -120,7 +129,7 @@ class _TimetableParser:
         self._field = field
 
     def plan(
-        self, now_ms: int, after_ms: int, former: definitions.Timetable | None
+        self, now_ms: int, after_ms: int | None, former: definitions.Timetable | None
     ) -> SchedulePlan:
         spec = list(self._requested_rules())
         exclusions = tuple(self._exclusions())
@@ -135,11 +144,11 @@ class _TimetableParser:
             schedule.catch_up,
             schedule.catch_up_window_ms or 0,
             schedule.catch_up_limit,
-            schedule.overlap,
+            definitions.SKIP if getattr(schedule, "after_end", False) else schedule.overlap,
             schedule.pause_on_failure,
         )
         timetable = definitions.Timetable(_anchored(spec, start_ms, now_ms, former), *bounds)
-        first_ms = self._first(timetable, after_ms)
+        first_ms = self._first(timetable, now_ms, after_ms)
         meaning = ("timetable", spec, *canonical_settings(timetable)[1:])
         if first_ms is not None:
             return SchedulePlan(meaning, first_ms, 0, timetable)
@@ -171,7 +180,7 @@ class _TimetableParser:
             case messages.Every() | messages.EveryRule():
                 anchor = rule.anchor
                 anchor_ms = None if anchor is None else parse_timestamp(anchor, f"{field}.anchor")
-                return "every", rule.interval_ms, anchor_ms
+                return "every", rule.interval_ms, anchor_ms, *_interval_options(rule, field)
             case messages.Cron() | messages.CronRule():
                 expression = canonical_expression(rule.expression, f"{field}.expression")
                 return "cron", expression, canonical_zone(rule.time_zone, f"{field}.time_zone")
@@ -182,7 +191,7 @@ class _TimetableParser:
                 return "at", tuple(sorted(instants))
 
     def _exclusions(self) -> Iterator[Exclusion]:
-        default_zone = self._default_zone()
+        default_zone = time_zone_of(self._schedule) or "UTC"
         for place, exclusion in enumerate(self._schedule.exclude):
             field = f"{self._field}.exclude[{place}]"
             time_zone = canonical_zone(exclusion.time_zone or default_zone, f"{field}.time_zone")
@@ -194,25 +203,21 @@ class _TimetableParser:
                     text = canonical_expression(expression, f"{field}.expression")
                     yield definitions.Window(text, time_zone)
 
-    def _default_zone(self) -> str:
-        schedule = self._schedule
-        if isinstance(schedule, messages.Cron):
-            return schedule.time_zone
-        if isinstance(schedule, messages.Union):
-            for rule in schedule.schedules:
-                if isinstance(rule, messages.CronRule):
-                    return rule.time_zone
-        return "UTC"
-
     def _bound(self, name: str, value: str | int | None) -> int:
         return 0 if value is None else max(parse_timestamp(value, f"{self._field}.{name}"), 1)
 
     # --- evaluation --------------------------------------------------------------------------
 
-    def _first(self, timetable: definitions.Timetable, after_ms: int) -> int | None:
+    def _first(
+        self, timetable: definitions.Timetable, now_ms: int, after_ms: int | None
+    ) -> int | None:
         try:
             validate(timetable)
-            return first_after(timetable, after_ms)
+            return (
+                first_time(timetable, now_ms)
+                if after_ms is None
+                else time_after(timetable, after_ms)
+            )
         except TimetableError as error:
             raise InvalidRequest.at(self._wire_field(error.field), error.detail) from error
 
@@ -240,6 +245,17 @@ class _TimetableParser:
                 return ""
 
 
+def _interval_options(rule: messages.Every | messages.EveryRule, field: str) -> tuple[Any, ...]:
+    """Return the fields that `definitions.Interval` adds; nothing for a plain interval."""
+    if not isinstance(rule, messages.Interval):
+        return ()
+    check_combination(rule, field)
+    name = rule.time_zone or ("UTC" if rule.months else "")
+    time_zone = canonical_zone(name, f"{field}.time_zone") if name else ""
+    options = (rule.months, time_zone, rule.after_end, rule.immediately)
+    return options if any(options) else ()
+
+
 def _anchored(
     spec: Sequence[tuple[Any, ...]],
     start_ms: int,
@@ -247,16 +263,18 @@ def _anchored(
     former: definitions.Timetable | None,
 ) -> tuple[Rule, ...]:
     """Build the rules. The n-th interval replaces the former n-th interval."""
-    former_rules = former.rules if former else ()
-    anchors = iter([rule.anchor_ms for rule in former_rules if isinstance(rule, definitions.Every)])
+    former_rules = former.rules if former and not former.after_end else ()
+    intervals = iter([rule for rule in former_rules if isinstance(rule, definitions.Every)])
     rules: list[Rule] = []
     for kind, *fields in spec:
         if kind == "every":
-            interval_ms, anchor_ms = fields
-            former_ms = next(anchors, None)
+            interval_ms, anchor_ms, *options = fields
+            build: Any = definitions.Interval if options else definitions.Every
+            replaced = next(intervals, None)
             if anchor_ms is None:
-                anchor_ms = _default_anchor(interval_ms, start_ms, now_ms, former_ms)
-            rules.append(definitions.Every(interval_ms, anchor_ms))
+                unanchored = build(interval_ms, 0, *options)
+                anchor_ms = _default_anchor(unanchored, start_ms, now_ms, replaced)
+            rules.append(build(interval_ms, anchor_ms, *options))
         elif kind == "cron":
             rules.append(definitions.Cron(*fields))
         else:
@@ -264,12 +282,22 @@ def _anchored(
     return tuple(rules)
 
 
-def _default_anchor(interval_ms: int, start_ms: int, now_ms: int, former_ms: int | None) -> int:
+def _default_anchor(
+    rule: definitions.Every, start_ms: int, now_ms: int, former: definitions.Every | None
+) -> int:
     """Return the anchor with which an interval counts from the schedule's start, or else from now.
 
     An edit keeps the former anchor, so that frequent edits do not postpone a long interval, unless
-    the job would then not run at a future start.
+    the job would then not run at a future start. By the calendar, a start always gives the day and
+    the time of day.
     """
+    if isinstance(rule, definitions.Interval) and rule.after_end:
+        return 0
+    if start_ms and definitions.zone_of(rule):
+        return start_ms
+    interval_ms, former_ms = rule.interval_ms, None
+    if former is not None and not (definitions.zone_of(former) and former.anchor_ms > now_ms):
+        former_ms = former.anchor_ms
     if start_ms <= now_ms:
         return (start_ms or now_ms) if former_ms is None else former_ms
     if former_ms is not None and (start_ms - former_ms) % interval_ms == 0:

@@ -13,7 +13,12 @@ from timeball.client import messages
 from timeball.cluster.api.encoding.masking import without_repeats
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.views.executions import render_expiry
-from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, render_timetable
+from timeball.cluster.api.views.schedules import (
+    NEXT_FIRES,
+    render_exact,
+    render_fires,
+    render_timetable,
+)
 from timeball.cluster.http.messages import Format
 from timeball.cluster.search.arguments import marked, masked_payload, outline_of
 from timeball.cluster.search.summaries import summarize
@@ -95,6 +100,7 @@ def job_view(
         state=job_state(job),
         payload=render_value(masked_call(payload) if listed or masked else payload, form),
         schedule=_schedule(job, executions),
+        exact_schedule=render_exact(job.timetable),
         retry=render_policy(job.retry),
         idempotency_key=job.idempotency_key or None,
         created_at=render_timestamp(job.created_ms),
@@ -221,7 +227,7 @@ def render_policy(policy: RetryPolicy) -> messages.Retry:
     return messages.Retry(**msgspec.structs.asdict(policy))
 
 
-def _schedule(job: Job, executions: list[Execution]) -> messages.Schedule | None:
+def _schedule(job: Job, executions: list[Execution]) -> messages.ShownSchedule | None:
     if job.timetable is not None:
         return render_timetable(job.timetable)
     if executions and executions[0].nominal_ms != job.created_ms:

@@ -5,8 +5,12 @@ from __future__ import annotations
 from datetime import date
 from typing import Any, cast
 
+from msgspec import UNSET, to_builtins
+
 from timeball.client import messages
 from timeball.cluster.health.schedule_health import Health
+from timeball.cluster.schedule.calendar_intervals import DAY_MS, anchor_date
+from timeball.cluster.schedule.cron.days import WEEKDAYS
 from timeball.cluster.schedule.cron.description import describe_expression, listed
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import next_fires
@@ -34,8 +38,41 @@ def health_view(health: Health) -> messages.ScheduleHealth:
 
 
 def render_timetable(timetable: definitions.Timetable) -> messages.Timetable:
-    """Render a timetable with all defaults filled in. A single rule is not wrapped in a union."""
-    recurring: dict[str, Any] = {
+    """Render a timetable with all defaults filled in. A single rule is not wrapped in a union.
+
+    An `Interval` becomes the nearest `Every`; see `messages.ShownSchedule`.
+    """
+    recurring = _recurring_fields(timetable)
+    match timetable.rules:
+        case (definitions.Every(interval_ms, anchor_ms) as rule,):
+            if isinstance(rule, definitions.Interval):
+                interval_ms += rule.months * 30 * DAY_MS
+            anchor = None if timetable.after_end else render_timestamp(anchor_ms)
+            return messages.Every(interval_ms=interval_ms, anchor=anchor, **recurring)
+        case (definitions.Cron(expression, time_zone),):
+            return messages.Cron(expression=expression, time_zone=time_zone, **recurring)
+        case rules:
+            return messages.Union(schedules=[_render_rule(rule) for rule in rules], **recurring)
+
+
+def render_exact(timetable: definitions.Timetable | None) -> Any:
+    """Render the field `exact_schedule` as plain values, which leave `schedule` as it is."""
+    if timetable is None or not isinstance(rule := timetable.rules[0], definitions.Interval):
+        return UNSET
+    interval = messages.Interval(
+        rule.interval_ms,
+        None if rule.after_end else render_timestamp(rule.anchor_ms),
+        months=rule.months,
+        time_zone=rule.time_zone or None,
+        after_end=rule.after_end,
+        immediately=rule.immediately,
+        **_recurring_fields(timetable),
+    )
+    return to_builtins(interval)
+
+
+def _recurring_fields(timetable: definitions.Timetable) -> dict[str, Any]:
+    return {
         "start": render_optional(timetable.start_ms),
         "until": render_optional(timetable.until_ms),
         "max_runs": timetable.max_runs or None,
@@ -47,14 +84,6 @@ def render_timetable(timetable: definitions.Timetable) -> messages.Timetable:
         "overlap": cast(messages.Overlap, timetable.overlap),
         "pause_on_failure": timetable.pause_on_failure,
     }
-    match timetable.rules:
-        case (definitions.Every(interval_ms, anchor_ms),):
-            anchor = render_timestamp(anchor_ms)
-            return messages.Every(interval_ms=interval_ms, anchor=anchor, **recurring)
-        case (definitions.Cron(expression, time_zone),):
-            return messages.Cron(expression=expression, time_zone=time_zone, **recurring)
-        case rules:
-            return messages.Union(schedules=[_render_rule(rule) for rule in rules], **recurring)
 
 
 def _render_rule(
@@ -88,7 +117,7 @@ def _render_days(first: int, last: int) -> str:
 def render_first_fires(timetable: definitions.Timetable, first_ms: int) -> list[str]:
     """Render the first nominal times of a new timetable."""
     count = min(NEXT_FIRES, timetable.max_runs or NEXT_FIRES)
-    return _render_next(timetable, first_ms - 1, count)
+    return _render_from(timetable, first_ms, count)
 
 
 def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
@@ -101,10 +130,17 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
     if recurrence is None or job.state is not JobState.ACTIVE or not recurrence.moves:
         return []
     after_ms, coming = upcoming(job, recurrence, now_ms, count)
-    if count:
-        return _render_next(recurrence.timetable, after_ms, coming)
-    planned_ms = recurrence.planned_ms
-    return [render_timestamp(planned_ms)] if planned_ms > after_ms else []
+    timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    if count and not begins_with_planned(recurrence, after_ms):
+        return _render_next(timetable, after_ms, coming)
+    return _render_from(timetable, planned_ms, coming) if planned_ms > after_ms else []
+
+
+def begins_with_planned(recurrence: Recurrence, after_ms: int) -> bool:
+    """Whether the next run, if one is known, is at the planned time, which no rule may name."""
+    timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    is_pending = planned_ms > after_ms and planned_ms in recurrence.live
+    return timetable.after_end or (timetable.immediately and is_pending)
 
 
 def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple[int, int]:
@@ -116,10 +152,19 @@ def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
     after_ms = now_ms - jitter_offset(job.id, timetable.jitter_ms)
     after_ms = max(after_ms, min(job.created_ms, planned_ms - 1))
+    if timetable.after_end and not recurrence.awaits_end:  # the planner has yet to take its step
+        after_ms = max(after_ms, planned_ms)
     if timetable.max_runs:
         pending = planned_ms > after_ms
         count = min(count, max(timetable.max_runs - recurrence.made, 0) + pending)
     return after_ms, count
+
+
+def _render_from(timetable: definitions.Timetable, first_ms: int, count: int) -> list[str]:
+    """Render a planned time, and as many of the following ones as are known and make `count`."""
+    are_known = count > 1 and not timetable.after_end
+    later = _render_next(timetable, first_ms, count - 1) if are_known else []
+    return [render_timestamp(first_ms), *later]
 
 
 def _render_next(timetable: definitions.Timetable, after_ms: int, count: int) -> list[str]:
@@ -133,6 +178,8 @@ def _render_next(timetable: definitions.Timetable, after_ms: int, count: int) ->
 def describe_timetable(timetable: definitions.Timetable) -> str:
     """Describe when a timetable fires: its rules, bounds and whether it has exclusions."""
     parts = ["; ".join(_describe_rule(rule) for rule in timetable.rules)]
+    if timetable.immediately:
+        parts.append("and once when it is created")
     if timetable.start_ms:
         parts.append(f"from {render_timestamp(timetable.start_ms)}")
     if timetable.until_ms:
@@ -147,6 +194,11 @@ def describe_timetable(timetable: definitions.Timetable) -> str:
 
 def _describe_rule(rule: definitions.Every | definitions.Cron | definitions.At) -> str:
     match rule:
+        case definitions.Interval(interval_ms, after_end=True):
+            length = _interval(interval_ms)
+            return f"{'' if length[0].isdigit() else '1 '}{length} after the previous run ends"
+        case definitions.Interval(time_zone=time_zone) if time_zone:
+            return f"{_describe_calendar(rule)} ({time_zone})"
         case definitions.Every(interval_ms):
             return f"every {_interval(interval_ms)}"
         case definitions.Cron(expression, time_zone):
@@ -158,6 +210,24 @@ def _describe_rule(rule: definitions.Every | definitions.Cron | definitions.At) 
             first = render_timestamp(times_ms[0])
             more = len(times_ms) - 1
             return f"at {first} and {_count(more, 'later time')}" if more else f"at {first}"
+
+
+def _describe_calendar(rule: definitions.Interval) -> str:
+    weeks, odd_days = divmod(rule.interval_ms // DAY_MS, 7)
+    if rule.months:
+        length = _count(rule.months, "month")
+    else:
+        length = _count(weeks * 7 + odd_days, "day") if odd_days else _count(weeks, "week")
+    every = f"every {length.removeprefix('1 ')}"
+    try:
+        first = anchor_date(rule)
+    except TimetableError:  # the job is parked, and must still be listed
+        return every
+    if rule.months:
+        every += f" on day {first.day}" + " (or the last day)" * (first.day > 28)
+    elif not odd_days:
+        every += f" on {WEEKDAYS[first.isoweekday() % 7]}"
+    return f"{every} at {first.time().isoformat('seconds' if first.second else 'minutes')}"
 
 
 def _interval(interval_ms: int) -> str:

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.cluster.api.views.durable import Caller, waits_of
-from timeball.cluster.api.views.schedules import upcoming
-from timeball.cluster.schedule.explain import Fire, explain_fires
+from timeball.cluster.api.views.schedules import begins_with_planned, upcoming
+from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
     UNCOUNTED,
@@ -172,7 +172,10 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
     if not count:
         return []
     offset_ms = jitter_offset(job.id, recurrence.timetable.jitter_ms)
-    return explain_fires(recurrence.timetable, after_ms, count, offset_ms)
+    timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    if not begins_with_planned(recurrence, after_ms):
+        return explain_fires(timetable, after_ms, count, offset_ms)
+    return explain_from(timetable, planned_ms, count, offset_ms) if planned_ms > after_ms else []
 
 
 def fire_view(fire: Fire) -> messages.FireView:

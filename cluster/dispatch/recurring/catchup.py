@@ -11,6 +11,8 @@ occurrence. After an outage it handles everything that came due in the meantime:
 Catch-up runs must fit the cluster's budget; the timetable waits until they do. Times that fell into
 a pause are skipped first.
 
+A timetable with `after_end` misses nothing: it advances when a run has ended, to one next time.
+
 Jitter is subtracted from the current time, so all times here are nominal times.
 """
 
@@ -20,7 +22,14 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from timeball.cluster.dispatch.recurring.missed_times import CountedTimes, WalkedTimes
-from timeball.cluster.schedule.timetable import Walk, first_after, is_simple, walk, walk_far
+from timeball.cluster.schedule.timetable import (
+    Walk,
+    first_after,
+    is_simple,
+    next_after_end,
+    walk,
+    walk_far,
+)
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
@@ -59,13 +68,15 @@ def plan(job: Job, now_ms: int, *, grace_ms: int, limit: int, room: int) -> Adva
     `MAX_WALKED`, not by how much was missed. Raises `TimetableError`.
     """
     recurrence = job.recurrence
-    if recurrence is None or not recurrence.moves:
+    if recurrence is None or not job.timetable_advances:
         return None
     present_ms = now_ms - jitter_offset(job.id, recurrence.timetable.jitter_ms)
     at_ms = recurrence.planned_ms
     if at_ms > present_ms:
         return None
     step = _Step(job, recurrence, present_ms, limit)
+    if recurrence.timetable.after_end:
+        return step.after_end()
     old_ms = present_ms - grace_ms
     pending = undecided_occurrence(job) is not None
     if pending and at_ms < old_ms:
@@ -90,7 +101,7 @@ def undecided_occurrence(job: Job) -> Execution | None:
     The rule does not apply once it has been leased, or if it became due before a pause.
     """
     recurrence, executions = job.recurrence, job.executions
-    if recurrence is None or not recurrence.moves or type(executions) is Execution:
+    if recurrence is None or not job.timetable_advances or type(executions) is Execution:
         return None
     assert isinstance(executions, dict)
     planned = executions.get(recurrence.planned_ms)
@@ -166,6 +177,17 @@ class _Step:
     def end(self) -> Advance:
         """End the schedule: the planned occurrence was the last."""
         return self._advance(_Made((), self._at_ms, ended=True))
+
+    def after_end(self) -> Advance:
+        """Plan the one run that follows the end of the previous one."""
+        executions = self._job.executions
+        assert isinstance(executions, dict)
+        next_ms = next_after_end(self._timetable, self._at_ms, self._present_ms)
+        while next_ms is not None and next_ms in executions:  # a trigger has that nominal time
+            next_ms = next_after_end(self._timetable, self._at_ms, next_ms + 1)
+        if next_ms is None or self.left() <= 0:
+            return self.end()
+        return self._advance(_Made((next_ms,), next_ms))
 
     def skip(self) -> Advance | None:
         """Skip the times within a pause. Return None if there are none."""

@@ -12,6 +12,7 @@ from typing import Final
 from timeball.cluster.state.apply import notification_counts, reactions
 from timeball.cluster.state.apply.durable import endings, idle, replies, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.events import EventKind
@@ -222,6 +223,8 @@ def finish(
         or store.durable.awaiting
     ):  # or nothing can be waiting, and a plain job saves the call
         _wake_waiters(store, execution)
+        if job.recurrence is not None and job.recurrence.timetable.after_end:
+            _count_from_end(store, job.recurrence, execution)
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
     if store.notification_rules and (
@@ -267,6 +270,27 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
     elif execution.state is not _DEAD:  # which may be replayed
         recurrence.begun.pop(execution.nominal_ms, None)
         recurrence.previous.pop(execution.nominal_ms, None)
+
+
+def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> None:
+    """Make a timetable with `after_end` count its interval from now.
+
+    The end of a triggered or replayed run also postpones a planned occurrence that has not begun.
+    """
+    job, planned = ended.job, recurrence.live.get(recurrence.planned_ms)
+    if recurrence.ended:
+        return
+    earliest_ms = recurrence.planned_ms
+    if planned is not None:
+        if planned.token or not ended.token or origin_of(planned) is not Origin.TIMETABLE:
+            return
+        withdraw(store, planned)
+        earliest_ms = recurrence.passed_ms
+    store.unplan(job)
+    now_ms = store.log_time_ms - jitter_offset(job.id, recurrence.timetable.jitter_ms)
+    recurrence.planned_ms = recurrence.passed_ms = max(earliest_ms, now_ms)
+    store.plan(job)
+    store.touched.append(job)
 
 
 def _touch_first_in_line(store: Store, job: Job, ended: Execution | None = None) -> None:

@@ -267,7 +267,12 @@ def _change_recurring(
 
 
 def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable) -> None:
-    reset_to_present(store, job, recurrence, jitter_offset(job.id, timetable.jitter_ms))
+    offset_ms = jitter_offset(job.id, timetable.jitter_ms)
+    reset_to_present(store, job, recurrence, offset_ms)
+    if recurrence.timetable.after_end and not timetable.after_end:  # no time was missed
+        recurrence.planned_ms = max(recurrence.planned_ms, store.log_time_ms - offset_ms)
+    elif timetable.after_end and recurrence.planned_ms not in recurrence.live:
+        recurrence.passed_ms = recurrence.planned_ms  # there is no end to wait for
     recurrence.timetable = timetable
     for execution in recurrence.live.values():
         begin_turn(store, execution)

@@ -115,7 +115,7 @@ def _move_default_anchors(job: Job, recurrence: Recurrence, now_ms: int, from_ms
         if isinstance(rule, Every) and rule.anchor_ms > now_ms:
             anchor_ms = rule.anchor_ms
             if any(0 <= stamp_ms - anchor_ms <= _ANCHOR_SLACK_MS for stamp_ms in stamps):
-                rules.append(Every(rule.interval_ms, now_ms))
+                rules.append(replace(rule, anchor_ms=now_ms))
                 continue
         rules.append(rule)
     recurrence.timetable = replace(recurrence.timetable, rules=tuple(rules))

@@ -90,7 +90,7 @@ def advance_timetables(store: Store, operation: AdvanceTimetables) -> list[Advan
 def _advance(store: Store, item: Advance) -> AdvanceResult:
     job = store.job_to_change(item.job)
     recurrence = None if job is None else job.recurrence
-    if job is None or recurrence is None or not recurrence.moves:
+    if job is None or recurrence is None or not job.timetable_advances:
         return AdvanceResult.STALE
     if (item.version, item.after_ms) != (job.version, recurrence.planned_ms):
         return AdvanceResult.STALE
@@ -178,6 +178,8 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
 
 def _ran_early(recurrence: Recurrence, nominal_ms: int) -> bool:
     """Whether a nominal time has had its run already. Earlier ranges are dropped."""
+    if recurrence.timetable.after_end:  # no time of it comes twice
+        return False
     ranges = recurrence.ran_early
     while ranges and ranges[0][1] < nominal_ms:
         del ranges[0]
@@ -275,7 +277,7 @@ def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: 
     """Withdraw the occurrence that is not yet due, and move the planned time back to log time.
 
     `offset_ms` is the jitter offset from now on. No nominal time that has been due is planned
-    again, but the withdrawn one may be.
+    again, but the withdrawn one may be. With `after_end`, it moves back to the previous run's end.
     """
     assert isinstance(job.executions, dict)
     pending = job.executions.get(recurrence.planned_ms)
@@ -288,6 +290,8 @@ def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: 
     ):
         withdraw(store, pending)
         before_ms = min(pending.nominal_ms - 1, store.log_time_ms - offset_ms)
+        if recurrence.timetable.after_end:
+            before_ms = 0
         recurrence.planned_ms = max(recurrence.passed_ms, before_ms)
 
 

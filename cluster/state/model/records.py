@@ -410,6 +410,10 @@ class Recurrence:
 
     Each nominal time up to `planned_ms` is counted in exactly one of `fired` (it has or will have
     its own run), `coalesced`, `skipped` and `missed`.
+
+    A timetable with `after_end` alternates between two states. While `planned_ms` is later than
+    `passed_ms`, its occurrence is in `live` and the timetable waits for it. When a run ends, both
+    become the time of that end, less the jitter, and the planner counts the interval from there.
     """
 
     timetable: Timetable
@@ -469,8 +473,13 @@ class Recurrence:
 
     @property
     def moves(self) -> bool:
-        """Whether the planner should advance it: it has not ended and is not paused or parked."""
+        """Whether it has not ended and is not paused or parked."""
         return not (self.ended or self.paused_ms or self.parked)
+
+    @property
+    def awaits_end(self) -> bool:
+        """Whether its next time depends on the end of the planned occurrence."""
+        return self.timetable.after_end and self.planned_ms > self.passed_ms
 
 
 NOT_RECORDED: Final = -1
@@ -635,9 +644,9 @@ class Job:
 
     @property
     def timetable_advances(self) -> bool:
-        """Whether the job recurs and its timetable has not ended and is not paused or parked."""
+        """Whether the job recurs, and the planner takes its next step at `next_advance_ms`."""
         recurrence = self.recurrence
-        return recurrence is not None and recurrence.moves
+        return recurrence is not None and recurrence.moves and not recurrence.awaits_end
 
 
 RunDetails = tuple[Origin | None, Definition | None, int | None]

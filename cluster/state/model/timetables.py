@@ -26,7 +26,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
-from timeball.cluster.state.schema.definitions import ALLOW, Cron
+from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
@@ -52,11 +52,7 @@ def is_planned(execution: Execution, now_ms: int) -> bool:
 def time_zone_of(execution: Execution) -> str:
     """Return the time zone of an occurrence's schedule; "" if it has none."""
     timetable = execution.job.timetable
-    if timetable is not None:
-        for rule in timetable.rules:
-            if isinstance(rule, Cron):
-                return rule.time_zone
-    return ""
+    return "" if timetable is None else timetable.time_zone
 
 
 def first_in_line(job: Job, level: int) -> Execution | None:

@@ -57,6 +57,25 @@ class At(Rule, frozen=True, tag=3):
     times_ms: tuple[int, ...]
 
 
+class Interval(Every, frozen=True, tag=4):
+    """An `Every` with options (level 18). One without any is stored as an `Every`.
+
+    With a `time_zone` it follows the calendar, in whole days or else in `months` (`interval_ms` is
+    then 0). With `after_end` it counts from the end of the previous run, and has no anchor. With
+    `immediately`, the job's first nominal time is its creation. It is its timetable's only rule.
+    """
+
+    months: int = 0
+    time_zone: str = ""
+    after_end: bool = False
+    immediately: bool = False
+
+
+def zone_of(rule: Rule) -> str:
+    """Return the time zone whose clocks a rule follows; "" if it follows none."""
+    return rule.time_zone if isinstance(rule, (Cron, Interval)) else ""
+
+
 class Exclusion(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True):
     """Base class of the rules that remove times from a timetable."""
 
@@ -91,10 +110,10 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     A time that matches two rules counts once. `start_ms` and `until_ms` are inclusive bounds, and
     `max_runs` limits the occurrences created; 0 means no bound. Each occurrence is due a constant
     fraction of `jitter_ms` after its nominal time (see `jitter`). The state machine reads only
-    `jitter_ms`, `overlap` and `pause_on_failure`; the leader's planner reads the rest.
+    `jitter_ms`, `overlap`, `pause_on_failure` and `after_end`; the leader's planner reads the rest.
     """
 
-    rules: tuple[Every | Cron | At, ...]
+    rules: tuple[Every | Cron | At | Interval, ...]
     start_ms: int = 0
     until_ms: int = 0
     max_runs: int = 0
@@ -108,6 +127,31 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """With `all`, catch up at most this many of the newest missed times."""
     overlap: str = ALLOW
     pause_on_failure: bool = False
+
+    @property
+    def after_end(self) -> bool:
+        """Whether each time counts from the end of the previous run."""
+        rule = self.rules[0]
+        return type(rule) is Interval and rule.after_end
+
+    @property
+    def immediately(self) -> bool:
+        """Whether the job's first nominal time is its creation."""
+        rule = self.rules[0]
+        return type(rule) is Interval and rule.immediately
+
+    @property
+    def time_zone(self) -> str:
+        """The zone of the first rule that has one; "" if none has."""
+        for rule in self.rules:
+            if isinstance(rule, (Cron, Interval)):
+                return rule.time_zone
+        return ""
+
+    def required_level(self) -> int:
+        """Return the feature level that its rules need."""
+        is_newer = Interval in map(type, self.rules)
+        return feature_levels.INTERVAL_OPTIONS if is_newer else feature_levels.FIRST_LEVEL
 
 
 class StoredWorkflow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -310,6 +354,7 @@ class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key_rule: KeyRule | None = None
 
     def required_level(self) -> int:
-        """Return the feature level that its options need."""
-        options = self.options
-        return feature_levels.FIRST_LEVEL if options is None else options.required_level()
+        """Return the feature level that its options and its timetable need."""
+        options, timetable = self.options, self.timetable
+        level = feature_levels.FIRST_LEVEL if options is None else options.required_level()
+        return level if timetable is None else max(level, timetable.required_level())

@@ -417,7 +417,12 @@ class UpdateJob(AdminOperation, frozen=True, tag=17):
     change: Change
 
     def required_level(self) -> int:
-        """Return the level that the changed options need."""
+        """Return the level that the changed timetable and options need."""
+        timetable = self.change.timetable
+        level = self.LEVEL if timetable is None else timetable.required_level()
+        return max(level, self._level_of_options())
+
+    def _level_of_options(self) -> int:
         if self.change.limits is not None:
             return feature_levels.NAMED_LIMITS
         if self.change.batch is not None:

@@ -18,6 +18,7 @@ from timeball.cluster.state.schema.definitions import (
     Dates,
     Debounce,
     Every,
+    Interval,
     KeyRule,
     Options,
     Reaction,
@@ -204,6 +205,13 @@ def is_valid_timetable(timetable: Timetable) -> bool:
 
 def _is_small(part: Every | Cron | At | Dates | Window) -> bool:
     match part:
+        case Interval(interval_ms, anchor_ms, months, time_zone):
+            return (
+                0 <= interval_ms <= bounds.MAX_DURATION_MS
+                and 0 <= anchor_ms <= bounds.MAX_TIME_MS
+                and 0 <= months <= bounds.MAX_SETTING
+                and len(time_zone) <= bounds.MAX_KEY_CHARS
+            )
         case Every(interval_ms, anchor_ms):
             return (
                 0 < interval_ms <= bounds.MAX_DURATION_MS and 0 <= anchor_ms <= bounds.MAX_TIME_MS

@@ -78,7 +78,7 @@ def _is_upcoming_run(execution: Execution, now_ms: int) -> bool:
     recurrence = execution.job.recurrence
     if recurrence is None or execution.token:
         return False
-    planned = recurrence.moves and execution.nominal_ms == recurrence.planned_ms
+    planned = execution.job.timetable_advances and execution.nominal_ms == recurrence.planned_ms
     return planned or execution.due_ms > now_ms
 
 
