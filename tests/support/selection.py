@@ -125,7 +125,9 @@ NEEDS_LINUX = {
         "unit/client/access/test_one_url.py",
         "unit/cluster/http/test_http_server.py::test_connections_are_limited_per_peer",
     ),
-    "uses namespaces or systemd": _in("integration/deployment", "containers deployment runbook"),
+    "uses namespaces or systemd": _in(
+        "integration/deployment", "backup_files containers deployment hosting_platform runbook"
+    ),
 }
 """Tests that are skipped on other systems, by the reason."""
 

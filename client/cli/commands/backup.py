@@ -48,6 +48,8 @@ def backup(cli: CliContext, /, file: str, force: bool, archive: bool | None) -> 
     if file == "-":
         _to_standard_output(cli, archive)
         return
+    if not file:
+        raise click.BadParameter("it is empty; name a file or a bucket", param_hint="FILE")
     try:
         found = find_object(file)
     except ValueError as error:

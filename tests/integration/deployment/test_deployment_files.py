@@ -52,6 +52,12 @@ def test_the_manifests_match_the_kubernetes_schemas():
     assert output.count(" passed for ") == len(manifests())
 
 
+@pytest.mark.parametrize("file", ["kubernetes-backup.yaml", "kubernetes-restore.yaml"])
+def test_the_jobs_for_backups_match_the_kubernetes_schemas(file):
+    validate = [BIN / "kubernetes-validate", "--strict", CONFIGS / file]
+    assert subprocess.check_output(validate, text=True).count(" passed for ") == 1
+
+
 def test_the_autoscaler_matches_the_schemas_of_keda_and_names_the_workers():
     objects = manifests("keda.yaml")
     for (kind, _), document in objects.items():
@@ -95,3 +101,14 @@ def test_systemd_unit_is_valid_and_restarts_unless_the_node_halted(network):
     unit = unit_settings()
     assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("on-failure", "0")
     assert unit["RestartPreventExitStatus"] == f"{EXIT_HALTED} {EXIT_REMOVED}"
+
+
+def test_systemd_units_for_workers_and_backups_are_valid(network):
+    machine = network.add("a")
+    units = machine.root / "etc/systemd/system"
+    units.mkdir(parents=True)
+    shutil.copytree(machine.root / "opt/timeball", machine.root / "opt/app/.venv", symlinks=True)
+    names = [Path(shutil.copy(file, units)).name for file in CONFIGS.glob("timeball-*")]
+    verify = ["systemd-analyze", "verify", *(f"/etc/systemd/system/{name}" for name in names)]
+    result = machine.attempt(verify, {"XDG_RUNTIME_DIR": str(machine.root)})
+    assert (len(names), result.returncode, result.stderr) == (3, 0, "")

@@ -54,6 +54,6 @@ def manifests(file: str = "kubernetes.yaml") -> dict[tuple[str, str], dict]:
     return {(each["kind"], each["metadata"]["name"]): each for each in documents}
 
 
-def unit_settings() -> dict[str, str]:
-    text = (CONFIGS / "timeball@.service").read_text("utf-8")
+def unit_settings(file: str = "timeball@.service") -> dict[str, str]:
+    text = (CONFIGS / file).read_text("utf-8")
     return dict(re.findall(r"^(\w+)=(.*)$", text, re.MULTILINE))
