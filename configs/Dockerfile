@@ -30,5 +30,6 @@ USER 10001:0
 VOLUME /var/lib/timeball
 EXPOSE 7001 7101
 ENTRYPOINT ["timeball"]
-# Set TIMEBALL_NODE to the node's name.
+# Set TIMEBALL_NODE to the node's name. For one node without a configuration file, set
+# TIMEBALL_DATA_DIR and TIMEBALL_ADMIN_KEY instead.
 CMD ["server"]

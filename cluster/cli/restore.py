@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from contextlib import ExitStack
 from datetime import UTC, datetime
@@ -22,7 +23,9 @@ from timeball.cluster.backup.restore import (
     write_data_directory,
 )
 from timeball.cluster.backup.source import BackupSource
-from timeball.cluster.config import Settings, load_settings
+from timeball.cluster.cli.node_choice import choose_node
+from timeball.cluster.config import Settings
+from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import cluster_id
@@ -61,7 +64,8 @@ from timeball.cluster.state.machine import StateMachine
 def restore(file: str, config: Path | None, name: str | None, generation: int, check: bool) -> None:
     """Fill one node's empty data directory from a backup, to start a new cluster.
 
-    FILE is a path, a URL such as s3://BUCKET/KEY, or - for standard input.
+    FILE is a path, a URL such as s3://BUCKET/KEY, or - for standard input. A node without a
+    configuration file is restored with its variables, in place of --config and --node.
 
     Run this for every node, with the same FILE, then start all nodes. The new cluster may have any
     size and any names. Stop the old cluster first, or both will run the same jobs. Jobs that were
@@ -77,10 +81,10 @@ def restore(file: str, config: Path | None, name: str | None, generation: int, c
     try:
         if check:
             click.echo(f"{source.name} is intact: {_describe(_load(source)[0])}")
-        elif config is None or name is None:
+        elif (config is None or name is None) and DATA_DIR not in os.environ:
             raise click.UsageError("pass --config and --node, or --check to verify only")
         else:
-            _restore(source, load_settings(config), name, generation)
+            _restore(source, *choose_node(config, name), generation)
     except BadBackup as error:
         raise CommandFailed(
             f"cannot restore {source.name}: {error}. Nothing was written.", EXIT_DAMAGED

@@ -35,7 +35,9 @@ from timeball.cluster.cli.dev_config import (
     prepare_config,
     urls_at,
 )
+from timeball.cluster.cli.node_choice import choose_node
 from timeball.cluster.config import DEVELOPMENT_STORE, Settings, load_settings
+from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.dev.local_cluster import BOOT_S, Companion, LocalCluster, NodeFailed
 from timeball.cluster.health.roster import JoinMarker
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
@@ -62,7 +64,6 @@ _log = logging.getLogger("timeball")
 @click.command()
 @click.option(
     "--config",
-    required=True,
     type=click.Path(path_type=Path),
     envvar="TIMEBALL_CONFIG",
     show_envvar=True,
@@ -71,7 +72,6 @@ _log = logging.getLogger("timeball")
 @click.option(
     "--node",
     "name",
-    required=True,
     envvar="TIMEBALL_NODE",
     show_envvar=True,
     help="Name of the node to run.",
@@ -81,10 +81,14 @@ _log = logging.getLogger("timeball")
 @click.option("--lifeline", is_flag=True, hidden=True)  # likewise: stop when standard input ends
 @reporting_errors()
 def server(
-    config: Path, name: str, log_format: LogFormat, check_host: bool, lifeline: bool
+    config: Path | None, name: str | None, log_format: LogFormat, check_host: bool, lifeline: bool
 ) -> None:
-    """Run one node of a cluster."""
-    settings = load_settings(config)
+    """Run one node of a cluster.
+
+    A single node needs no --config and --node. It keeps its data in TIMEBALL_DATA_DIR, and listens
+    on PORT (default: 7001). It listens beyond loopback only if TIMEBALL_ADMIN_KEY is set.
+    """
+    settings, name = choose_node(config, name)
     # Before the next check, because an updated file no longer lists a removed node.
     if MetadataStore(RealDisk(), settings.data_dir(name)).is_of_removed(name):
         raise CommandFailed(str(Removed(name)), EXIT_REMOVED)
@@ -164,10 +168,9 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Command
     if isinstance(error, FileExistsError | NotADirectoryError):
         for path in (directory, *directory.parents):
             if path.is_file():
+                key = f"process.data_dir in {settings.path}" if settings.has_file else DATA_DIR
                 return CommandFailed(
-                    f"{path} is a file, not a directory; move it, or change process.data_dir "
-                    f"in {settings.path}",
-                    EXIT_DAMAGED,
+                    f"{path} is a file, not a directory; move it, or change {key}", EXIT_DAMAGED
                 )
     return CommandFailed(f"{error.filename or directory}: {error.strerror or error}", EXIT_DAMAGED)
 

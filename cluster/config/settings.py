@@ -56,6 +56,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The whole configuration."""
 
     path: Path
+    has_file: bool = True
+    """False for one node that variables describe. `path` then only names them in messages."""
     name: str
     secret: bytes
     secret_file: Path | None = None

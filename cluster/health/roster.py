@@ -40,7 +40,7 @@ class Roster(Observer):
         self.name = name
         self._me = settings.node(name)
         self._replica = replica
-        self._reread = reread
+        self._reread = reread and settings.has_file
         self._in_file = settings.nodes
         self._file_version: tuple[int, int, int] | None = None
         self._file_is_valid = True

@@ -53,13 +53,17 @@ class HttpServer(ConnectionOwner):
         port: int,
         *,
         wall_clock_ms: Callable[[], int] | None = None,
+        dual_stack: bool = False,
         connections_per_peer: int = CONNECTIONS_PER_PEER,
         connection_bytes: int = MAX_CONNECTIONS * TLS_CONNECTION_BYTES,
         requests: BufferPool | None = None,
         responses: BufferPool | None = None,
         tls: ServerTls | None = None,
     ) -> None:
-        """Without a clock, responses have no Date header (RFC 9110, section 6.6.1)."""
+        """Without a clock, responses have no Date header (RFC 9110, section 6.6.1).
+
+        With `dual_stack`, the host `::` accepts IPv4 too.
+        """
         self.application = application
         self._rules = application.request_rules()
         self._heads = HeadCache(self._rules.varying_headers)
@@ -67,6 +71,7 @@ class HttpServer(ConnectionOwner):
         """No new connections are accepted, and open ones close after their current response."""
         self._host = host
         self._port = port
+        self._dual_stack = dual_stack and host == "::"
         self._tls = tls
         self._wall_clock_ms = wall_clock_ms
         self._socket: socket.socket | None = None
@@ -100,7 +105,9 @@ class HttpServer(ConnectionOwner):
         files = raise_open_files_limit() * 3 // 4
         self.max_connections = min(self.max_connections, files, MAX_CONNECTIONS)
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
-        self._socket = socket.create_server((self._host, self._port), family=family)
+        self._socket = socket.create_server(
+            (self._host, self._port), family=family, dualstack_ipv6=self._dual_stack
+        )
         if hasattr(socket, "TCP_NOTSENT_LOWAT"):
             # Or the kernel would hold megabytes for each slow reader, which a cgroup counts too.
             with contextlib.suppress(OSError):

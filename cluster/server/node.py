@@ -177,6 +177,7 @@ class Node:
             self.me.http_bind.host,
             self.me.http_bind.port,
             wall_clock_ms=self.wall_clock_ms,
+            dual_stack=not settings.has_file,
             connections_per_peer=settings.process.connections_per_peer,
             connection_bytes=memory.connections,
             requests=BufferPool(memory.requests),
@@ -237,7 +238,7 @@ class Node:
         _log.info(
             "node %s is listening on %s (version: %s, core: %s, allocator: %s)",
             self.me.name,
-            self.me.http_url,
+            self.me.http_url if self.settings.has_file else f"http://{self.me.http_bind}",
             build_info.version(),
             build_info.core(),
             build_info.allocator(),

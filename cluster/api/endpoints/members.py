@@ -65,6 +65,7 @@ async def add_member(call: ApiCall) -> messages.Membership:
     services = call.services
     new: messages.NewMember = call.body()
     raft, http = _parse("raft", new.raft), _parse("http", new.http)
+    _require_file(services)
     async with _changing(services):
         _require_unused(services, new.name, raft, http)
         _require_no_wildcards(services, new.name)
@@ -85,6 +86,7 @@ async def move_member(call: ApiCall) -> messages.Membership | Response:
     move: messages.MemberMove = call.body()
     if move.raft is None and move.http is None:
         raise InvalidRequest.at("raft", "give a new address as `raft`, `http` or both")
+    _require_file(services)
     async with _changing(services):
         old = _require_member(services, name)
         raft = Address(*old.raft) if move.raft is None else _parse("raft", move.raft)
@@ -166,6 +168,15 @@ async def _changed(call: ApiCall, name: str, warnings: tuple[str, ...] = ()) -> 
     _log.info("%s %s succeeded for node %s", call.request.method, call.request.path, name)
     await record_action(call, name)
     return _membership(call.services, warnings)
+
+
+def _require_file(services: Services) -> None:
+    if not services.settings.has_file:
+        raise Conflict(
+            "this node has no configuration file, so no other node could reach it; write one with "
+            "`timeball init --node a=HOST --data-dir 'TIMEBALL_DATA_DIR/{node}'`, and restart the "
+            "node with it"
+        )
 
 
 def _successor(services: Services) -> str:

@@ -1,0 +1,40 @@
+"""Finds the node that a command is for: one in a configuration file, or that of the variables."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+
+from timeball.cluster.config import ConfigError, Settings, load_settings
+from timeball.cluster.config.single_node import DATA_DIR, NODE, single_node_settings
+from timeball.cluster.health.roster import JoinMarker
+
+
+def choose_node(config: Path | None, name: str | None) -> tuple[Settings, str]:
+    """Return the settings and the node's name, given --config and --node. Raises ConfigError.
+
+    A node with a name never starts without its file: it would found a cluster of its own.
+    """
+    if config is not None and name is not None:
+        return load_settings(config), name
+    source = click.get_current_context().get_parameter_source("config")
+    # The image sets TIMEBALL_CONFIG, whether or not a file is mounted there.
+    has_file = config is not None and (source is ParameterSource.COMMANDLINE or config.exists())
+    if name is not None:
+        raise click.UsageError("Missing option '--config'. Only a node with a file has a name.")
+    if has_file:
+        raise click.UsageError(f"Missing option '--node', which names a node of {config}.")
+    if DATA_DIR not in os.environ:
+        raise click.UsageError(
+            f"pass --config and --node; or set {DATA_DIR}, for one node without a file"
+        )
+    settings = single_node_settings()
+    if JoinMarker(settings, NODE).found():
+        detail = (
+            "its node has been joined by others; use the cluster's file, with --config and --node"
+        )
+        raise ConfigError(settings.path, DATA_DIR, detail)
+    return settings, NODE
