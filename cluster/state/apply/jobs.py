@@ -87,6 +87,7 @@ class _Settings:
             self.options = store.share_options(options) if self.valid else options
         self.requires = self.options.requires
         self.debounced = self.options.debounce is not None
+        self.reaction_queue = "" if self.options.on_end is None else self.options.on_end.queue
         self.size = settings_bytes(self.policy, self.options)
 
     def come_from(self, retry: RetryPolicy | None, options: Options | None) -> bool:
@@ -174,6 +175,9 @@ def create(store: Store, new: NewJob, name: str = "", settings: _Settings | None
         return _KEYS_FULL
     size = _size_of(fields, settings)
     refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
+    if refusal is None and settings.reaction_queue:  # which cannot refuse the reaction later
+        queue = settings.reaction_queue
+        refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
     if refusal is not None:
         return Created(CreateStatus[refusal.name], 0, 0, queue=queue)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)

@@ -15,7 +15,7 @@ from timeball.cluster.state.store import Store
 def create_owed(store: Store) -> None:
     """Use this entry's remaining job ids. The leader writes entries until none is owed.
 
-    No limit refuses a reaction: its job was charged for it, and leaves it its place.
+    No limit refuses a reaction: the job that has ended was charged for it.
     """
     for _ in range(min(len(store.owed_reactions), store.job_ids_left)):
         reaction, payload = store.owed_reactions.popleft()

@@ -408,4 +408,12 @@ RULES = (
         "pass",
         ["test_large_parent_results_are_paged_and_the_cursor_reaches_only_parents"],
     ),
+    Mutant(
+        "reaction-in-a-foreign-queue",
+        "A key needs the queue of a job's reaction.",
+        "cluster/api/parsing/jobs.py::JobParser._parse_reaction",
+        "self.call.require_access(given.queue, prefix)",
+        "pass",
+        ["test_limited_key_needs_the_queue_of_the_reaction"],
+    ),
 )

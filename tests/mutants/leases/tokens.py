@@ -232,4 +232,12 @@ RULES = (
         "False",
         [POISON],
     ),
+    Mutant(
+        "reactions-exceed-the-job-ids",
+        "Reactions use only the job ids that their entry has left.",
+        "cluster/state/features/reactions.py::create_owed",
+        "min(len(store.owed_reactions), store.job_ids_left)",
+        "len(store.owed_reactions)",
+        ["test_entry_that_has_used_its_job_ids_leaves_the_reactions_to_later_entries"],
+    ),
 )

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from timeball import NotFound, Workflow
-from timeball.client import RowRefused, Worker, current_execution
+from timeball.client import Ending, RowRefused, Worker, current_execution
 from timeball.client.outbox import table, waiting, writer
 
 
@@ -47,6 +47,17 @@ def test_job_and_workflow_are_cancelled_by_their_stored_ids(shop):
         run = flow.using(shop.connection).enqueue()
     for handle in (shop.send.job(shop.commit(1).id), flow.job(run.id)):
         assert (handle.cancel(), handle.state()) == (True, "cancelled")
+
+
+def test_job_of_a_row_has_its_reaction(shop):
+    @shop.app.task
+    def ended(ending: Ending) -> str:
+        return f"{ending.args['number']} is {ending.state}"
+
+    shop.commit(7, on_end=ended).cancel()
+    with shop.cluster.working(lambda client: Worker(client, tasks=shop.app)):
+        (reaction,) = shop.client.jobs(task=ended.name)
+        assert ended.job(reaction.job_id).result() == "7 is cancelled"
 
 
 def test_job_is_paused_and_resumed_by_its_stored_id(shop):

@@ -9,7 +9,7 @@ import pytest
 
 from support.deploy_checks import findings
 from timeball import App, Cron, Debounce, Every, NonRetryable, Retry, Workflow, current_execution
-from timeball.client import Ending, InvalidRequest, Limit, Reaction, Worker
+from timeball.client import Ending, InvalidRequest, Limit, NotFound, Overloaded, Reaction, Worker
 from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
 from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
 from timeball.client.tasks import endings
@@ -163,12 +163,13 @@ async def test_every_step_of_a_workflow_reacts_also_one_that_never_gets_a_job(sh
 
 async def test_argument_that_is_another_steps_output_is_in_the_ending(shop):
     @shop.app.task(on_end=shop.ended)
-    def mail(period: Period) -> None: ...
+    def mail(period: Period, *others: Period) -> None: ...
 
     async with Worker(shop.client, tasks=[mail]):
-        await Workflow(mail.step(shop.export.step().output)).aenqueue()
+        output, own = shop.export.step().output, Period(PERIOD.first, 1)
+        await Workflow(mail.step(output, output, own)).aenqueue()
         await shop.cluster.run_until_idle()
-    assert shop.endings[-1].args == {"period": PERIOD}
+    assert shop.endings[-1].args == {"period": PERIOD, "others": (PERIOD, own)}
 
 
 async def test_schedule_reacts_for_its_runs_but_not_for_those_that_it_skips_or_has_planned(shop):
@@ -259,16 +260,16 @@ def test_one_function_gets_the_arguments_of_several_tasks_as_they_would(kind):
         return day
 
     @app.task(on_end=ended)
-    def pay(amount: Money, **others) -> None: ...
+    def pay(amount: Money, /, *days: date, **others) -> None: ...
 
     with kind(tasks=app if kind is SyncVirtualCluster else ()) as cluster:
         export.enqueue(PERIOD, PERIOD.first, text)
         cluster.run_until_idle()
-        pay.enqueue(Money(5), raw=b"\0")
+        pay.enqueue(Money(5), PERIOD.first, raw=b"\0")
         cluster.run_until_idle()
     assert seen == [
         ({"period": PERIOD, "day": PERIOD.first, "stored": text, "copies": 2}, PERIOD.first),
-        ({"amount": Money(5), "raw": b"\0"}, None),
+        ({"amount": Money(5), "days": (PERIOD.first,), "raw": b"\0"}, None),
     ]
 
 
@@ -391,6 +392,21 @@ def test_task_that_cannot_react_is_refused_at_the_definition(function, options, 
 def test_plain_function_is_refused():
     with pytest.raises(TypeError, match=r"on_end takes a function with @app\.task"):
         App("shop").task(on_end=takes_ending)(takes_number)
+
+
+async def test_reactions_that_pile_up_stop_their_jobs_and_so_leave_room_for_others(shop):
+    await shop.client.update_queue("status", max_pending=1)
+    await shop.client.pause_queue("status")
+    await (await shop.export.aenqueue(1)).result()
+    with pytest.raises(Overloaded, match="queue 'status'"):
+        await shop.export.aenqueue(2)
+    await (await shop.export.with_options(on_end=None).aenqueue(3)).result()
+
+
+async def test_queue_that_the_cluster_does_not_serve_is_refused():
+    async with VirtualCluster(queues=["default"]):
+        with pytest.raises(NotFound, match=r"on_end\.queue"):
+            await Shop().export.aenqueue(1)
 
 
 async def test_job_that_calls_no_task_is_refused(shop):

@@ -59,6 +59,29 @@ async def test_leader_writes_entries_until_no_reaction_is_owed():
 
 
 @virtual
+async def test_archived_dead_letter_reacts_again_and_a_search_finds_the_reaction(
+    history_nodes,
+):
+    nodes = history_nodes(keep=1)
+    client, call = await nodes.ready(), {**CALL, "args": {"customer": 7}}
+    (dead,) = await nodes.run(error="Boom", payload=call, on_end=Reaction("ended", "status"))
+    (reaction,) = await nodes.finish(queue="status")
+    await nodes.run(2, error="Boom")
+    await nodes.run(2)
+    assert not any(map(nodes.in_memory, (dead, reaction)))
+    found = client.search_executions(args={"customer": 7}, state="any")
+    assert set(await nodes.listed(found)) == {dead, reaction}
+    await client.replay([dead])
+    await nodes.finish()
+    (second,) = (await client.claim(worker="w", queue="status")).executions
+    assert (second.payload["ending"]["state"], second.payload["args"]) == (
+        "succeeded",
+        call["args"],
+    )
+
+
+@pytest.mark.timeout(900)
+@virtual
 async def test_bulk_cancel_of_100_000_jobs_in_a_full_queue_reacts_for_each_despite_a_failover():
     count, reaction = 100_000, Reaction("ended")
     nodes = await started("abc")
@@ -72,7 +95,7 @@ async def test_bulk_cancel_of_100_000_jobs_in_a_full_queue_reacts_for_each_despi
     action, leader = await client.start_bulk("empty", queue="default"), await nodes.serving()
     await nodes.wait(lambda: leader.group.state.counters.cancelled > count // 3)
     assert leader.group.state.counters.cancelled < count
-    nodes.kill(leader.name)
+    nodes.kill(nodes.leader.name)
     assert (await client.wait_for_bulk(action.bulk_id)).changed == count
     found = Counter([x.payload["args"]["report"] async for x in client.jobs(task="ended")])
     assert found == Counter(range(count))
