@@ -62,8 +62,9 @@ class TaskPolicy:
 
     def job_retry(self, retry: Retry | None) -> Retry | None:
         """Return a job's policy. It names the failures that no handler sees, and so can judge."""
-        if self.strict_retry_on is None or not isinstance(retry := retry or Retry(), Retry):
+        if self.strict_retry_on is None:
             return retry
+        retry = retry or Retry()
         listed = {each.__name__ for each in self.strict_retry_on}
         if listed & {"Exception", "BaseException"}:
             return retry

@@ -80,7 +80,7 @@ class Parameters:
             for name in self._named
             if name not in self._types or not self._types[name].needs_only_msgspec
         }
-        self._fields = [
+        self._fields: list[Any] = [
             (name, Any if name in self._loaded else self._types[name].kind)
             + (() if each.default is each.empty else (UNSET,))
             for name, each in self._named.items()

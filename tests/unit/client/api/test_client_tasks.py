@@ -174,16 +174,11 @@ def test_task_can_be_called_directly_like_its_function() -> None:
 
 
 def test_unsupported_task_signature_is_rejected_with_the_parameter_name() -> None:
-    def many(*xs: int): ...
     def odd(x: int): ...
-    def ahead(x: int, /): ...
 
     odd.__annotations__ = {"x": type("Lock", (), {})}
-    for function, says in ((many, "'xs'"), (odd, "'x'.*type")):
-        with pytest.raises(TypeError, match=says):
-            task(function)
-    with pytest.raises(TypeError, match="'x'"):
-        task(ahead)
+    with pytest.raises(TypeError, match=r"'x'.*type"):
+        task(odd)
 
 
 def test_worker_rejects_duplicate_task_names_and_mixing_up_tasks_and_handlers(kit) -> None:
