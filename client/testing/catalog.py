@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -92,6 +93,10 @@ class Catalog:
         listed = {(one.queue, one.name): one for named in self._listed.values() for one in named}
         return list((self._seen | listed).values())
 
+    def listed_or_imported(self) -> Iterable[Task[..., Any]]:
+        """Return the listed tasks, or without any, all that are imported."""
+        return chain(*(self._listed or self._imported_by_name()).values())
+
     def take_declarations(self) -> QueueDeclarations | None:
         """Return the declared queues of the tasks that have come into use since the last call."""
         new, self._new = self._new, []
@@ -105,10 +110,13 @@ class Catalog:
         backend = sys.modules.get("timeball.client.django.backend")
         if defined := getattr(backend, "DEFINED", {}).get(name):
             return self._seen.setdefault((queue, name), as_task(defined))
+        return _choose(self._imported_by_name().get(name, []), queue)
+
+    def _imported_by_name(self) -> dict[str, list[Task[..., Any]]]:
         if self._searched_modules != len(sys.modules):
             self._imported = _by_name(_imported_tasks())
             self._searched_modules = len(sys.modules)
-        return _choose(self._imported.get(name, []), queue)
+        return self._imported
 
 
 def _path(task: Task[..., Any]) -> str:

@@ -82,6 +82,7 @@ class Dormancy:
     def wake(self) -> None:
         """Release the responses that are held."""
         self._wakes += 1
+        self._node.rule_checks.note_change()
         if self._alarm is not None:
             self._alarm.cancel()
             self._node.liveness.release()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
 from datetime import datetime, timedelta
 from types import TracebackType
@@ -14,7 +14,9 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.handlers.context import WorkerAccess
+from timeball.client.messages import Recurring
 from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.tasks import Task
 from timeball.client.testing import enqueued as calls
 from timeball.client.testing.catalog import Catalog, Tasks, as_task
 from timeball.client.testing.cluster import (
@@ -26,7 +28,7 @@ from timeball.client.testing.cluster import (
     total_duration,
 )
 from timeball.client.testing.enqueued import Enqueued
-from timeball.client.testing.inline_node import WORKER, InlineNode, OrderedCluster
+from timeball.client.testing.inline_node import WORKER, InlineNode, JobKey, OrderedCluster
 from timeball.client.testing.inline_worker import InlineTransport, InlineWorker, Rules
 from timeball.client.testing.lifespan import Lifespan
 from timeball.client.testing.redirect import Redirect
@@ -92,7 +94,7 @@ class RecordingCluster:
         self._lifespan = Lifespan(on_startup, on_shutdown)
         self._stack = ExitStack()
         self._started: tuple[InlineNode, InlineWorker] | None = None
-        self._cleared: set[int] = set()
+        self._cleared: set[JobKey] = set()
         self._opener: object = None
 
     def __enter__(self) -> Self:
@@ -162,18 +164,22 @@ class RecordingCluster:
         return list(self._parts()[1].errors)
 
     def enqueued(self, task: Any = None) -> list[Enqueued]:
-        """Return the one-time jobs that were created, in order, whether they have run or not.
+        """Return the jobs that were created, in order, whether they have run or not.
+
+        Each run of a schedule counts as a job, from when it is due.
 
         Args:
             task: Only the jobs of this task, Django task or task name.
         """
         if isinstance(task, str):
             self._refuse_short_name(task)
+        elif task is not None:
+            self._warn_of_declared([as_task(task)])
         name = None if task is None else _name_of(task)
         return [
             calls.decode(each, self._catalog.find(each.job.queue, each.job.task))
-            for job_id, each in list(self._parts()[0].recorded.items())
-            if job_id not in self._cleared and name in (None, each.job.task)
+            for key, each in list(self._parts()[0].recorded.items())
+            if key not in self._cleared and name in (None, each.job.task)
         ]
 
     def assert_enqueued(self, task: Any, /, *args: Any, **kwargs: Any) -> Enqueued:
@@ -263,6 +269,23 @@ class RecordingCluster:
     async def _advance(self, by: timedelta, blocking: bool) -> None:
         node, worker = self._parts()
         await worker.run_until(node.step(node.end_of_advance(by)), blocking)
+        if not node.step(node.has_had_jobs()):  # so the time has passed for nothing else
+            self._warn_of_declared(self._catalog.listed_or_imported())
+
+    def _warn_of_declared(self, tasks: Iterable[Task[..., Any]]) -> None:
+        """Warn if workers would have run a schedule that one of these tasks declares."""
+        node = self._parts()[0]
+        for task in tasks if node.cluster.now_ms > node.started_ms else ():
+            for options in (task.declared_options, *(x.options for x in task.declared_schedules)):
+                if isinstance(schedule := options.get("schedule"), Recurring) and node.step(
+                    node.has_come_due(schedule)
+                ):
+                    warn_of_mistake(
+                        f"the schedule of task {task.name!r} has come due, but only a worker "
+                        "declares it, and this test cluster has none: use timeball_sync_cluster, "
+                        "or a virtual cluster, with the task's app"
+                    )
+                    return
 
     async def _run_until_idle(self, within: timedelta, blocking: bool) -> None:
         check_within(within)

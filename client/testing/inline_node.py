@@ -19,23 +19,27 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import Handover
 from timeball.client.api.queues import subject_of
 from timeball.client.api.stored_values import holds_values
-from timeball.client.errors import NotFound
+from timeball.client.definitions.times import normalized
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import (
     MAX_INSTANT_MS,
     CheckpointResult,
     CheckpointWrite,
     Delivery,
+    Every,
     Failure,
     Hold,
+    Interval,
     JobView,
     Report,
     Success,
     Suspension,
     TaskDeclarations,
+    Timetable,
 )
 from timeball.client.tasks.declarations import task_declarations
 from timeball.client.testing.catalog import Catalog
-from timeball.client.testing.cluster import VirtualCluster
+from timeball.client.testing.cluster import VirtualCluster, instant_ms
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.transport.flow import NoReply, Reply, Send
 from timeball.client.worker.transfers import loaded
@@ -49,8 +53,12 @@ _BACKLOG = 50
 """With this many executions due, a claim is repeated without listing them again."""
 
 
+JobKey = tuple[int, int]
+"""A job's id, and for a run of a schedule its nominal time."""
+
+
 class InlineJob(NamedTuple):
-    """A one-time job, with the time at which its first attempt is due and how far off that was."""
+    """A one-time job or a run of a schedule: when it is first due, and how far off that was."""
 
     job: JobView
     due_ms: int
@@ -75,8 +83,8 @@ class InlineNode:
 
     def __init__(self, cluster: VirtualCluster, catalog: Catalog, follows_real_time: bool) -> None:
         self.cluster = cluster
-        self.recorded: dict[int, InlineJob] = {}
-        """By job id, in the order of creation."""
+        self.recorded: dict[JobKey, InlineJob] = {}
+        """In the order of creation. A run of a schedule counts from when it is due."""
         self.batches: dict[int, list[Delivery]] = {}
         """By the token of a claimed delivery, the others of its batch."""
         self._catalog = catalog
@@ -84,6 +92,8 @@ class InlineNode:
         self._loop = SteppedLoop()
         self._lock = threading.Lock()
         self._changed: dict[Execution, None] = {}
+        self._planned: dict[Execution, None] = {}
+        """The runs of schedules that were not due yet at the latest step."""
         self._backlog: dict[str, Any] | None = None
         try:
             self._client: Client = self._loop.run(self._start())
@@ -94,6 +104,7 @@ class InlineNode:
     async def _start(self) -> Client:
         await self.cluster.__aenter__()
         self._node = self.cluster._parts()[1]
+        self.started_ms = self.cluster.now_ms
         self._node.on_scheduled(self._changed.setdefault)
         return self.cluster.client()
 
@@ -185,13 +196,30 @@ class InlineNode:
         """Return the executions that wait, except for future occurrences of recurring jobs."""
         return [e for e in self._node.open() if e.state is ExecutionState.SCHEDULED]
 
+    async def has_come_due(self, schedule: Timetable) -> bool:
+        """Return whether a schedule would have had a run, had it been created at the start."""
+        schedule = normalized(schedule)
+        if isinstance(schedule, Interval) and (schedule.immediately or schedule.after_end):
+            passed_ms = self.cluster.now_ms - self.started_ms
+            return schedule.immediately or passed_ms >= schedule.interval_ms
+        if isinstance(schedule, Every) and schedule.anchor is None and schedule.start is None:
+            schedule = replace(schedule, anchor=self.started_ms)
+        with contextlib.suppress(InvalidRequest):
+            found = await self._client.preview_schedule(schedule, after=self.started_ms, count=1)
+            return any(instant_ms(x.nominal_at, "") <= self.cluster.now_ms for x in found.fires)
+        return False
+
+    async def has_had_jobs(self) -> bool:
+        """Return whether any job or schedule has been created."""
+        return self._node.group.state.counters.created > 0
+
     async def end_of_advance(self, by: timedelta) -> int:
         """Return the time at which an advance by this much ends."""
         return await self.cluster._end_of_advance(by)
 
-    async def move_to(self, instant_ms: int) -> None:
+    async def move_to(self, to_ms: int) -> None:
         """Advance the clock, unless it is past this time."""
-        await self.cluster.advance_to(max(instant_ms, self.cluster.now_ms))
+        await self.cluster.advance_to(max(to_ms, self.cluster.now_ms))
         await self._record()
 
     async def _declare_queues(self) -> None:
@@ -236,12 +264,22 @@ class InlineNode:
             self._changed.clear()
             for execution in changed:
                 job, due_ms = execution.job, execution.due_ms
-                if job.recurrence is not None or execution.token:
+                if execution.token or job.options.workflow is not None:
+                    continue
+                if job.recurrence is not None:
+                    self._planned[execution] = None
                     continue
                 if self._follows_real_time and job.delay_ms == AT_INSTANT and due_ms <= wall_ms():
                     await self.cluster.advance_to(max(due_ms, self.cluster.now_ms))
-                with contextlib.suppress(NotFound):
-                    view = await self._client.job(str(job.id))
-                    view = replace(view, payload=await self._client._load_payload(view.payload))
-                    delay_ms = max(due_ms - self.cluster.now_ms, 0)
-                    self.recorded[job.id] = InlineJob(view, due_ms, delay_ms)
+                await self._add((job.id, 0), due_ms)
+        now_ms = self.cluster.now_ms if self._planned else 0
+        for run in [each for each in self._planned if each.due_ms <= now_ms or each.token]:
+            del self._planned[run]
+            if run.token or run.state is ExecutionState.SCHEDULED:  # not skipped or withdrawn
+                await self._add((run.job.id, run.nominal_ms), min(run.due_ms, now_ms))
+
+    async def _add(self, key: JobKey, due_ms: int) -> None:
+        with contextlib.suppress(NotFound):
+            view = await self._client.job(str(key[0]))
+            view = replace(view, payload=await self._client._load_payload(view.payload))
+            self.recorded[key] = InlineJob(view, due_ms, max(due_ms - self.cluster.now_ms, 0))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from timeball.cluster.background.conditions import ConditionObserver, Found
@@ -40,6 +40,8 @@ class Notifier:
     """Runs while this node serves and there is a rule."""
 
     def __init__(self, services: Services) -> None:
+        self.wait_for_check: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(TICK_S)
+        """A virtual cluster replaces it; see `dev.rule_checks`."""
         self._services = services
         self._task: asyncio.Task[None] | None = None
         self._observer: ConditionObserver | None = None
@@ -65,7 +67,7 @@ class Notifier:
     async def _run(self, observer: ConditionObserver) -> None:
         ticks_to_skip = 0
         while self._services.state.notification_rules:
-            await asyncio.sleep(TICK_S)
+            await self.wait_for_check()
             try:
                 await self._report_events()
                 if ticks_to_skip:

@@ -2,7 +2,7 @@
 
 This is the only server module that `timeball.client.testing` imports, so it re-exports what that
 needs. Log entries are not spaced out, and nothing is leased ahead of its due time, so tests are
-exact to the millisecond. The dispatcher checks the clock hourly, because only `set_clock`
+exact to the millisecond. The dispatcher checks the clock daily, because only `set_clock`
 steps it. The archive is in memory.
 """
 
@@ -30,12 +30,14 @@ from timeball.cluster.config import (
 )
 from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.dev.liveness import Liveness
+from timeball.cluster.dev.rule_checks import RuleChecks
 from timeball.cluster.dev.single_node_consensus import TERM, SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.server.node import DISPATCH, Node
 from timeball.cluster.services.queues import settings_of
 from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, JobState
+from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.operations import PauseJob, ResumeJob, RewindLogTime
 from timeball.cluster.state.schema.settings import PAUSED
 from timeball.cluster.wire.ids import encode_execution_id
@@ -57,7 +59,7 @@ __all__ = [
 
 NAME = "virtual"
 URL = "http://virtual:80"
-_LOOK_MS = 3_600_000
+_LOOK_MS = 24 * 3_600_000
 _ADDRESS = Address("virtual", 80)
 
 
@@ -120,6 +122,10 @@ class EmbeddedNode(Node):
         )
         self.group.consensus.add_observer(_ChangeObserver(lambda _: changed()))
         self.liveness = Liveness(self.group.services)
+        self.rule_checks = RuleChecks(
+            self.group.services, self.scheduled, self.liveness.next_lapse_s
+        )
+        self.group._notifier.wait_for_check = self.rule_checks.wait
         self._delayed: dict[Execution, tuple[int, int]] = {}
         """The delays that a switch into the past found: their tokens, and ends in loop time."""
 
@@ -206,7 +212,8 @@ class EmbeddedNode(Node):
     def next_due_ms(self) -> int:
         """Return when an execution is due or reaches its deadline; `MAX_INSTANT_MS` if none does.
 
-        One that is overdue counts only if its queue is active and has a worker.
+        One that is overdue counts only if its queue is active and has a worker, and if it does
+        not wait for another run of its schedule.
         """
         now_ms, services = self.wall_clock_ms(), self.group.services
         has_worker = services.dispatcher.workers().has_worker
@@ -214,7 +221,8 @@ class EmbeddedNode(Node):
         def counts(execution: Execution) -> bool:
             queue = execution.job.queue
             is_served = has_worker(queue) and settings_of(services, queue)[0].state != PAUSED
-            return not execution.is_paused and (execution.due_ms > now_ms or is_served)
+            may_start = is_served and not waits(execution, services.state.level)
+            return not execution.is_paused and (execution.due_ms > now_ms or may_start)
 
         for end_ms in (now_ms + _LOOK_MS, MAX_INSTANT_MS):  # listing all buckets sorts them
             for _, bucket in services.state.pending.upto(end_ms):

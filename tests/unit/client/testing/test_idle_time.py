@@ -160,3 +160,35 @@ async def test_rule_that_watches_a_schedule_notifies_on_time_and_finds_its_worke
         created = [(job.queue, job.created_at) async for job in client.jobs()]
         notified = [each for each in created if each[0] in ("named", "unhealthy")]
         assert notified == [("named", "2026-01-01T00:05:00.000Z")]
+
+
+@pytest.mark.parametrize("kind", ["job_died", "schedule_overdue", "queue_stuck"])
+async def test_week_with_a_notification_rule_takes_few_iterations(loop, kind):
+    async with VirtualCluster(tasks=release("0 3 * * *")) as cluster:
+        for_ms = None if kind == "job_died" else 300_000
+        condition = NotificationCondition(kind=kind, for_ms=for_ms)
+        await cluster.client().put_notification_rule("r", condition, NotificationJob(queue="r"))
+        loop.clear()
+        await cluster.advance(WEEK)
+        assert loop["iterations"] < 7 * 4 * ITERATIONS_PER_DAY
+
+
+async def test_queue_that_gets_stuck_after_idle_days_is_notified_on_time(loop):
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        condition = NotificationCondition(kind="queue_stuck", for_ms=3_600_000)
+        await client.put_notification_rule("r", condition, NotificationJob(queue="r"))
+        await ping.with_options(delay=timedelta(days=2, minutes=10)).aenqueue()
+        await cluster.advance(days=3)
+        created = [job.created_at async for job in client.jobs(queue="r")]
+        assert created == ["2026-01-03T01:10:00.000Z"]
+        assert loop["iterations"] < 3_000
+
+
+async def test_run_that_waits_behind_a_sleeping_one_takes_few_iterations(loop):
+    async with VirtualCluster(tasks=app) as cluster:
+        await hibernate.aput_schedule("h", Cron("@daily", overlap="buffer_one"))
+        await cluster.advance(days=2)
+        loop.clear()
+        await cluster.advance(hours=12)
+        assert loop["iterations"] < ITERATIONS_PER_DAY
