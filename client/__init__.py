@@ -169,9 +169,11 @@ if TYPE_CHECKING:
     from timeball.client.tasks import Envelope as Envelope
     from timeball.client.tasks import InvalidArguments as InvalidArguments
     from timeball.client.tasks import SyncTaskJob as SyncTaskJob
+    from timeball.client.tasks import SyncTaskSchedule as SyncTaskSchedule
     from timeball.client.tasks import Task as Task
     from timeball.client.tasks import TaskFailed as TaskFailed
     from timeball.client.tasks import TaskJob as TaskJob
+    from timeball.client.tasks import TaskSchedule as TaskSchedule
     from timeball.client.tasks import UnknownTask as UnknownTask
     from timeball.client.tasks import task as task
     from timeball.client.tasks.replies import ReplyTimeout as ReplyTimeout
@@ -212,7 +214,8 @@ _LAZY = {
     "outbox.errors": "NotCommitted RowRefused",
     "outbox.outbox": "Outbox OutboxStatus",
     "outbox.table": "StoredRow",
-    "tasks": "App BatchTask Ending Envelope InvalidArguments SyncTaskJob Task TaskFailed "
+    "tasks": "SyncTaskSchedule TaskSchedule "
+    "App BatchTask Ending Envelope InvalidArguments SyncTaskJob Task TaskFailed "
     "TaskJob UnknownTask task",
     "tasks.replies": "ReplyTimeout RequestFailed",
     "tasks.streams": "StreamReader SyncStreamReader",

@@ -227,6 +227,7 @@ class SyncClient:
     schedules = iterating(Client.schedules)
     declare_schedules = blocking(Client.declare_schedules)
     apply_schedules = blocking(Client.apply_schedules)
+    find_schedules = blocking(Client.find_schedules)
     check_schedules = blocking(Client.check_schedules)
 
     queue = blocking(Client.queue)

@@ -56,7 +56,8 @@ class TaskCalls(BaseClient):
     @facts.changes()
     async def declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         """Declare a program's tasks, as workers do. Only the definitions that are new are sent."""
-        return await without_unknown(self._confirm_then_define, declarations, "versions")
+        optional = "versions", "own_queues", "former_queues"
+        return await without_unknown(self._confirm_then_define, declarations, *optional)
 
     async def _confirm_then_define(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         tasks = declarations.tasks

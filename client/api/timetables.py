@@ -111,6 +111,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
         payload: Any = None,
         steps: Mapping[str, messages.NewStep] | None = None,
         if_version: int | None = None,
+        of_task: messages.OfTask | None = None,
         **options: Unpack[JobKeywords],
     ) -> messages.JobChanged:
         """Create the recurring job with this name, or update it to match these arguments.
@@ -123,6 +124,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
             schedule: `Every`, `Cron` or `Union`.
             steps: Makes each occurrence a run of this workflow, of up to 1,000 steps.
             if_version: Apply only if the job exists at this version.
+            of_task: Set by `Task.put_schedule`, so that the job follows the task.
 
         Raises:
             InvalidRequest: A value is invalid; `errors` names the fields.
@@ -143,7 +145,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
                 "Workflow, pass its `steps`"
             )
         fields["steps"] = None if steps is None else dict(steps)
-        put = messages.JobPut(schedule=schedule, payload=payload, **fields)
+        put = messages.JobPut(schedule=schedule, payload=payload, of_task=of_task, **fields)
         changed = await self._change("PUT", f"by-name/{segment(name)}", put, if_version)
         self._warn_of(put.queue, changed.queue_lacks)
         return changed
@@ -278,6 +280,24 @@ class TimetableCalls(JobCalls, QueueWarnings):
         async for page in self._pages(path, messages.ScheduleList, query, consistency, min_index):
             for schedule in page.schedules:
                 yield schedule
+
+    @facts.reads()
+    async def find_schedules(
+        self,
+        of_task: messages.OfTask,
+        *,
+        cursor: str = "",
+        consistency: Consistency = "applied",
+        timeout_ms: Duration | None = None,
+    ) -> messages.TaskSchedules:
+        """Return a task's schedules of one name, or a page of all; see `Task.get_schedule`.
+
+        `timeout_ms` replaces the client's.
+        """
+        body = encode_request(messages.TaskScheduleQuery(of_task, cursor))
+        path = f"/v1/schedules/find?consistency={segment(consistency)}"
+        call = HttpCall("POST", path, messages.TaskSchedules, body, writes=False)
+        return await self._call(call, timeout_ms)
 
     @facts.reads()
     async def check_schedules(

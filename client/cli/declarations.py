@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 import click
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
@@ -21,7 +22,7 @@ from timeball.client.messages import (
     ScheduleDeclaration,
     TaskDeclarations,
 )
-from timeball.client.tasks.declarations import task_declarations
+from timeball.client.tasks.declarations import own_queues, task_declarations
 from timeball.client.tasks.queues import declaring_versions, queue_declarations
 from timeball.client.worker.hosting.discovery import Discovered, located_errors, periodic_tasks
 
@@ -88,6 +89,9 @@ class Deploy:
         tasks = tuple(task_declarations(self.application.tasks))
         versions = declaring_versions(self.application.tasks, self.application.modules)
         request = TaskDeclarations(tasks, True, self.prune, self.dry_run, versions)
+        request = replace(request, own_queues=own_queues(self.application.tasks))
+        if self.prune and self.queues:
+            request = replace(request, former_queues=self.queues)
         try:
             results = await client.declare_tasks(request)
         except (Conflict, MethodNotAllowed, NotFound, PermissionDenied) as error:
@@ -115,7 +119,8 @@ class _Checker:
 
     async def declare_tasks(self, request: TaskDeclarations) -> list[DeclarationResult]:
         tasks = tuple(replace(each, definition=None) for each in request.tasks)
-        return await self._check(DeclarationsCheck(tasks=replace(request, tasks=tasks)))
+        request = replace(request, tasks=tasks, own_queues=UNSET)  # an older cluster rejects it
+        return await self._check(DeclarationsCheck(tasks=request))
 
 
 def not_applied(results: Sequence[DeclarationResult]) -> list[str]:

@@ -36,6 +36,8 @@ the current request, and reacts to the response.
 | 0.17.0 | `versions` in a declaration | omits them | `without_unknown` |
 | 0.17.0 | checks of declarations | sends dry runs | `cli.declarations` |
 | 0.17.0 | equivalent fingerprints | finds the stored one by dry runs | `tasks.declared_job` |
+| 0.20.0 | `own_queues` in a declaration | omits them | `without_unknown` |
+| 0.20.0 | `POST /v1/schedules/find` | tries the task's queue | `tasks.schedule_lookups` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """

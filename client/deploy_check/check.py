@@ -7,12 +7,13 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from timeball.client.api.client import Client
 from timeball.client.api.current import working_with
 from timeball.client.definitions.headers import is_call
 from timeball.client.definitions.sensitive import names_in
+from timeball.client.deploy_check.moving_schedules import KEEPS_ITS_KEY, MovingSchedules
 from timeball.client.deploy_check.new_code import NewCode, check_arguments
 from timeball.client.deploy_check.report import Findings, JobReport, Sampled, Verdict, generalized
 from timeball.client.deploy_check.runs import RUN_LIMIT_S, ChangeRefused, Replayer
@@ -62,6 +63,7 @@ async def check_jobs(
     runs = [run async for run in check.scan_jobs(redeclared)]
     await check.scan_schedules(redeclared)
     await check.scan_waiting_steps()
+    check.report.moving_schedules = len(check.moves.moving)
     check.report.runs = len(runs)
     if replay is not None:
         await check.replay(runs, replay)
@@ -73,6 +75,7 @@ class _Check:
     def __init__(self, client: Client, found: Discovered, code: NewCode) -> None:
         self.report, self.findings = JobReport(), Findings()
         self._client, self._found, self._code = client, found, code
+        self.moves = MovingSchedules(client, code)
 
     async def scan_jobs(self, redeclared: Collection[str]) -> AsyncIterator[_Run]:
         """Check each job's task and arguments. Yield those that fit and have checkpoints."""
@@ -89,6 +92,10 @@ class _Check:
                 continue
             task = self._code.task(job.queue, job.task)
             verdict = None if task else self._code.without_task(job.queue, job.task, job.app)
+            if verdict and job.job_name:
+                task, verdict = await self.moves.judge(job.queue, job.task, job.job_id, verdict)
+                if task and job.attempts and task.options.get("hold_key"):
+                    task, verdict = None, KEEPS_ITS_KEY
             if not (task or verdict) or _escapes_new_code(job, redeclared):
                 continue
             if job.pinned_to and job.pinned_to not in self._code.versions:
@@ -123,10 +130,18 @@ class _Check:
             elif view.state != "active" and view.name not in redeclared:
                 calls = [(job.queue, job.payload)]
             for queue, call in calls:
-                if is_call(call) and (verdict := self._code.judge(queue, call["task"], call)):
+                if is_call(call) and (verdict := await self._judge_call(queue, call, job.job_id)):
                     if view.state != "active" and verdict.severity == "error":
                         verdict = Verdict("warning", f"once it is resumed: {verdict.detail}")
                     self.findings.add(queue, call["task"], job.job_id, verdict)
+
+    async def _judge_call(self, queue: str, call: Any, job_id: str) -> Verdict | None:
+        """Judge a call of a schedule that has no job yet."""
+        task = self._code.task(queue, call["task"])
+        verdict = None if task else self._code.without_task(queue, call["task"])
+        if verdict:
+            task, verdict = await self.moves.judge(queue, call["task"], job_id, verdict)
+        return check_arguments(task, call) if task else verdict
 
     async def scan_waiting_steps(self) -> None:
         """Check the tasks of the steps that have no job yet. The API hides their payloads."""
@@ -188,7 +203,7 @@ class _Check:
             if error.detail.startswith("no route "):  # an older node, where no run can be checked
                 raise
             return [Verdict("unchecked", f"the run cannot be read: {error.detail}")]
-        task = self._code.task(run.queue, run.task)
+        task = self._code.task(run.queue, run.task) or self._code.task_named(run.task)
         assert task is not None
         return await replayer.check(task, delivery, snoozes="snooze" in run.place)
 

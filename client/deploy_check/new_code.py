@@ -43,10 +43,13 @@ class NewCode:
             queue = self._queue_of[name]
         return self._tasks.get((queue, name))
 
-    def judge(self, queue: str, name: str, payload: Any) -> Verdict | None:
-        """Judge a call that has no job yet."""
-        task = self.task(queue, name)
-        return check_arguments(task, payload) if task else self.without_task(queue, name)
+    def task_named(self, name: str) -> Task[..., Any] | None:
+        """Return the task that has a name or an alias, in whichever queue."""
+        return self._tasks.get((self._queue_of.get(name, ""), name))
+
+    def declared_app(self, queue: str, name: str) -> str | None:
+        """Return the app that has declared a task in a queue: "" for none, None if nothing has."""
+        return self._declared_apps.get((queue, name))
 
     def judge_reaction(self, reaction: Reaction) -> Verdict | None:
         """Judge the job that a job's ending will create."""

@@ -53,6 +53,8 @@ class JobReport(msgspec.Struct):
     sampled: list[Sampled] | None = None
     """None unless a replay was requested."""
     findings: list[Finding] = msgspec.field(default_factory=list)
+    moving_schedules: int = 0
+    """The schedules that go with their task to its new queue."""
 
     @property
     def hurts(self) -> bool:

@@ -47,6 +47,7 @@ _ITEMS_PER_VALUE = 200
 _EXACT, _CANONICAL, _OTHER = "$exact", "$canonical", "$result"
 """The keys that a stored result has for its other hashes, and for itself if it is no struct."""
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
+_UNHASHED = ("request_id", "of_task")
 _FIND = "$find"
 """Stands for a method in the entry of an id that `change_found` has looked up."""
 
@@ -339,7 +340,7 @@ def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> byte
                 args = [*name_and_key(limit, kwargs.get("key", msgspec.UNSET)), *args[1:]]
                 kwargs = {k: v for k, v in kwargs.items() if k not in ("limit", "key")}
             given = {
-                k: v for k, v in kwargs.items() if k != "request_id" and v is not msgspec.UNSET
+                k: v for k, v in kwargs.items() if k not in _UNHASHED and v is not msgspec.UNSET
             }
             request = [*args, given]
         return encode_request(request)

@@ -29,6 +29,7 @@ from timeball.client.messages.schedule_list import *
 from timeball.client.messages.schedules import *
 from timeball.client.messages.stored_values import *
 from timeball.client.messages.streams import *
+from timeball.client.messages.task_schedules import *
 from timeball.client.messages.tasks import *
 from timeball.client.messages.versions import *
 from timeball.client.messages.worker import *

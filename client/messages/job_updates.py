@@ -30,6 +30,7 @@ from timeball.client.messages.schedules import (
     Timetable,
     use_exact_schedule,
 )
+from timeball.client.messages.task_schedules import OfTask
 from timeball.client.messages.workflows import NewSteps
 
 FateName = Literal["fired", "coalesced", "skipped", "missed", "planned", "triggered", "backfilled"]
@@ -87,6 +88,8 @@ class JobPut(JobOptions, frozen=True, kw_only=True, omit_defaults=True):
     steps: NewSteps | None = None
     """The workflow that each occurrence starts, instead of going to a worker."""
     on_end: Reaction | None = None
+    of_task: OfTask | None = None
+    """Makes it a schedule that follows this task's declaration."""
 
 
 class JobChanged(Answer, frozen=True, omit_defaults=True):

@@ -18,6 +18,7 @@ from timeball.client.messages.base import (
 from timeball.client.messages.durable import NewMessage
 from timeball.client.messages.job_updates import JobPut
 from timeball.client.messages.jobs import JobCreated, NewJob
+from timeball.client.messages.task_schedules import OfTask
 from timeball.client.messages.workflows import NewWorkflow, WorkflowCreated
 
 RowKey = Annotated[str, Meta(min_length=16, max_length=64)]
@@ -35,6 +36,8 @@ class ScheduleChange(Request, frozen=True, omit_defaults=True):
     seen_job_id: Annotated[str, Meta(pattern=r"^[0-9]{0,16}$")] | None = None
     """The job that had the name when the row was written: "" for none, null if that is unknown."""
     seen_version: Annotated[int, Meta(ge=0, le=MAX_INDEX)] = 0
+    of_task: OfTask | None = None
+    """If set, the row changes the job that has this schedule when it is sent, under any name."""
 
 
 class OutboxRow(Request, frozen=True, omit_defaults=True):

@@ -78,6 +78,8 @@ class WindowExcluded(Request, frozen=True, tag_field="type", tag="window"):
 
 UNSTATED_OVERLAP = cast("Overlap", b"allow".decode())
 """The default of `overlap`. It equals "allow", but `is` tells it from one that a caller wrote."""
+UNSTATED_ZONE = b"UTC".decode()
+"""The same for the `time_zone` of a cron rule, which an `App` may then supply."""
 
 
 class Recurring(Request, frozen=True, kw_only=True, metaclass=PlainDurations):
@@ -136,7 +138,7 @@ class CronRule(Request, frozen=True, tag_field="type", tag="cron"):
     """Part of a union: a cron expression in `time_zone` (an IANA name); see `Cron`."""
 
     expression: CronText
-    time_zone: TimeZone = "UTC"
+    time_zone: TimeZone = UNSTATED_ZONE
 
     if TYPE_CHECKING:
 
@@ -231,7 +233,7 @@ class Cron(Recurring, frozen=True, tag_field="type", tag="cron"):
     """
 
     expression: CronText
-    time_zone: TimeZone = "UTC"
+    time_zone: TimeZone = UNSTATED_ZONE
 
     if TYPE_CHECKING:
 

@@ -76,6 +76,8 @@ class TaskDeclarations(Request, frozen=True):
     """The tasks of a program. A worker repeats this request while it runs.
 
     `force` applies superseded declarations too. `prune` removes the other tasks of the same apps.
+    `own_queues` has, by name, the queue that each task's own code names. The schedules that were
+    put for a task follow its declaration in that queue, and come to it from `former_queues`.
     """
 
     tasks: Annotated[tuple[DeclaredTask, ...], Meta(max_length=10 * MAX_BATCH)]
@@ -83,6 +85,8 @@ class TaskDeclarations(Request, frozen=True):
     prune: bool = False
     dry_run: bool = False
     versions: DeclaringVersions | UnsetType = UNSET
+    own_queues: dict[TaskName, QueueName] | UnsetType = UNSET
+    former_queues: Annotated[tuple[QueueName, ...], Meta(max_length=MAX_BATCH)] | UnsetType = UNSET
 
 
 class TaskView(Answer, frozen=True):

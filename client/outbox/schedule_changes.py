@@ -26,7 +26,7 @@ from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.messages import JobChanged, RowResult, ScheduleChange
 from timeball.client.outbox.adapters.base import Borrowed, Link
 from timeball.client.outbox.sender import Sender
-from timeball.client.outbox.table import NewRow, OutboxTable
+from timeball.client.outbox.table import OutboxTable
 from timeball.client.outbox.validation import schedule_row
 from timeball.client.outbox.writer import Writer
 
@@ -65,12 +65,20 @@ def send_earlier_changes(links: Sequence[Link], client: SyncClient, name: str) -
             _send_or_drop(table, Sender(table, client), name)
 
 
-def _send_or_drop(table: OutboxTable, sender: Sender, name: str) -> None:
-    def changes(_: object = None) -> list[NewRow]:
-        return table.pending_changes(name)
+def send_pending_changes(links: Sequence[Link], client: SyncClient, name: str) -> None:
+    """Send the committed rows of the schedule `name`. Those that must wait are left to a relay."""
+    for table in map(OutboxTable, links):
+        if table.pending_changes(name):
+            _send(table, Sender(table, client), name)
 
+
+def _send(table: OutboxTable, sender: Sender, name: str) -> None:
     sender.refresh()
-    sender.send(changes)
-    while left := changes():  # such as a put that waits for room in its queue
+    sender.send(lambda _: table.pending_changes(name))
+
+
+def _send_or_drop(table: OutboxTable, sender: Sender, name: str) -> None:
+    _send(table, sender, name)
+    while left := table.pending_changes(name):  # such as a put that waits for room in its queue
         table.drop_pending({row.key: _REPLACED for row in left})
     sender.release()  # a relay that has read one of them can no longer apply it

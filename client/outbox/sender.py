@@ -25,6 +25,7 @@ from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.messages import MAX_BODY_BYTES, SMALL_VALUE_BYTES, RowResult
 from timeball.client.outbox.table import BATCH, NewRow, OutboxTable, StoredRow
 from timeball.client.store.access import StoreUnavailable
+from timeball.client.store.references import fields_of
 from timeball.client.transport.flow import Parts
 
 log = logging.getLogger("timeball.outbox")
@@ -129,6 +130,9 @@ class Sender:
                 if len(queues := dict.fromkeys(row.queue for row in rows)) > 1:
                     parts.send_next(*([row for row in rows if row.queue == q] for q in queues))
                     return None
+            elif older := _without_of_task(rows, error):
+                parts.send_next(older)
+                return None
             elif parts.halve(rows):
                 return None
             return [RowResult("refused", problem=error.problem())] * len(rows)
@@ -178,6 +182,18 @@ class Sender:
         pause_s = min(max(2 * before_s, _MIN_PAUSE_S), _MAX_PAUSE_S)
         self._paused[queue] = (time.monotonic() + pause_s, pause_s)
         log.warning("outbox rows for queue %r wait %g s: %s", queue, pause_s, error)
+
+
+def _without_of_task(rows: Sequence[NewRow], error: errors.TimeballError) -> list[NewRow]:
+    """Adapt rows to an older cluster, which their writer could not reach; [] for another error."""
+    if not any(x.field.endswith(".of_task") and x.detail == "unknown field" for x in error.errors):
+        return []
+
+    def older(row: NewRow) -> NewRow:
+        fields = {name: each for name, each in fields_of(row.body).items() if name != "of_task"}
+        return row._replace(body=msgspec.msgpack.encode(fields))
+
+    return [older(row) if row.kind == "schedule" else row for row in rows]
 
 
 def _created_id(row: StoredRow) -> str:

@@ -42,6 +42,12 @@ def is_ready() -> bool:
     return registry is not None and bool(registry.ready)
 
 
+def time_zone() -> str | None:
+    """Return the setting `TIME_ZONE`; None unless the settings are loaded."""
+    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
+    return settings.TIME_ZONE if settings is not None and settings.configured else None
+
+
 def _backends() -> dict[str, Any]:
     """Return the setting `TASKS`, with "default" first; nothing unless Django is in use."""
     settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)

@@ -21,6 +21,7 @@ from timeball.client.tasks.enqueue import CallArguments
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob
 from timeball.client.tasks.routing import TaskRoute, UnknownTask
+from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedule
 
 __all__ = [
     "App",
@@ -31,10 +32,12 @@ __all__ = [
     "InvalidArguments",
     "Options",
     "SyncTaskJob",
+    "SyncTaskSchedule",
     "Task",
     "TaskFailed",
     "TaskJob",
     "TaskRoute",
+    "TaskSchedule",
     "UnknownTask",
     "envelope_of",
     "task",

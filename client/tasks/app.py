@@ -8,7 +8,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -49,6 +49,7 @@ from timeball.client.tasks.options import (
     given_options,
 )
 from timeball.client.tasks.queues import QueueMethods
+from timeball.client.tasks.time_zones import checked_zone
 from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
 
@@ -84,6 +85,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         retry: How often and when its failed jobs run again. Default: five attempts.
         retry_on: Retry only these exception classes; `()` for none. Default: all.
         timeout: The longest time for one attempt. Default: no limit.
+        time_zone: The zone of its tasks' cron schedules that name none. Default: UTC.
         version: Identifies the deployed code, such as a release number or a commit. A task with
             `pinned=True` keeps each run, with its children, on the version that began it.
         outbox: The outbox, or a list of them, that the app's workers relay; see `Task.using`.
@@ -102,6 +104,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
     Attributes:
         name: The app's name.
         version: Its version, or None.
+        time_zone: The name of its time zone, or None.
         outboxes: Its outboxes, as a tuple.
 
     Raises:
@@ -118,6 +121,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         retry: Retry | None = None,
         retry_on: RetryOn | None = None,
         timeout: timedelta | None = None,
+        time_zone: str | tzinfo | None = None,
         version: str | None = None,
         outbox: Outbox | Sequence[Outbox] | None = None,
         store: str | os.PathLike[str] | None = None,
@@ -144,6 +148,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             set_store(name, store)
         self.name = name
         self.version = version
+        self.time_zone = checked_zone(time_zone, name)
         self._hooks = Hooks()
         vars(self).update(
             include=tuple(include),

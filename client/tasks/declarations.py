@@ -48,6 +48,16 @@ def task_declarations(tasks: Iterable[Task[..., Any]]) -> Iterator[DeclaredTask]
                 yield DeclaredTask(name, task.queue, digest(content), app, own)
 
 
+def own_queues(tasks: Iterable[Task[..., Any]]) -> dict[str, str]:
+    """Return the field of `TaskDeclarations`. A worker may serve a task in other queues too."""
+    return {
+        name: task.declared_options.get("queue", "default")
+        for task in tasks
+        for name in (task.name, *task.aliases)
+        if len(name) <= MAX_TASK_NAME
+    }
+
+
 def _definition(task: Task[..., Any]) -> TaskDefinition:
     """If its options cannot be declared, calls are refused, but its arguments are still masked."""
     bare = TaskDefinition(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
@@ -16,7 +15,8 @@ from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import chain
 from timeball.client.api.job_keywords import JobKeywords
 from timeball.client.compatibility.older_servers import lacks_route
-from timeball.client.definitions.canonical import canonical, digest, job_fingerprints
+from timeball.client.definitions.canonical import canonical, job_fingerprints
+from timeball.client.definitions.job_names import name_of
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import (
@@ -43,7 +43,6 @@ _Decode = Callable[[Any, Any], dict[str, Any]]
 DECLARABLE = frozenset({"schedule", *JobKeywords.__annotations__})
 """The options that a declared job can have."""
 
-_MAX_NAME = 64
 _IN_EFFECT = ("unchanged", "ended")
 _IDENTITY = ("queue", "schedule", "partition_key", "concurrency_key")
 """A submit that changes one of these options, or `requires`, asks for a job of its own."""
@@ -72,16 +71,6 @@ def without_pile_up(schedule: S) -> S:
 def owner_module(task: Any, module: str) -> str:
     """Return the name under which `module` declares a task's jobs. An app has its own names."""
     return module if task.app is None else app_module(task.app.name, module)
-
-
-def name_of(queue: str, task: str, hash_chars: int = 8) -> str:
-    """Return `QUEUE.TASK`. If that is no valid job name, shorten it and append a hash."""
-    name = f"{queue}.{task}"
-    valid = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
-    if valid == name and len(name) <= _MAX_NAME:
-        return name
-    suffix = digest(name.encode(errors="replace"))[:hash_chars]
-    return f"{valid[: _MAX_NAME - 1 - hash_chars]}-{suffix}"
 
 
 def declared_job(

@@ -288,6 +288,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
         vars(changed).update(vars(self), options={**self.options, **checked})
+        changed._given_options = self._given_options.union(checked)
         if headers is not None:
             merged = {**self.headers, **headers} if isinstance(headers, Mapping) else headers
             changed.headers = checked_headers(merged, self.name)

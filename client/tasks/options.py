@@ -37,6 +37,7 @@ from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion, validated
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.arguments import Parameters
+from timeball.client.tasks.time_zones import in_zone_of
 from timeball.client.values.task_aliases import record_aliases
 from timeball.client.values.unchecked import CheckArguments
 
@@ -179,6 +180,8 @@ def checked_options(
         if not hasattr(reacting, "_as_reaction"):
             raise TypeError(f"{caller}: on_end takes a function with @app.task, got {reacting!r}")
         fields["on_end"] = reacting._as_reaction()
+    if "schedule" in fields:
+        fields["schedule"] = in_zone_of(app, fields["schedule"], task)
     return _with_pin({**options, **fields}, app, task)
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import ANY_MODULE, app_module
@@ -19,7 +20,6 @@ from timeball.client.tasks.declared_job import (
     ScheduleSender,
     declared_job,
     form_in_use,
-    name_of,
     owner_module,
     undeclarable,
     with_stored_fingerprints,

@@ -10,39 +10,35 @@ from timeball.client.api import facts
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
-from timeball.client.definitions.canonical import digest
 from timeball.client.definitions.headers import APP_HEADER
-from timeball.client.definitions.times import normalized
+from timeball.client.definitions.job_names import schedule_job_name, task_owner
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
 from timeball.client.hooks.enqueue import OutgoingCall, inherit_sensitive
 from timeball.client.messages import (
     OWNER_TAG,
-    CheckedJob,
-    Every,
     JobChanged,
-    JobPut,
-    NamedJob,
     NewJob,
     Recurring,
     ScheduleChange,
+    TaskSchedules,
     Timetable,
 )
-from timeball.client.messages.schedule_list import MAX_OWNER
 from timeball.client.outbox import adapters, schedule_changes
 from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.runtime import django_project
 from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
-from timeball.client.tasks.declared_job import DECLARABLE, name_of, undeclarable, without_pile_up
+from timeball.client.runtime.web_requests import is_in_view
+from timeball.client.tasks import schedule_lookups as lookups
+from timeball.client.tasks.declared_job import DECLARABLE, undeclarable, without_pile_up
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.options import check_interval
+from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedule
+from timeball.client.tasks.time_zones import in_zone_of
 
 P = ParamSpec("P")
 
-_DAILY = Every(86_400_000)
-_HASH_CHARS = 16
-"""Enough for one name per user: two that are shortened must not become the same."""
 _CHECK_MS = 2_000
 """How long a transaction waits for the cluster to check a change that goes through an outbox."""
 
@@ -59,12 +55,14 @@ class DeclaredSchedule(NamedTuple):
 @internal
 class _HasSchedules:
     declared_schedules: list[DeclaredSchedule]
+    """Shared with the copies that `with_options` makes."""
 
 
 class ScheduleMethods(_HasSchedules, Generic[P]):
     """A base of `Task`. Each schedule is a recurring job named `QUEUE.NAME`, with its options."""
 
-    """Shared with the copies that `with_options` makes."""
+    _given_options: frozenset[str] = frozenset()
+    """The names of the options that `with_options` has set."""
 
     def declare_schedule(
         self, name: str, schedule: Timetable, /, *args: P.args, **kwargs: P.kwargs
@@ -81,10 +79,16 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         """
         task: Any = self
         module = sys._getframe(1).f_globals.get("__name__", task.__module__)
-        if CURRENT.get(None) is not None and sys._getframe(1).f_code.co_name != "<module>":
+        is_in_function = sys._getframe(1).f_code.co_name != "<module>"
+        if is_in_function and CURRENT.get(None) is not None:
             raise RuntimeError(
                 f"{task.name}: workers declare schedules when they start; in a task, use "
                 "put_schedule"
+            )
+        if is_in_function and is_in_view(is_test=is_test_cluster()):
+            warn_of_mistake(
+                f"{task.name}: declare_schedule sends nothing: workers read it when they start. "
+                "To create a schedule now, as in a view, use put_schedule"
             )
         options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
         call.headers.pop(APP_HEADER, None)  # it would change the fingerprint; `module` has the app
@@ -101,6 +105,7 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         """Create or update the schedule `name`, which calls the task with these arguments.
 
         It uses the current client, and stays until `delete_schedule`. A repeat changes nothing.
+        It follows the task through deploys, except for the options that `with_options` has set.
         Inside Django's `atomic()`, it returns None, and the change is made if and only if the
         transaction commits: through the outbox, or without one just after the commit.
 
@@ -124,6 +129,31 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
             return cast("None", await blocking(name, schedule, *args, **kwargs))
         _warn_if_bound(self)
         return await _put(current_client(), self, name, _job(self, schedule, args, kwargs))
+
+    def get_schedule(self, name: str) -> SyncTaskSchedule | None:
+        """Return the schedule that `put_schedule` has made under this name; None if there is none.
+
+        It has `next_at`, `paused` and `args`, and can be paused, resumed and triggered. Inside
+        Django's `atomic()`, it does not show the changes of that transaction.
+        """
+        _send_committed_changes(self, name)
+        return run_sync(lookups.get(SyncTaskSchedule, current_sync_client().stepped, self, name))
+
+    async def aget_schedule(self, name: str) -> TaskSchedule | None:
+        """Like `get_schedule`, for async code."""
+        if django_project.is_ready():
+            from asgiref.sync import sync_to_async
+
+            await sync_to_async(_send_committed_changes)(self, name)
+        return await lookups.get(TaskSchedule, current_client(), self, name)
+
+    def list_schedules(self) -> list[SyncTaskSchedule]:
+        """Return all schedules that `put_schedule` has made for this task, sorted by name."""
+        return run_sync(lookups.list_all(SyncTaskSchedule, current_sync_client().stepped, self))
+
+    async def alist_schedules(self) -> list[TaskSchedule]:
+        """Like `list_schedules`, for async code."""
+        return await lookups.list_all(TaskSchedule, current_client(), self)
 
     def delete_schedule(self, name: str) -> bool:
         """Cancel a schedule of `put_schedule` and its unfinished runs. Return whether it existed.
@@ -187,13 +217,22 @@ def _send_earlier_changes(task: Any, name: str) -> None:
         schedule_changes.send_earlier_changes(links, current_sync_client(), _job_name(task, name))
 
 
+def _send_committed_changes(task: Any, name: str) -> None:
+    """Let a read see what has just been committed to an outbox."""
+    if django_project.is_ready() and not is_test_cluster() and not _in_transaction():
+        from timeball.client.outbox.adapters import django
+
+        links = [django.shared(alias) for alias in django.aliases()]
+        schedule_changes.send_pending_changes(links, current_sync_client(), _job_name(task, name))
+
+
 def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bool:
     """Like `_change_now`, inside a transaction. Return whether the schedule may exist now."""
     from timeball.client.outbox.adapters import django as adapter
     from timeball.client.outbox.adapters.django import alias_in_transaction
 
     client, alias = current_sync_client().stepped, alias_in_transaction()
-    seen: CheckedJob | None = None
+    seen: TaskSchedules | None = None
     try:
         schedule = None if job is None else job["schedule"]
         seen = run_sync(_find(client, task, name, schedule, _CHECK_MS if alias else None))
@@ -209,7 +248,7 @@ def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bo
         adapter.after_commit(waits_for, lambda: _change_now(task, name, job))
     else:  # a transaction without `atomic()` has no hook for its commit
         _change_now(task, name, job)
-    return seen is None or bool(seen.job_id)
+    return seen is None or bool(seen.place.job_id)
 
 
 async def _write(
@@ -217,14 +256,15 @@ async def _write(
     task: Any,
     name: str,
     job: Mapping[str, Any] | None,
-    seen: CheckedJob | None,
+    seen: TaskSchedules | None,
 ) -> None:
     change = ScheduleChange(
         _job_name(task, name),
         task.queue,
         _owners(task),
-        seen_job_id=None if seen is None else seen.job_id,
-        seen_version=0 if seen is None else seen.version,
+        seen_job_id=None if seen is None else seen.place.job_id,
+        seen_version=0 if seen is None else seen.place.version,
+        of_task=lookups.of_task(task, name) if seen is None or seen.follows_tasks else None,
     )
     writer = schedule_changes.ScheduleWriter(connection, change).client()
     await (writer.cancel(change.name) if job is None else writer.put_job(change.name, **job))
@@ -248,9 +288,7 @@ async def _in_transaction_thread(
 
 
 def _job_name(task: Any, name: str) -> str:
-    if not isinstance(name, str) or not name:
-        raise TypeError(f"{task.name}: expected the schedule's name as a string, got {name!r}")
-    return name_of(task.queue, name, _HASH_CHARS)
+    return schedule_job_name(task.queue, lookups.checked_name(task, name))
 
 
 def _options(
@@ -269,6 +307,7 @@ def _options(
         )
     given = task._call_options(task.options, args, kwargs or {})
     options = {k: v for k, v in given.items() if k in DECLARABLE and v is not None}
+    schedule = in_zone_of(task.app, schedule, task.name)
     return {**options, "schedule": schedule if task.app is None else without_pile_up(schedule)}
 
 
@@ -277,20 +316,28 @@ def _job(
 ) -> dict[str, Any]:
     """Return the keywords of `put_job`."""
     options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
-    tags = (*options.get("tags", ()), OWNER_TAG + _owner(task.name))
+    tags = (*options.get("tags", ()), OWNER_TAG + task_owner(task.name))
     job = NewJob(payload=call, limits=options.get("limits", ()))
     (marked,) = inherit_sensitive([OutgoingCall(task, job)])
     return {**options, "tags": tags, "payload": marked.job.payload}
 
 
 async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> JobChanged:
-    await _find(client, task, name)
-    return await client.put_job(_job_name(task, name), **job)
+    found = await _find(client, task, name)
+    described = lookups.of_task(task, name) if found.follows_tasks else None
+    return await client.put_job(found.place.job_name, **job, of_task=described)
 
 
 async def _delete(client: Client, task: Any, name: str) -> bool:
     async def find() -> str:
-        return (await _find(client, task, name)).job_id
+        found = await _find(client, task, name)
+        if not found.place.job_id and "queue" not in task._given_options:
+            for other in found.schedules[:1]:
+                warn_of_mistake(
+                    f"{task.name}: this deletes nothing, because the schedule was put in another "
+                    f"queue; write with_options(queue={other.queue!r}).delete_schedule(...)"
+                )
+        return found.place.job_id
 
     async def cancel(job_id: str) -> bool:
         if job_id:
@@ -306,33 +353,30 @@ async def _find(
     name: str,
     schedule: Timetable | None = None,
     timeout_ms: int | None = None,
-) -> CheckedJob:
-    """Return the task's job of this name, whose id is "" if there is none.
+) -> TaskSchedules:
+    """Return the place of the task's schedule of this name. Its id is "" if there is none.
 
     It needs only the role `submit`. With a `schedule`, it also raises what a put with it would.
     """
-    job_name = _job_name(task, name)
-    probe = NamedJob(job_name, JobPut(queue=task.queue, schedule=normalized(schedule or _DAILY)))
-    (found,) = await client.check_schedules([probe], timeout_ms=timeout_ms)
-    if found.job_id and found.owner not in _owners(task):
-        user = f"is managed by {found.owner!r}" if found.owner else "belongs to no task"
+    found = await lookups.find(
+        client, lookups.of_task(task, lookups.checked_name(task, name)), timeout_ms
+    )
+    if (place := found.place).is_taken:
+        user = f"is managed by {place.owner!r}" if place.owner else "belongs to no task"
         raise Conflict(
-            f"the name {job_name!r} is taken by job {found.job_id}, which {user}: give the "
+            f"the name {place.job_name!r} is taken by job {place.job_id}, which {user}: give the "
             f"schedule of task {task.name!r} another name, or cancel that job"
         )
-    if schedule is not None and found.problem is not None:
-        error = from_problem(found.problem)
-        if not isinstance(error, Conflict):  # the probe lacks the options that cannot change
+    if schedule is not None:
+        job_name = place.job_name if place.job_id else _job_name(task, name)
+        checked = await lookups.probe(client, job_name, task.queue, schedule, timeout_ms)
+        error = checked.problem and from_problem(checked.problem)
+        if error and not isinstance(
+            error, Conflict
+        ):  # the probe lacks the options that cannot change
             raise error
     return found
 
 
 def _owners(task: Any) -> list[str]:
-    return [_owner(name) for name in (task.name, *task.aliases)]
-
-
-def _owner(task: str) -> str:
-    owner = f"task:{task}"
-    if len(owner) <= MAX_OWNER:
-        return owner
-    return f"{owner[: MAX_OWNER - 9]}-{digest(task.encode(errors='replace'))[:8]}"
+    return [task_owner(name) for name in (task.name, *task.aliases)]

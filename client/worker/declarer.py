@@ -20,7 +20,7 @@ from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.errors import Conflict, OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.client.messages import DeclarationResult, TaskDeclarations
 from timeball.client.tasks import Task
-from timeball.client.tasks.declarations import task_declarations
+from timeball.client.tasks.declarations import own_queues, task_declarations
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
 from timeball.client.tasks.queues import declaring_versions, queue_declarations
 
@@ -136,7 +136,10 @@ class Declarer:
             tasks.append(declared)
             await asyncio.sleep(0)  # a schema may take milliseconds
         versions = declaring_versions(self.tasks, self.modules)
-        request, logged = TaskDeclarations(tuple(tasks), self.force, versions=versions), set[str]()
+        request = TaskDeclarations(
+            tuple(tasks), self.force, versions=versions, own_queues=own_queues(self.tasks)
+        )
+        logged = set[str]()
         while request.tasks:
             delay_s = INTERVAL_S
             try:

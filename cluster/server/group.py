@@ -18,6 +18,7 @@ from functools import partial
 from timeball.cluster.api import openapi
 from timeball.cluster.api.calls.consistency import CatchUp
 from timeball.cluster.api.writes.proposals import Proposals
+from timeball.cluster.api.writes.task_schedules.follower import ScheduleFollower
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.archive.links import Location
@@ -258,6 +259,7 @@ class RaftGroup(StateObserver):
             ElectionMonitor(self.consensus, clock, settings.process.election_timeout_ms).problems,
         ]
         self._bulk = BulkRunner(self.services, self.archive)
+        self._follower = ScheduleFollower(self.services)
         self._notifier = Notifier(self.services)
 
     def _build_archive(
@@ -310,6 +312,7 @@ class RaftGroup(StateObserver):
     async def stop(self) -> None:
         """Leave the cluster and close the archive. Safe to call twice."""
         self._bulk.stop()
+        self._follower.stop()
         self._notifier.stop()
         self._retention.stop()
         await self.consensus.stop()
@@ -374,6 +377,7 @@ class RaftGroup(StateObserver):
             if self.state.notification_rules:
                 self._notifier.wake()
             self._bulk.check()
+            self._follower.check(applied.touched)
 
     def on_installed(self, index: int) -> None:  # noqa: ARG002
         """Catch up on a compaction that the snapshot has skipped."""
@@ -435,6 +439,7 @@ class RaftGroup(StateObserver):
             self._notifier.start()
             self._retention.start()
             self._bulk.check()
+            self._follower.check()
 
     def _stop_serving(self) -> None:
         self.serving = False
@@ -443,6 +448,7 @@ class RaftGroup(StateObserver):
         self._budget.stop()
         self._retention.stop()
         self._bulk.stop()
+        self._follower.stop()
         self._notifier.stop()
 
     def _dispatch_failed(self, error: Exception) -> None:

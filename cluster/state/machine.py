@@ -59,6 +59,7 @@ from timeball.cluster.state.features import (
     notifications,
     outbox,
     reactions,
+    task_schedules,
     workers,
 )
 from timeball.cluster.state.features.bulk import steps as bulk_steps
@@ -101,6 +102,7 @@ FEATURES: Final[Sequence[Feature]] = (
     named_limits.FEATURE,
     notifications.FEATURE,
     outbox.FEATURE,
+    task_schedules.FEATURE,
     reactions.FEATURE,
     workers.FEATURE,
 )

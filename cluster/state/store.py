@@ -228,6 +228,7 @@ class Store:
         self.keys.of_deleted.clear()
         self.durable.shortages.clear()
         self.limits.changed.clear()
+        self.recurring.defined.clear()
         self.events = EventBatch()
         self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
         self._next_occurrence = self._next_job

@@ -29,7 +29,7 @@ FORBIDDEN_PAIRS = {
     ("debounce", "schedule"),
 }
 OF_OTHER_FEATURES = {
-    "deploys": {"Decline"},
+    "deploys": {"Decline", "FollowTasks"},
     "durable": {"RewindLogTime"},
     "named_limits": {"CreateApiKey", "RevokeApiKey", "DeleteLimit", "Scoped"},
     "notifications": {

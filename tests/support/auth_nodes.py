@@ -114,6 +114,7 @@ def sample(endpoint, ids):
         "(check|apply)Schedules": {
             "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
         },
+        "findTaskSchedules": {"of_task": {"task": "bill", "queue": queue}},
         "checkDeclarations": {"queues": {"queues": [{"queue": queue, "app": "a", "limits": {}}]}},
         "declareTasks": {"tasks": [{"name": "bill", "queue": queue, "fingerprint": "1"}]},
         "declareQueues": {"queues": [{"queue": queue, "app": "shop", "limits": {}}]},

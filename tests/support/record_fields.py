@@ -25,6 +25,7 @@ from timeball.cluster.state.schema.definitions import (
     Batch,
     Debounce,
     Every,
+    NewJob,
     Options,
     Reaction,
     RetryPolicy,
@@ -48,6 +49,7 @@ from timeball.cluster.state.schema.operations import (
     HoldLimit,
     InstructWorker,
     LetThrough,
+    PutJob,
     RecordProfiles,
     RecordVersion,
     ServeQueues,
@@ -61,6 +63,7 @@ from timeball.cluster.state.schema.operations import (
 from timeball.cluster.state.schema.requests import CLOSE, AwaitedReply
 from timeball.cluster.state.schema.settings import Budget, QueueChange, QueueSettings, RateLimit
 from timeball.cluster.state.schema.streams import Append, Items
+from timeball.cluster.state.schema.task_schedules import Lineage, TaskPut
 from timeball.cluster.state.schema.worker_profiles import WorkerProfile
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -86,7 +89,8 @@ NOT_IN_SNAPSHOTS = fields(
     " deleted_runs scope _next_job _next_token _next_occurrence",
     Workflows="views stopping _oldest",
     QueueCounts="leased_by_key leased_to_workflows idle",
-    RecurringJobs="_bounds",
+    RecurringJobs="_bounds defined",
+    TaskDeclarations="changes",
     Declarations="_by_module",
     DurableIndex="stopped abandoned shortages returning",
     NamedLimits="changed _checks _epoch _rules",
@@ -208,6 +212,8 @@ def sample_states():
     busy.apply(InstructWorker("w", "quiet"))
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
     busy.apply(DeclareTask(TaskDeclaration("pay", "r", "shop", "1", b"\x80", ("card",)), "r", ""))
+    lineage = Lineage(("r",), True, ("q",), ("q", b"\x80"), "charge")
+    busy.apply(DeclareTask(TaskDeclaration("bill", "r", "shop", "1", lineage=lineage), "r", ""))
     busy.apply(RecordVersion("shop@1", [Variant(("task", "pay", "r"), "1", b"\x80")]))
     busy.apply(ConfirmBackup())
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
@@ -283,6 +289,8 @@ def limited_state():
     run = driver.submit(first_ms=driver.now_ms, timetable=hourly, options=options)
     driver.lease(run)
     driver.apply(UpdateJob(run.job.id, 0, Change(limits=())))
+    options = Options(tags=("managed-by:task:t",), task="t", put=TaskPut("p", ("retry",), "q", "é"))
+    driver.apply(PutJob("p.ann", NewJob("q", b"\x80", timetable=hourly, options=options)))
     return driver.machine
 
 

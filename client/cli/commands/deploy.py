@@ -150,6 +150,8 @@ def _render_finding(found: Finding) -> str:
 
 def _render_coverage(jobs: JobReport) -> str:
     lines = [f"Unfinished jobs checked for their task and arguments: {jobs.checked:,}."]
+    if jobs.moving_schedules:
+        lines.append(f"Schedules that move to their task's new queue: {jobs.moving_schedules:,}.")
     if jobs.pinned_elsewhere:
         lines.append(f"Runs that stay pinned to another version: {jobs.pinned_elsewhere:,}.")
     if jobs.sampled is None:

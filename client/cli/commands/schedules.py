@@ -1,4 +1,4 @@
-"""`timeball schedule`: list and preview recurring jobs."""
+"""`timeball schedule`: list, preview, pause and trigger recurring jobs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands import deploy
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
-from timeball.client.cli.commands.timetables import fires_table
+from timeball.client.cli.commands.timetables import fires_table, pause, resume, trigger
 from timeball.client.cli.context import CliContext, limit_option, with_client
 from timeball.client.cli.execution_views import masked
 from timeball.client.cli.options import option
@@ -30,11 +30,26 @@ from timeball.client.runners.job_command import Command
 
 @click.group()
 def schedule() -> None:
-    """List and preview schedules, and keep them in files or import them from a crontab."""
+    """List, preview, pause and trigger schedules, keep them in files, or import a crontab."""
+
+
+def _taking_a_name(command: click.Command) -> click.Command:
+    """Return a `timeball job` command whose argument may also be the name that `list` shows."""
+
+    def callback(job_id: str | None, job_name: str | None, **options: Any) -> None:
+        assert command.callback is not None
+        if job_name is None and job_id is not None and not job_id.isdigit():
+            job_id, job_name = None, job_id
+        command.callback(job_id=job_id, job_name=job_name, **options)
+
+    text = f"As `timeball job {command.name}`. JOB_ID may also be the schedule's name."
+    return click.Command(command.name, callback=callback, params=command.params, help=text)
 
 
 for _command in (apply, import_crontab, export):
     schedule.add_command(_command)
+for _command in (pause, resume, trigger):
+    schedule.add_command(_taking_a_name(_command))
 schedule.add_command(
     click.Command(
         "declare",

@@ -44,7 +44,10 @@ _HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
 _UNKNOWN_REASON: Final = "A later release gave this reason. Upgrade this node to see what it means."
 _EXPLANATIONS: Final = {
     obstacles.RUNNING: "A worker has them. Cancelling them asks it to stop.",
-    obstacles.SCHEDULE: "They are runs of a schedule. Pause, trigger or cancel the schedule.",
+    obstacles.SCHEDULE: (
+        "They are runs of a schedule. Pause, trigger or cancel the schedule. One of"
+        " `put_schedule` moves with its task: `timeball deploy check` says if it does not."
+    ),
     obstacles.WORKFLOW_STEP: "They are steps of workflows. Retry or cancel the workflow.",
     obstacles.ALREADY_DONE: "They are already due, in that queue, or asked to stop.",
     obstacles.STATE_CHANGED: "They ended or changed before their turn.",

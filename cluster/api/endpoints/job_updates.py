@@ -130,7 +130,7 @@ async def _put(
     job = call.named_job(name)
     if job is None:
         require_own_name(call, name, body.queue)
-    new = parse_put(JobParser(call), body, workflow, job).job
+    new = parse_put(JobParser(call), name, body, workflow, job).job
     write.context = "\n".join(zone_warnings(job, new.timetable))
     return await write.propose(operations.PutJob(name, new, only_new))
 
@@ -147,7 +147,7 @@ async def _replace(
         job = call.named_job(name)
     if job is None:
         raise PreconditionFailed(f"no job is named {name!r}: omit If-Match to create it")
-    new = parse_put(JobParser(call), body, workflow, job).job
+    new = parse_put(JobParser(call), name, body, workflow, job).job
     write.context = "\n".join(zone_warnings(job, new.timetable))
     require_same_keys(call, job, new)
     version = condition.version_of(job, named=True)

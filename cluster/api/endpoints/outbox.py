@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.client.errors import (
     Conflict,
@@ -35,6 +37,7 @@ from timeball.cluster.api.writes.keyed_messages import (
     start_error,
 )
 from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_steps
+from timeball.cluster.api.writes.task_schedules.lookups import CallersTask, require_reachable
 from timeball.cluster.history.lookups import may_see_workflow
 from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.node import Services, all_results
@@ -99,7 +102,8 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
             except _ROW_ERRORS as error:
                 outcome = services.state.row_receipts.find(row.key) or error
             if row.schedule is not None:
-                after, latest[row.schedule.name] = latest.get(row.schedule.name, ""), row.key
+                name = outcome[0].name if isinstance(outcome, tuple) else row.schedule.name
+                after, latest[name] = latest.get(name, ""), row.key
                 if isinstance(outcome, tuple):
                     change, job = outcome
                     send = operations.SendRow(row.key, body.seen_index, job, None, after, change)
@@ -193,22 +197,29 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     services, put = call.services, change.job
     services.require_level(feature_levels.OUTBOX_SCHEDULES, "a schedule in an outbox")
     require_name_prefix(call, change.name, change.queue)
+    if change.of_task is not None and change.of_task.queue != change.queue:
+        raise InvalidRequest.at("schedule.of_task.queue", "must equal `schedule.queue`")
     if put is not None and put.queue != change.queue:
         raise InvalidRequest.at("schedule.job.queue", "must equal `schedule.queue`")
     workflow = None if put is None else await parse_steps(call, put)
-    job = services.state.named(change.name)
-    if job is not None and (
-        call.named_job(change.name) is None
-        or messages.owner_of(job.options.tags) not in change.owners
+    task = None
+    if change.of_task is not None and services.state.level >= feature_levels.TASK_SCHEDULES:
+        task, put = CallersTask(call, change.of_task), put and replace(put, of_task=change.of_task)
+    name = change.name if task is None else task.job_name()
+    job = services.state.named(name)
+    if job is not None and task is not None and task.owns(job):
+        require_reachable(call, job)  # the row waits for a relay that may use the new queue
+    elif job is not None and (
+        not call.may_see(job) or messages.owner_of(job.options.tags) not in change.owners
     ):
         raise InvalidRequest.at("schedule.name", "this name is taken: choose another one")
     try:
-        new = None if put is None else parse_put(JobParser(call), put, workflow, job).job
+        new = None if put is None else parse_put(JobParser(call), name, put, workflow, job).job
     except Conflict as error:
         raise InvalidRequest(error.detail) from error
     job_id = change.seen_job_id
     seen = None if job_id is None else (int(job_id or 0), change.seen_version)
-    return NamedChange(change.name, change.queue, seen), new
+    return NamedChange(name, change.queue if job is None or task is None else job.queue, seen), new
 
 
 def _render(

@@ -23,7 +23,7 @@ from timeball.client.definitions.headers import checked_headers
 from timeball.client.definitions.named_limits import Limit
 from timeball.client.definitions.sensitive import Masker
 from timeball.client.errors import Conflict, InvalidRequest
-from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip
+from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.parsing.task_arguments import ArgumentSchema, Reading
 from timeball.cluster.api.parsing.tasks import called_task
@@ -31,6 +31,7 @@ from timeball.cluster.search.arguments import django_call
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.declarations import TaskDeclaration
+from timeball.cluster.state.schema.definitions import Options
 
 _NOT_OPTIONS = ("args", "queue", "headers", "limits")
 _KEPT = (
@@ -135,6 +136,36 @@ def keys_after_edit(state: StateMachine, job: Job, payload: Any) -> EditedKeys:
         kept.append("the key of the job's batch")
     warnings = [_KEPT.format(" or ".join(dict.fromkeys(kept)))] if kept else []
     return EditedKeys(tuple(derived.get(use, use) for use in uses), keys.get(key, key), warnings)
+
+
+def keys_of_call(
+    task: TaskDeclaration, payload: bytes, options: Options
+) -> tuple[tuple[LimitUse, ...], str | None]:
+    """Return the limits and the batch key that a task declares for a job's stored call.
+
+    For a limit that cannot be derived, the job's own use in `options` stands, if it has one. A
+    batch key that cannot be derived is None.
+    """
+    definition, values, batch_key = _decode(task.definition), None, None
+    with suppress(ValueError, InvalidRequest):  # its schema is invalid, or they do not fit it
+        definition, schema = _compiled(task.definition)
+        call = msgspec.msgpack.decode(payload)
+        args = call.get("args", {}) if isinstance(call, dict) else None
+        # Only the task's code can restore a value of a type that its annotation does not give.
+        if isinstance(args, dict):
+            typed = {hint[1] for hint in call.get("types", ()) if isinstance(hint, list)}
+            unknown = typed | {name for name, value in args.items() if is_reference(value)}
+            if unknown.isdisjoint(path.partition(".")[0] for path in _key_paths(definition)):
+                values = _key_values(definition, schema, args, args)
+                batch_key = _batch_key(definition, values) if definition.batch_per else None
+    uses: list[LimitUse] = []
+    for limit in definition.limits:
+        try:
+            uses += _uses(replace(definition, limits=(limit,)), (), values or _KeyValues({}, {}))
+        except InvalidRequest:
+            own = (LimitUse(x.limit, x.key, x.cost) for x in options.limits)
+            uses += [use for use in own if use.name == limit.name and use not in uses]
+    return tuple(uses), batch_key
 
 
 def _declared_edit(

@@ -16,6 +16,7 @@ from timeball.cluster.api.encoding.payloads import EMPTY, render_value
 from timeball.cluster.api.errors.rejections import conflict_at, require_workflows
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.views.jobs import marked_call, masked_call, render_policy, render_settings
+from timeball.cluster.api.writes.task_schedules.following import Following
 from timeball.cluster.api.writes.workflow_graphs import parse_graph
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.records import Job
@@ -80,7 +81,11 @@ def _check_size(items: Collection[object], most: int, what: str) -> None:
 
 
 def parse_put(
-    parser: JobParser, body: messages.JobPut, workflow: StoredWorkflow | None, job: Job | None
+    parser: JobParser,
+    name: str,
+    body: messages.JobPut,
+    workflow: StoredWorkflow | None,
+    job: Job | None,
 ) -> ParsedJob:
     """Convert a put whose steps are `workflow`. `job` is the job that it replaces, if any."""
     parser.call.require_limits_of(job)
@@ -88,11 +93,12 @@ def parse_put(
         detail = "a job cannot gain or lose its steps: cancel it and create it again"
         raise conflict_at("steps", detail)
     fields = asdict(body)
-    del fields["steps"]
+    del fields["steps"], fields["of_task"]
     parsed = parser.build(messages.NewJob(**fields), "", None if job is None else job.timetable)
-    if workflow is None:
-        return parsed
-    new = replace(parsed.job, options=replace(parsed.job.options or NO_OPTIONS, workflow=workflow))
+    new = parsed.job
+    if workflow is not None:
+        new = replace(new, options=replace(new.options or NO_OPTIONS, workflow=workflow))
+    new = Following(parser.call.services).for_put(parser.call, name, new, body.of_task)
     return ParsedJob(new, parsed.weight, parsed.recurs, parsed.over, parsed.warnings)
 
 

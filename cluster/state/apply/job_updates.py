@@ -34,6 +34,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
 )
 from timeball.cluster.state.model.sizes import definition_bytes
+from timeball.cluster.state.model.task_schedules import after_edit, in_place_of
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
@@ -56,7 +57,10 @@ def update_job(store: Store, operation: UpdateJob) -> Changed:
     if operation.version and operation.version != job.version:
         return Changed(ChangeStatus.OTHER_VERSION, job.id, job.version)
     change = operation.change
-    return _change(store, job, change, _changed_options(job.options, change))
+    options = _changed_options(job.options, change)
+    if options.put is not None and change.options is None:
+        options = after_edit(job, change, options)
+    return _change(store, job, change, options)
 
 
 def put_job(store: Store, operation: PutJob) -> Changed:
@@ -73,6 +77,7 @@ def put_job(store: Store, operation: PutJob) -> Changed:
         return Changed(ChangeStatus.OTHER_VERSION)
     if operation.only_new:
         return Changed(ChangeStatus.OTHER_VERSION, job.id, job.version)
+    new = in_place_of(job, new)
     options = new.options or NO_OPTIONS
     if (new.queue, new.partition_key, options.concurrency_key) != (
         job.queue,
@@ -315,7 +320,9 @@ def _define(store: Store, job: Job, definition: Definition, options: Options) ->
     job.retry = definition.retry
     job.priority = definition.priority
     job.timeout_ms = definition.timeout_ms
+    store.recurring.count_home(job, -1)
     former_ms, job.options = job.options.deadline_ms, options
+    store.recurring.count_home(job, 1)
     if options.deadline_ms != former_ms:
         for execution in store.executions_of(job):
             store.will_change(execution)

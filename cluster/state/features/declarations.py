@@ -123,7 +123,10 @@ def declare_task(store: Store, operation: DeclareTask) -> ChangeStatus:
         return ChangeStatus.INVALID
     named = tasks.named(new.name)
     before, present = named.get(operation.former_queue), named.get(new.queue)
-    if (REMOVED if present is None else present.fingerprint) == new.fingerprint:
+    sets_lineage = new.lineage is not None and operation.expected == new.fingerprint
+    if (
+        REMOVED if present is None else present.fingerprint
+    ) == new.fingerprint and not sets_lineage:
         return ChangeStatus.UNCHANGED  # another worker was first
     current = REMOVED if before is None else before.fingerprint
     if current != operation.expected or present not in (None, before):
@@ -199,7 +202,7 @@ FEATURE: Feature = Feature(
             35,
             feature_levels.DECLARED_TASKS,
             TaskDeclaration,
-            lambda store: iter(store.declarations.tasks),
+            lambda store: map(TaskDeclaration.stored, store.declarations.tasks),
             _load_task,
         ),
     ),

@@ -114,7 +114,7 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
     named, key = store.names.get(change.name), change.name.ljust(MAX_KEY_CHARS + 1)
     if named is None and job is None:
         return ChangeStatus.UNCHANGED
-    if named is not None and named.queue != change.queue:
+    if named is not None and named.queue != change.queue and named.options.put is None:
         return ChangeStatus.FIXED
     present = (0, 0) if named is None else (named.id, named.version)
     if not _may_replace(present, change.seen, store.outbox.find(key)):

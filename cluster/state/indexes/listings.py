@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.task_schedules import home_of
 
 _CHUNK = 1_024
 
@@ -52,9 +54,32 @@ class RecurringJobs:
         self._chunks: list[list[Job]] = [[]]
         self._bounds: list[str] = []
         """The lowest key that belongs in each chunk but the first."""
+        self._homes: dict[str, dict[str, int]] = {}
+        """Counts the schedules of tasks, by task and by `home_of`."""
+        self.defined: list[int] = []
+        """Only within one entry: the ids of the tasks' schedules that it has created or changed."""
+
+    @property
+    def has_task_schedules(self) -> bool:
+        """Whether any job is a task's schedule."""
+        return bool(self._homes)
+
+    def homes_of(self, task: str) -> Iterable[str]:
+        """Return the queues with which the names of a task's schedules begin."""
+        return self._homes.get(task, ())
+
+    def count_home(self, job: Job, one: int) -> None:
+        """Remove (-1) a job before its options change, and add (1) it afterwards."""
+        if home := home_of(job):
+            add_count(self._homes.setdefault(job.options.task, {}), home, one)
+            if one > 0:
+                self.defined.append(job.id)
+            elif not self._homes[job.options.task]:
+                del self._homes[job.options.task]
 
     def add(self, job: Job) -> None:
         """Add a job that is not there."""
+        self.count_home(job, 1)
         number = bisect_right(self._bounds, listing_key(job))
         chunk = self._chunks[number]
         insort(chunk, job, key=listing_key)
@@ -65,6 +90,7 @@ class RecurringJobs:
 
     def remove(self, job: Job) -> None:
         """Remove a job that is there."""
+        self.count_home(job, -1)
         key = listing_key(job)
         number = bisect_right(self._bounds, key)
         chunk = self._chunks[number]

@@ -159,6 +159,9 @@ class TaskDeclarations:
         self.count = self.size = 0
         self.sensitive: dict[str, dict[str, tuple[str, ...]]] = {}
         """The sensitive arguments by name and queue, for names that have any in some queue."""
+        self.changes = 0
+        """Counts the changes. It is not stored."""
+        self._taking_over: dict[str, list[TaskDeclaration]] = {}
 
     def __iter__(self) -> Iterator[TaskDeclaration]:
         return iter([one for by_queue in self._by_name.values() for one in by_queue.values()])
@@ -167,14 +170,26 @@ class TaskDeclarations:
         """Return the tasks of a name, by queue."""
         return self._by_name.get(name, {})
 
+    def taking_over(self, name: str) -> list[TaskDeclaration]:
+        """Return the tasks that had this name until a rollback."""
+        return self._taking_over.get(name, [])
+
     def add(self, task: TaskDeclaration) -> None:
         """Store a task whose queue has no other of its name."""
+        if task.lineage is not None and task.lineage.takes_over:
+            self._taking_over.setdefault(task.lineage.takes_over, []).append(task)
+        self.changes += 1
         self._by_name.setdefault(task.name, {})[task.queue] = task
         self._index_sensitive(task.name)
         self.count, self.size = self.count + 1, self.size + task_size(task)
 
     def remove(self, task: TaskDeclaration) -> None:
         """Remove a stored task."""
+        if task.lineage is not None and (name := task.lineage.takes_over):
+            self._taking_over[name].remove(task)
+            if not self._taking_over[name]:
+                del self._taking_over[name]
+        self.changes += 1
         del self._by_name[task.name][task.queue]
         if not self._by_name[task.name]:
             del self._by_name[task.name]
@@ -192,7 +207,11 @@ class TaskDeclarations:
 def task_size(task: TaskDeclaration) -> int:
     """Return a declared task's bytes in the memory budget."""
     texts = (task.name, task.queue, task.app, task.fingerprint, *task.sensitive, *task.superseded)
-    return 2 * _DECLARATION_BYTES + len(task.definition) + sum(map(string_bytes, texts))
+    size = 2 * _DECLARATION_BYTES + len(task.definition) + sum(map(string_bytes, texts))
+    if (lineage := task.lineage) is not None:
+        texts = (*lineage.scope, *lineage.former_queues, lineage.takes_over)
+        size += sum(map(string_bytes, texts)) + sum(map(len, lineage.baseline or ()))
+    return size
 
 
 class Declarations:

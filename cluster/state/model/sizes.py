@@ -162,6 +162,9 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         size += _DEADLINE if options.deadline_ms else 0
         size += _uses_bytes(options.limits) + string_bytes(options.pin) + len(options.app)
         size += 0 if options.batch is None else _STRUCT + string_bytes(options.batch.key)
+        put = options.put
+        if put is not None:
+            size += _STRUCT + _strings_bytes((put.home, put.declared_in, put.name, *put.given))
         workflow = options.workflow
         if workflow is not None:
             size += _STRUCT + len(workflow.steps) + _strings_bytes(workflow.queues)

@@ -6,6 +6,7 @@ import msgspec
 
 from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS, MAX_REASON_CHARS
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, LIMITS, QueueSettings
+from timeball.cluster.state.schema.task_schedules import MAX_FORMER_QUEUES, Lineage
 
 REMOVED = ""
 """The fingerprint of a declaration whose job was pruned."""
@@ -112,11 +113,18 @@ class TaskDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sensitive: tuple[str, ...] = ()
     superseded: tuple[str, ...] = ()
     """The fingerprints that were in effect before, newest first."""
+    lineage: Lineage | None = None  # feature level 18
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields as snapshots store them: without `lineage`, if there is none."""
+        fields = msgspec.structs.astuple(self)
+        return fields[:-1] if self.lineage is None else fields
 
     def is_valid(self) -> bool:
         """Check the limits."""
         return (
             0 < len(self.name) <= MAX_MODULE_CHARS
+            and (self.lineage is None or len(self.lineage.former_queues) <= MAX_FORMER_QUEUES)
             and 0 < len(self.queue) <= MAX_QUEUE_CHARS
             and len(self.app) <= MAX_QUEUE_CHARS
             and max(len(self.definition), sum(map(len, self.sensitive))) <= MAX_TASK_BYTES

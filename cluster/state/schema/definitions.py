@@ -9,6 +9,7 @@ import msgspec
 
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.named_limits import Uses
+from timeball.cluster.state.schema.task_schedules import TaskPut
 
 EXPONENTIAL, LINEAR, FIXED, LIST = BACKOFFS = ("exponential", "linear", "fixed", "list")
 """How the delay grows from one attempt to the next (see `backoff`)."""
@@ -220,6 +221,7 @@ OPTION_LEVELS: dict[str, int] = {
     "batch": feature_levels.BATCH_JOBS,
     "app": feature_levels.JOB_APPS,
     "on_end": feature_levels.REACTIONS,
+    "put": feature_levels.TASK_SCHEDULES,
 }
 """The feature level of each field of `Options` that was added after level 1."""
 
@@ -257,6 +259,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     app: str = ""
     """The app that has enqueued it; see `dispatch.claims.roster`."""
     on_end: Reaction | None = None
+    put: TaskPut | None = None
+    """Of a schedule that follows its task; see `features.task_schedules`."""
 
     def replacing(self, before: Options) -> Options:
         """Keep the app of a job that is redefined. Its view and a schedule file name none."""

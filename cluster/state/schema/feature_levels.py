@@ -172,3 +172,5 @@ CONFIRMED_BACKUPS: Final = 18  # the state has the time of the last one
 PREVIOUS_SUCCESS: Final = 18  # a run of a schedule knows it, as do the steps of a scheduled run
 REACTIONS: Final = 18  # the option `on_end`
 INTERVAL_OPTIONS: Final = 18  # by the calendar, from the end of a run, or with a run at once
+
+TASK_SCHEDULES: Final = 18  # those of `put_schedule` follow their task's declaration

@@ -1231,6 +1231,33 @@ class DeclareTask(Operation, frozen=True, tag=150):
     former_queue: str
     expected: str  # the fingerprint that the leader saw in that queue
 
+    def required_level(self) -> int:
+        """Return the level of lineages, if the declaration has one."""
+        return self.LEVEL if self.declaration.lineage is None else feature_levels.TASK_SCHEDULES
+
+
+class Redefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a task's schedule should be, if it is at `version`. `change` has all its options.
+
+    `withheld` has the sequence numbers of the runs that the leader keeps from claims.
+    """
+
+    job: int
+    version: int
+    queue: str
+    partition_key: str
+    change: Change
+    withheld: tuple[int, ...] = ()
+
+
+class FollowTasks(Operation, frozen=True, tag=181):
+    """Give schedules what their tasks now declare. Result: one `ChangeStatus` each."""
+
+    LEVEL = feature_levels.TASK_SCHEDULES
+    ITEMS = "items"
+
+    items: Sequence[Redefinition]
+
 
 class EarlyClaim(Operation, frozen=True, tag=151):
     """Lease the execution that this entry has made due in `queue`. Result: the token, or 0.

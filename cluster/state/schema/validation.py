@@ -63,6 +63,8 @@ def is_valid_options(options: Options) -> bool:
         and len(batch.key) <= bounds.MAX_KEY_CHARS
     ):
         return False
+    if options.put is not None and not options.put.is_valid():
+        return False
     debounce = options.debounce
     if debounce is not None and not _is_valid_debounce(debounce, options):
         return False

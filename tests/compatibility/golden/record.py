@@ -122,6 +122,7 @@ from timeball.cluster.state.schema.settings import (
     QueueSettings,
     RateLimit,
 )
+from timeball.cluster.state.schema.task_schedules import Lineage, TaskPut
 from timeball.cluster.state.schema.worker_profiles import WorkerProfile
 from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition, encode_steps
 from timeball.cluster.state.snapshot import writer
@@ -407,6 +408,29 @@ class Recorder:
             expected = known.fingerprint if known and rng.random() < 0.8 else ""
             task = TaskDeclaration(name, queue, "app", rng.choice(["", *"123"]), b"\x80", ("é",))
             self.apply(self.entries[-1][0] + 1, [operations.DeclareTask(task, former, expected)])
+
+    def record_task_schedules(self, count: int) -> None:
+        """Append entries that put, edit, lease and move the schedule of a task."""
+        rng, hourly = self.rng, Timetable((Every(3_600_000, 0),))
+        for _ in range(count):
+            put = TaskPut("p", rng.choice([(), ("queue",)]), "", "é")
+            options = Options(rng.choice(["", "k"]), tags=("managed-by:task:a",), task="a", put=put)
+            queue, now_ms = rng.choice("pq"), self.machine.log_time_ms
+            new = NewJob(queue, b"\x80", now_ms + 1, timetable=hourly, options=options)
+            chosen: list[AnyOperation] = [operations.PutJob("p.ann", new)]
+            if (job := self.machine.named("p.ann")) is not None and job.recurrence is not None:
+                runs = list(job.recurrence.live.values())
+                withheld = tuple(run.sequence for run in runs if rng.random() < 0.8)
+                change = operations.Change(priority=rng.randrange(9), options=options)
+                item = operations.Redefinition(job.id, job.version, queue, "", change, withheld)
+                edit = operations.UpdateJob(job.id, 0, operations.Change(priority=9))
+                lineage = Lineage(("p", "q"), False, ("q",), ("q", b"\x80"), "b")
+                task = TaskDeclaration("a", "r", "app", "1", b"\x80", lineage=lineage)
+                others = [*chosen, edit, operations.DeclareTask(task, "r", "")]
+                chosen = [operations.FollowTasks([item]), rng.choice(others)][
+                    :: rng.choice([1, -1])
+                ]
+            self.apply(self.entries[-1][0] + 1, chosen)
 
     def record_requests(self) -> None:
         """Append entries in which a job waits for a reply, and gets each kind of outcome."""
@@ -1244,6 +1268,7 @@ def main() -> None:
     recorder.record_batches(20)
     recorder.record_declared_tasks(30)
     recorder.record_requests()
+    recorder.record_task_schedules(30)
     recorder.record_early_claims(30)
     recorder.record_stalled_queues(12)
     recorder.record_audit_log(60)

@@ -163,6 +163,8 @@ class CodeReconciler:
         name, fields = declared.name, msgspec.structs.asdict(declared.job)
         if fields.pop("steps") is not None:
             raise InvalidRequest.at(f"{prefix}steps", "not allowed in a declaration: put the job")
+        if fields.pop("of_task") is not None:
+            raise InvalidRequest.at(f"{prefix}of_task", "not allowed in a declaration: put the job")
         if messages.owner_of(fields["tags"]) or len(fields["tags"]) >= messages.MAX_TAGS:
             detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
             raise InvalidRequest.at(f"{prefix}tags", detail)

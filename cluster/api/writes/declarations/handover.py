@@ -18,7 +18,11 @@ from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.writes.declarations.code_reconciler import CodeReconciler
 from timeball.cluster.api.writes.declarations.limits import declare_limit, declare_queue
 from timeball.cluster.api.writes.declarations.precedence import Precedence
-from timeball.cluster.api.writes.declarations.tasks import apply_task_steps, plan_task_change
+from timeball.cluster.api.writes.declarations.tasks import (
+    apply_task_steps,
+    plan_task_change,
+    predecessor,
+)
 from timeball.cluster.services.declarations import in_effect
 from timeball.cluster.state.schema.declarations import KINDS, TaskDeclaration, Variant, app_of
 from timeball.cluster.state.schema.feature_levels import VERSIONED_DECLARATIONS
@@ -83,7 +87,7 @@ def _successor(call: ApiCall, drained: str) -> str | None:
 
 async def _restore(call: ApiCall, version: str, variants: list[Variant]) -> _Outcome:
     rule, app, results = Precedence(call, [version], force=True), app_of(version), []
-    for variant in sorted(variants, key=lambda one: KINDS.index(one.subject[0])):
+    for variant in sorted(variants, key=_place_in_handover):
         await call.services.time_slice.begin()
         (kind, name, _), current = variant.subject, in_effect(call.services.state, variant.subject)
         if current.fingerprint == variant.fingerprint or (
@@ -101,6 +105,12 @@ async def _restore(call: ApiCall, version: str, variants: list[Variant]) -> _Out
     return results, [f"{one.name} is not as {version} declares it: {one.detail}" for one in refused]
 
 
+def _place_in_handover(variant: Variant) -> tuple[int, bool]:
+    """A task moves back to its former queue before it is removed from the other."""
+    kind = variant.subject[0]
+    return KINDS.index(kind), kind == "task" and not variant.fingerprint
+
+
 async def _apply(rule: Precedence, app: str, variant: Variant) -> DeclarationResult | None:
     (kind, name, queue), content, decode = variant.subject, variant.content, msgspec.msgpack.decode
     if kind == "limit":  # none is removed, because jobs may still name it
@@ -116,8 +126,9 @@ async def _apply(rule: Precedence, app: str, variant: Variant) -> DeclarationRes
         new = (
             decode(content, type=TaskDeclaration) if content else TaskDeclaration(name, queue, app)
         )
-        known = rule.call.services.state.declarations.tasks.named(name).get(queue)
-        return (await apply_task_steps(rule, [plan_task_change(known, new)]))[0]
+        is_copy = new.lineage is not None and new.lineage.is_copy
+        known = predecessor(rule.call, new, is_copy)
+        return (await apply_task_steps(rule, [plan_task_change(rule.call, known, new, is_copy)]))[0]
     jobs = (decode(content, type=messages.DeclaredJob),) if content else ()
     reconciler = CodeReconciler(rule, messages.ScheduleDeclaration(jobs))
     await reconciler.find_submitted()

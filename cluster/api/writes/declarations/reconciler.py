@@ -107,7 +107,7 @@ class Reconciler:
             job = self._call.named_job(named.name)
             if job is None:
                 require_own_name(self._call, named.name, named.job.queue)
-            parsed = parse_put(self.parser, named.job, workflow, job)
+            parsed = parse_put(self.parser, named.name, named.job, workflow, job)
             checked, new = self.compare(job, parsed), parsed.job
         except TimeballError as error:
             checked = CheckedJob("refused", problem=error.problem())

@@ -2,10 +2,13 @@
 
 A declaration belongs to a queue and a name. That of an app's task moves with it to another queue.
 
-It needs only the role `work`, because it starts nothing.
+It needs only the role `work`, because it starts nothing. The schedules that were put for a task
+follow its declaration, within the queues of the key that has declared it.
 """
 
 from __future__ import annotations
+
+from collections.abc import Collection
 
 import msgspec
 from msgspec.structs import replace
@@ -16,11 +19,13 @@ from timeball.client.messages import DeclarationResult, DeclarationStatus
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.writes.declarations.precedence import Precedence, Wanted, precedence_for
+from timeball.cluster.api.writes.task_schedules.lookups import definition_in, lineage_of
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import REMOVED, TaskDeclaration
 from timeball.cluster.state.schema.operations import DeclareTask
 from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.task_schedules import MAX_FORMER_QUEUES, Lineage
 
 _Step = tuple[DeclarationResult, DeclareTask | None]
 _REFUSALS = {
@@ -42,10 +47,13 @@ async def reconcile_tasks(
         steps = []
         for index, declared in enumerate(body.tasks):
             await call.services.time_slice.begin()
-            steps.append(_plan(rule, declared, f"tasks[{index}].definition"))
+            steps.append(_plan(rule, body, declared, f"tasks[{index}].definition"))
         if body.prune:
             steps += _plan_prune(rule, body)
-        return await apply_task_steps(rule, steps)
+        results = await apply_task_steps(rule, steps)
+        if body.prune and body.former_queues and not rule.dry_run:
+            await _leave_former_queues(rule, body)
+        return results
 
 
 async def apply_task_steps(rule: Precedence, steps: list[_Step]) -> list[DeclarationResult]:
@@ -62,12 +70,16 @@ async def apply_task_steps(rule: Precedence, steps: list[_Step]) -> list[Declara
     return results
 
 
-def _plan(rule: Precedence, declared: messages.DeclaredTask, field: str) -> _Step:
+def _plan(
+    rule: Precedence, body: messages.TaskDeclarations, declared: messages.DeclaredTask, field: str
+) -> _Step:
     new = TaskDeclaration(declared.name, declared.queue, declared.app, declared.fingerprint)
-    known = _predecessor(rule.call, declared)
+    own_queues = body.own_queues or {}
+    is_copy = own_queues.get(new.name, new.queue) != new.queue
+    known = predecessor(rule.call, new, is_copy)
     if known is not None and (known.queue, known.fingerprint) == (new.queue, new.fingerprint):
         rule.confirm(_wanted(known))
-        return DeclarationResult(new.name, "unchanged"), None
+        return DeclarationResult(new.name, "unchanged"), _end_of_takeover(known, own_queues)
     if rejection := rule.rejection(_wanted(replace(new, queue=(known or new).queue)), new.name):
         return rejection, None
     if (definition := declared.definition) is not None:
@@ -79,22 +91,91 @@ def _plan(rule: Precedence, declared: messages.DeclaredTask, field: str) -> _Ste
         new = replace(new, definition=packed, sensitive=tuple(sorted(set(definition.sensitive))))
     elif not rule.preview:
         return DeclarationResult(new.name, "undeclared", detail="send its definition"), None
-    return plan_task_change(known, new)
+    return plan_task_change(rule.call, known, new, is_copy, own_queues)
 
 
-def plan_task_change(known: TaskDeclaration | None, new: TaskDeclaration) -> _Step:
-    """Plan to replace the declaration in effect. Without a fingerprint, `new` removes it."""
+def plan_task_change(
+    call: ApiCall,
+    known: TaskDeclaration | None,
+    new: TaskDeclaration,
+    is_copy: bool = False,
+    own_queues: Collection[str] = (),
+) -> _Step:
+    """Plan to replace the declaration in effect. Without a fingerprint, `new` removes it.
+
+    `own_queues` names all tasks of the program, if its client can find schedules that have moved.
+    """
+    if new.definition and call.services.state.level >= feature_levels.TASK_SCHEDULES:
+        new = replace(new, lineage=_lineage(call, known, new, is_copy, own_queues))
     if known is None:
         return DeclarationResult(new.name, "created"), DeclareTask(new, new.queue, REMOVED)
     status: DeclarationStatus = "changed" if new.fingerprint else "removed"
     return DeclarationResult(new.name, status), DeclareTask(new, known.queue, known.fingerprint)
 
 
-def _predecessor(call: ApiCall, declared: messages.DeclaredTask) -> TaskDeclaration | None:
-    """Return the declaration in effect: in the same queue, or else of the same app."""
-    by_queue = call.services.state.declarations.tasks.named(declared.name)
-    of_app = (one for one in by_queue.values() if one.app and one.app == declared.app)
-    return by_queue.get(declared.queue) or next((x for x in of_app if call.may_use(x.queue)), None)
+def _lineage(
+    call: ApiCall,
+    known: TaskDeclaration | None,
+    new: TaskDeclaration,
+    is_copy: bool,
+    tasks: Collection[str],
+) -> Lineage:
+    """The first change by a newer client sets the baseline: older ones have used what it ends."""
+    scope = () if call.scope is None else call.scope.stored
+    if known is None:
+        return Lineage(scope, is_copy)
+    before = lineage_of(known)
+    baseline = before.baseline or ((known.queue, known.definition) if tasks else None)
+    renamed_to = definition_in(known.definition).alias_of or before.takes_over
+    is_rollback = renamed_to not in tasks and not definition_in(new.definition).alias_of
+    queues = _former_queues(new, known.queue, *before.former_queues)
+    return Lineage(scope, is_copy, queues, baseline, renamed_to if is_rollback else "")
+
+
+def _end_of_takeover(known: TaskDeclaration, tasks: Collection[str]) -> DeclareTask | None:
+    """The name that a rollback has ended may come back as a task of its own."""
+    if known.lineage is None or known.lineage.takes_over not in tasks:
+        return None
+    new = replace(known, lineage=replace(known.lineage, takes_over=""))
+    return DeclareTask(new, known.queue, known.fingerprint)
+
+
+def _former_queues(task: TaskDeclaration, *queues: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(x for x in queues if x != task.queue))[:MAX_FORMER_QUEUES]
+
+
+async def _leave_former_queues(rule: Precedence, body: messages.TaskDeclarations) -> None:
+    """Make each task the successor of its namesakes in the queues that the program has left.
+
+    That is not known of a task without an app, or of one whose worker's key lacks the old queue.
+    """
+    call, tasks = rule.call, rule.call.services.state.declarations.tasks
+    call.services.require_level(feature_levels.TASK_SCHEDULES, "moving a task's schedules")
+    used = {(one.name, one.queue) for one in body.tasks}
+    for name, queue in (body.own_queues or {}).items():
+        for former in body.former_queues or ():
+            old, new = tasks.named(name).get(former), tasks.named(name).get(queue)
+            if not (old and new) or (name, former) in used or (name, queue) not in used:
+                continue
+            if old.app in ("", new.app) and call.may_use(former):
+                lineage = _lineage(call, old, new, False, body.own_queues or ())
+                queues = _former_queues(new, *lineage.former_queues, *lineage_of(new).former_queues)
+                heir = replace(new, lineage=replace(lineage, former_queues=queues))
+                await call.propose(DeclareTask(heir, queue, new.fingerprint))
+                removal = TaskDeclaration(name, former, old.app)
+                await call.propose(DeclareTask(removal, former, old.fingerprint))
+
+
+def predecessor(call: ApiCall, new: TaskDeclaration, is_copy: bool) -> TaskDeclaration | None:
+    """Return the declaration in effect: in the same queue, or else of the same app.
+
+    A copy of a task in another queue stands beside the task's own declaration.
+    """
+    by_queue = call.services.state.declarations.tasks.named(new.name)
+    if new.queue in by_queue or is_copy:
+        return by_queue.get(new.queue)
+    of_app = (x for x in by_queue.values() if x.app and x.app == new.app and call.may_use(x.queue))
+    return next((one for one in of_app if not lineage_of(one).is_copy), None)
 
 
 def _plan_prune(rule: Precedence, body: messages.TaskDeclarations) -> list[_Step]:
@@ -107,10 +188,17 @@ def _plan_prune(rule: Precedence, body: messages.TaskDeclarations) -> list[_Step
         removal = TaskDeclaration(known.name, known.queue, known.app)
         if known.app or (known.queue in queues and not rule.is_held(_wanted(known).subject)):
             rejection = rule.rejection(_wanted(removal), known.name)
-            steps.append((rejection, None) if rejection else plan_task_change(known, removal))
+            change = plan_task_change(rule.call, known, removal)
+            steps.append((rejection, None) if rejection else change)
     return steps
 
 
 def _wanted(task: TaskDeclaration) -> Wanted:
     subject = ("task", task.name, task.queue)
-    return Wanted(subject, task.app, task.fingerprint, lambda: replace(task, superseded=()))
+    return Wanted(subject, task.app, task.fingerprint, lambda: _recorded(task))
+
+
+def _recorded(task: TaskDeclaration) -> tuple[object, ...]:
+    """Return a declaration without what depends on those before it."""
+    lineage = Lineage(is_copy=True) if lineage_of(task).is_copy else None
+    return replace(task, superseded=(), lineage=lineage).stored()

@@ -56,6 +56,7 @@ MIXED_QUEUES = ("mixed-1", "mixed-2")
 REACTIONS = "mixed-reactions"
 STORED = "stored"
 DEPLOYED = "deployed"
+FOLLOWED_QUEUES = ("followed-1", "followed-2")
 AUDITED = "audited"
 LIMITED = "limited"
 NOTIFIED = "notifications"
@@ -69,6 +70,7 @@ SEPARATE = (
     DURABLE,
     STORED,
     DEPLOYED,
+    *FOLLOWED_QUEUES,
     AUDITED,
     LIMITED,
     NOTIFIED,

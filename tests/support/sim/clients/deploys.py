@@ -20,6 +20,7 @@ import msgspec
 from support.sim.clients.base import DEPLOYED, Environment
 from support.sim.clients.real_client import real_client, urls_of
 from support.sim.clients.task_programs import SUSPENDING_MS
+from support.sim.clients.task_schedules import ScheduleUsers
 from support.sim.clients.tasks import WorkerHost
 from support.sim.loop import Process
 from support.sim.node import Place
@@ -97,7 +98,7 @@ class DeployWorkload:
 
     def __init__(self, around: Environment, seed: int, places: Iterable[Place]) -> None:
         self.around, self.world, self.checker = around, None, self
-        self.counts = around.history.counts
+        self.counts, self._seed = around.history.counts, seed
         self.rng = random.Random(f"{seed}/deploys")
         self.ended = asyncio.Event()
         self.urls = urls_of(places)
@@ -130,12 +131,13 @@ class DeployWorkload:
         self._misfits: set[int] = set()
         """The jobs that were leased to a version that does not understand them."""
 
-    def start(self) -> list[DeployWorkload | WorkerHost]:
+    def start(self) -> list[DeployWorkload | ScheduleUsers | WorkerHost]:
         """Return the clients that must end before the final checks."""
         self._process = Process(self.around.loop, self.name)
         self._client = real_client(self.around, self.urls, self.name, self._process, self.rng)
         self._process.start(self._run())
-        return [self, *(_Host(self, f"deploy-worker{n}") for n in range(2))]
+        users = ScheduleUsers(self.around, self._seed, self.urls)
+        return [self, users, *(_Host(self, f"deploy-worker{n}") for n in range(2))]
 
     # --- checks ----------------------------------------------------------------------------------
 
@@ -188,6 +190,11 @@ class DeployWorkload:
         old, new, order = f"deployed@{former}", f"deployed@{version}", self._order
         return old in self._was_draining or (new in order and old not in order[: order.index(new)])
 
+    def _is_of_latest_version(self, task: TaskDeclaration) -> bool:
+        """A version that was resumed before it had a worker has the declaration of that time."""
+        subject, known = ("task", task.name, task.queue), self._state.declarations.versions
+        return bool({*self._order[:1]} & {*known.declaring("deployed", subject, task.fingerprint)})
+
     def _follow_declaration(self, new: TaskDeclaration | None) -> None:
         old, now_s = self._declared, self.around.loop.time()
         if old is not None and new is None:
@@ -205,6 +212,7 @@ class DeployWorkload:
             and new.fingerprint in old.superseded
             and is_held
             and not self._yields(*self._declarers[-2:])
+            and not self._is_of_latest_version(new)
         ):
             self.around.violated("declared_task_undone: an older worker has undone a declaration")
         self._declared, self._declared_s = new, now_s

@@ -4,11 +4,13 @@ from contextlib import closing
 
 import pytest
 
-from timeball.client import Every, NotFound
+from timeball.client import App, Every, InvalidRequest, NotFound
 from timeball.client.api.sync_client import run_sync
+from timeball.client.cli.declarations import Deploy
 from timeball.client.outbox import adapters
 from timeball.client.outbox.schedule_changes import send_earlier_changes
 from timeball.client.tasks import schedules
+from timeball.client.worker.hosting.discovery import Discovered
 
 HOURLY = Every(3_600_000)
 
@@ -108,3 +110,36 @@ def test_unchecked_row_leaves_the_schedule_of_another_task_alone(shop, number):
     change(shop, number, checked=False, task=other)
     shop.outbox.relay()
     assert (argument(shop), shop.states()) == (0, ["refused"])
+
+
+@pytest.mark.parametrize("checked", [True, False])
+@pytest.mark.parametrize("number", [1, None])
+def test_rows_of_old_and_new_code_reach_a_schedule_that_a_deploy_has_moved(shop, number, checked):
+    def deploy(task):
+        run_sync(Deploy(Discovered([task]))._send_tasks(shop.client.stepped))
+
+    moved = App(shop.app.name).task(name=shop.send.name, queue="bills")(shop.send.function)
+    deploy(shop.send)
+    shop.send.put_schedule("ann", HOURLY, 0)
+    change(shop, 2, checked=checked)
+    change(shop, number, checked=checked, task=moved)
+    deploy(moved)
+    while moved.get_schedule("ann").queue != "bills":
+        pass
+    shop.outbox.relay()
+    assert (argument(shop), set(shop.states())) == (number, {"done"})
+    assert len(moved.list_schedules()) == (number is not None)
+
+
+def test_unchecked_row_reaches_a_cluster_that_does_not_know_its_task(shop, monkeypatch):
+    send = shop.client.send_outbox_rows
+
+    def send_to_older_cluster(rows, **options):
+        if any(b"of_task" in bytes(row["schedule"]) for row in rows):
+            raise InvalidRequest.at("rows[0].schedule.of_task", "unknown field")
+        return send(rows, **options)
+
+    monkeypatch.setattr(shop.client, "send_outbox_rows", send_to_older_cluster)
+    change(shop, 1, checked=False)
+    shop.sender().send()
+    assert argument(shop) == 1

@@ -1,0 +1,56 @@
+"""Decides whether the schedules that were put for a task go with it to its new queue."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from timeball.client.api.client import Client
+from timeball.client.deploy_check.new_code import NewCode
+from timeball.client.deploy_check.report import Verdict
+from timeball.client.errors import Conflict
+from timeball.client.messages import OfTask
+from timeball.client.tasks import Task
+from timeball.client.tasks.schedule_lookups import views_of
+
+KEEPS_ITS_KEY = Verdict(
+    "error",
+    "these runs may hold their concurrency key, and their schedules move only after they have "
+    "ended; keep a worker for the old queue until then",
+)
+
+
+class MovingSchedules:
+    """Asks the cluster once for each task that has left a queue."""
+
+    def __init__(self, client: Client, code: NewCode) -> None:
+        self._client, self._code = client, code
+        self._follows: dict[tuple[str, str], dict[str, bool]] = {}
+        self.moving: set[str] = set()
+        """The ids of the jobs that were found to move."""
+
+    async def judge(
+        self, queue: str, name: str, job_id: str, otherwise: Verdict
+    ) -> tuple[Task[..., Any] | None, Verdict | None]:
+        """Return the task that will run a recurring job whose queue lacks it, or else a verdict."""
+        if (task := self._code.task_named(name)) is None:
+            return None, otherwise
+        app = "" if task.app is None else task.app.name
+        if (queue, name) not in self._follows:
+            self._follows[queue, name] = found = dict[str, bool]()
+            with suppress(Conflict):  # an older cluster
+                async for view in views_of(self._client, OfTask(name, queue, app=app)):
+                    found[view.job_id] = view.follows_queue
+        if (follows := self._follows[queue, name].get(job_id)) is None:
+            return None, otherwise
+        if follows and app and self._code.declared_app(queue, name) in (app, None):
+            self.moving.add(job_id)
+            return task, None
+        remedy = (
+            f"deploy with `timeball deploy apply MODULE --prune --queue {queue}`, which moves them"
+            if follows
+            else f"keep a worker for them, or delete them with_options(queue={queue!r}) and put "
+            "them again"
+        )
+        detail = f"the new code has this task only in queue {task.queue!r}, and its schedules stay"
+        return None, Verdict("error", f"{detail}; {remedy}")

@@ -1,0 +1,72 @@
+"""Messages about the schedules that are put for a task, such as one for each of its users."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from timeball.client.messages.base import MAX_BATCH, Answer, NamedQueue, Request
+from timeball.client.messages.options import MAX_TAG
+from timeball.client.messages.schedules import Timetable
+
+
+class OfTask(Request, frozen=True, omit_defaults=True):
+    """A task as the caller's code has it, and the `name` of one of its schedules.
+
+    `queue` is the queue that the caller would put the schedule in, and `task_queue` that of the
+    task itself, if it differs. `given` names the options that the caller states for this schedule.
+    All others follow the task's declaration.
+    """
+
+    task: Annotated[str, Meta(min_length=1)]
+    queue: NamedQueue = "default"
+    name: str = ""
+    app: Annotated[str, Meta(max_length=MAX_TAG)] = ""
+    aliases: Annotated[tuple[str, ...], Meta(max_length=MAX_BATCH)] = ()
+    task_queue: NamedQueue | None = None
+    given: Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=32)] = ()
+
+
+class TaskScheduleQuery(Request, frozen=True, omit_defaults=True):
+    """A request for a task's schedules of one name, or without a name for a page of all."""
+
+    of_task: OfTask
+    cursor: Annotated[str, Meta(max_length=64)] = ""
+
+
+class TaskScheduleView(Answer, frozen=True):
+    """One schedule of a task. Its payload has "***" for each sensitive argument."""
+
+    name: str
+    job_id: str
+    queue: str
+    schedule: Timetable
+    payload: Any
+    paused: bool
+    next_at: str | None
+    follows_queue: bool = False
+    """Whether it moves with its task to another queue."""
+
+
+class SchedulePlace(Answer, frozen=True):
+    """The name under which a schedule is put or deleted, and the job that has it now, if any."""
+
+    job_name: str
+    job_id: str = ""
+    version: int = 0
+    owner: str = ""
+    is_taken: bool = False
+    """Whether that job is not a schedule of the task."""
+
+
+class TaskSchedules(Answer, frozen=True):
+    """The schedules that were found. `cursor` selects the next page; null on the last."""
+
+    schedules: list[TaskScheduleView]
+    cursor: str | None
+    applied_index: int
+    place: SchedulePlace = SchedulePlace("")
+    """Of the name, if one was given. If it has no job, `schedules` are its namesakes."""
+    follows_tasks: bool = False
+    """Whether a put may have `of_task`."""

@@ -1,0 +1,102 @@
+"""The handle of a schedule that was put for a task: what it is, and how to pause or run it."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import cached_property
+from typing import Any
+
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import run_sync
+from timeball.client.definitions.sensitive import names_in
+from timeball.client.messages import JobTriggered, MissedInPause, TaskScheduleView, Timetable
+from timeball.client.tasks.envelope import envelope_of
+
+
+class _Schedule:
+    """What both kinds of handle know. `is_masked` says that the view has no sensitive value."""
+
+    def __init__(self, client: Client, task: Any, view: TaskScheduleView, is_masked: bool) -> None:
+        self._client, self._task, self._payload = client, task, view.payload
+        self._is_masked = is_masked
+        self.name: str = view.name
+        self.job_id: str = view.job_id
+        self.queue: str = view.queue
+        self.schedule: Timetable = view.schedule
+        self.paused: bool = view.paused
+        self.next_at: datetime | None = _time_of(view.next_at)
+
+    def __repr__(self) -> str:
+        state = "paused" if self.paused else f"next at {self.next_at}"
+        return f"<schedule {self.name!r} of task {self._task.name!r}, {state}>"
+
+    @cached_property
+    def args(self) -> dict[str, Any]:
+        """The arguments that the put gave, by name, as the task receives them.
+
+        In a list, each sensitive one is "***". Raises `InvalidArguments` if they no longer fit.
+        """
+        call = envelope_of(self._payload)
+        masked = frozenset(names_in(self._payload) if self._is_masked else ()) & call.args.keys()
+        decoded: dict[str, Any] = self._task._parameters.decode(
+            {name: value for name, value in call.args.items() if name not in masked},
+            [hint for hint in call.types if hint[1] not in masked],
+            frozenset(masked),
+        )
+        return {name: decoded.get(name, value) for name, value in call.args.items()}
+
+    async def _pause(self, reason: str) -> None:
+        await self._client.pause_job(self.job_id, reason=reason)
+        self.paused, self.next_at = True, None
+
+    async def _resume(self, missed: MissedInPause) -> None:
+        changed = await self._client.resume_job(self.job_id, missed=missed)
+        self.paused, self.next_at = False, _time_of(next(iter(changed.next_fires), None))
+
+
+class SyncTaskSchedule(_Schedule):
+    """A schedule of `put_schedule`, as `get_schedule` or `list_schedules` has read it.
+
+    Its methods take effect at once, also inside a database transaction. They raise `Conflict` or
+    `NotFound` if the schedule has been deleted or has ended meanwhile.
+
+    Attributes:
+        name: The name that the put gave.
+        next_at: The time of the next run in UTC, without jitter; None while it is paused.
+        paused: Whether it is paused.
+        schedule: Its `Cron`, `Every` or `Union`.
+        queue: The queue of its runs.
+        job_id: The id of its recurring job.
+    """
+
+    def pause(self, reason: str = "") -> None:
+        """Start no further runs until `resume`. A run that is due or running continues."""
+        run_sync(self._pause(reason))
+
+    def resume(self, missed: MissedInPause = "skip") -> None:
+        """End a pause. With "catch_up", the schedule treats the pause like an outage."""
+        run_sync(self._resume(missed))
+
+    def trigger(self) -> JobTriggered:
+        """Run it once now, even if it is paused. The status is "skipped" if `overlap` forbids."""
+        return run_sync(self._client.trigger_job(self.job_id))
+
+
+class TaskSchedule(_Schedule):
+    """Like `SyncTaskSchedule`, from `aget_schedule` or `alist_schedules`. Await its methods."""
+
+    async def pause(self, reason: str = "") -> None:
+        """Start no further runs until `resume`. A run that is due or running continues."""
+        await self._pause(reason)
+
+    async def resume(self, missed: MissedInPause = "skip") -> None:
+        """End a pause. With "catch_up", the schedule treats the pause like an outage."""
+        await self._resume(missed)
+
+    async def trigger(self) -> JobTriggered:
+        """Run it once now, even if it is paused. The status is "skipped" if `overlap` forbids."""
+        return await self._client.trigger_job(self.job_id)
+
+
+def _time_of(text: str | None) -> datetime | None:
+    return None if text is None else datetime.fromisoformat(text)

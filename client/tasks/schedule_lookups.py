@@ -1,0 +1,130 @@
+"""Finds the schedules that were put for a task, wherever deploys have moved them since."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any, TypeVar, cast
+
+from msgspec.structs import replace
+
+from timeball.client.api.client import Client
+from timeball.client.compatibility.older_servers import lacks_route
+from timeball.client.definitions.job_names import schedule_job_name, task_owner
+from timeball.client.definitions.sensitive import names_in
+from timeball.client.definitions.times import normalized
+from timeball.client.errors import Conflict, TimeballError
+from timeball.client.messages import (
+    CheckedJob,
+    Every,
+    JobPut,
+    NamedJob,
+    OfTask,
+    SchedulePlace,
+    TaskSchedules,
+    TaskScheduleView,
+    Timetable,
+)
+from timeball.client.store.references import places_in
+from timeball.client.tasks.declared_job import DECLARABLE
+from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedule
+
+H = TypeVar("H", TaskSchedule, SyncTaskSchedule)
+
+_DAILY = Every(86_400_000)
+
+
+def checked_name(task: Any, name: str) -> str:
+    """Return the name of a schedule. Raises TypeError."""
+    if not isinstance(name, str) or not name:
+        raise TypeError(f"{task.name}: expected the schedule's name as a string, got {name!r}")
+    return name
+
+
+def of_task(task: Any, name: str = "") -> OfTask:
+    """Describe a task, or a copy from `with_options`, to the cluster."""
+    own_queue = task.declared_options.get("queue", "default")
+    return OfTask(
+        task.name,
+        task.queue,
+        name,
+        "" if task.app is None else task.app.name,
+        task.aliases,
+        None if own_queue == task.queue else own_queue,
+        tuple(sorted(task._given_options & DECLARABLE)),
+    )
+
+
+async def find(client: Client, described: OfTask, timeout_ms: int | None = None) -> TaskSchedules:
+    """Return the place of a name, for a change. It needs only the role `submit`."""
+    try:
+        return await client.find_schedules(described, consistency="strong", timeout_ms=timeout_ms)
+    except TimeballError as error:
+        if not lacks_route(error):
+            raise
+    job_name = schedule_job_name(described.queue, described.name)
+    found = await probe(client, job_name, described.queue, _DAILY, timeout_ms)
+    owners = map(task_owner, (described.task, *described.aliases))
+    is_taken = bool(found.job_id) and found.owner not in owners
+    place = SchedulePlace(job_name, found.job_id, found.version, found.owner, is_taken)
+    return TaskSchedules([], None, 0, place)
+
+
+async def probe(
+    client: Client, job_name: str, queue: str, schedule: Timetable, timeout_ms: int | None
+) -> CheckedJob:
+    """Return what a put of nothing but this schedule would do."""
+    job = NamedJob(job_name, JobPut(queue=queue, schedule=normalized(schedule)))
+    return (await client.check_schedules([job], timeout_ms=timeout_ms))[0]
+
+
+async def get(kind: type[H], client: Client, task: Any, name: str) -> H | None:
+    """A caller who names no queue also gets the schedule that was put in one, if it is unique."""
+    described = of_task(task, checked_name(task, name))
+    found = await find(client, described)
+    job_id = "" if found.place.is_taken else found.place.job_id
+    if not job_id and len(found.schedules) == 1 and "queue" not in described.given:
+        job_id = found.schedules[0].job_id
+    if not job_id:
+        return None
+    if found.schedules and not names_in(found.schedules[0].payload):
+        view = replace(found.schedules[0], name=name)
+    else:  # only this request reveals sensitive arguments, and an older server has no other
+        job = await client.job(job_id, consistency="strong")
+        assert job.timetable is not None
+        paused, next_at = job.timetable.paused is not None, next(iter(job.next_fires), None)
+        timetable = cast("Timetable", job.schedule)
+        view = TaskScheduleView(name, job_id, job.queue, timetable, job.payload, paused, next_at)
+    return kind(client, task, await _loaded(client, view), is_masked=False)
+
+
+async def list_all(kind: type[H], client: Client, task: Any) -> list[H]:
+    """A caller who names a queue gets only the schedules in it."""
+    described = of_task(task)
+    handles = [
+        kind(client, task, await _loaded(client, view), is_masked=True)
+        async for view in views_of(client, described)
+        if view.queue == task.queue or "queue" not in described.given
+    ]
+    return sorted(handles, key=lambda each: each.name)
+
+
+async def views_of(client: Client, described: OfTask) -> AsyncIterator[TaskScheduleView]:
+    """Iterate over all schedules of a task. Raises `Conflict` if the cluster is too old."""
+    cursor: str | None = ""
+    while cursor is not None:
+        try:
+            page = await client.find_schedules(described, cursor=cursor, consistency="strong")
+        except TimeballError as error:
+            if lacks_route(error):
+                detail = "this cluster is too old to list a task's schedules: upgrade it"
+                raise Conflict(detail) from error
+            raise
+        cursor = page.cursor
+        for view in page.schedules:
+            yield view
+
+
+async def _loaded(client: Client, view: TaskScheduleView) -> TaskScheduleView:
+    if any(places_in(view.payload)):
+        return replace(view, payload=await client._load_payload(view.payload))
+    return view

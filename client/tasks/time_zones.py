@@ -1,0 +1,87 @@
+"""Gives the cron rules that name no time zone that of their task's app."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime, tzinfo
+from typing import Any, TypeVar, cast
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
+
+from msgspec.structs import replace
+
+from timeball.client.definitions.times import normalized
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import Cron, CronRule, Recurring, Union
+from timeball.client.messages.schedules import UNSTATED_ZONE
+from timeball.client.messages.validation import suggestion
+from timeball.client.runtime import django_project
+from timeball.client.runtime.mistakes import warn_of_mistake
+
+S = TypeVar("S")
+
+_reported_zones: set[str] = set()
+"""The values of Django's `TIME_ZONE` of which this process has warned."""
+
+
+def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
+    """Return the IANA name of an app's zone. Raises ValueError."""
+    if zone is None:
+        return None
+    try:
+        name = normalized(CronRule("* * * * *", zone)).time_zone
+        ZoneInfo(name)
+    except (InvalidRequest, OSError, TypeError, ValueError, ZoneInfoNotFoundError):
+        known = available_timezones()
+        if isinstance(zone, str) and not known:  # this host has no zone data, but the nodes do
+            return zone
+        hint = suggestion(zone, known) if isinstance(zone, str) else ""
+        raise ValueError(
+            f"app {app!r}: time_zone takes a name such as 'Europe/Berlin', got {zone!r}{hint}"
+        ) from None
+    return name
+
+
+def in_zone_of(app: Any, schedule: S, task: str) -> S:
+    """Return a schedule as an app's task has it. Any other value is returned as it is."""
+    rules: list[Any] = list(schedule.schedules) if isinstance(schedule, Union) else [schedule]
+    unstated = [x for x in rules if isinstance(x, Cron | CronRule) and x.time_zone is UNSTATED_ZONE]
+    if not unstated:
+        return schedule
+    if app is None or app.time_zone is None:
+        has_exclusions = isinstance(schedule, Recurring) and bool(schedule.exclude)
+        if has_exclusions or any(_depends_on_zone(rule.expression) for rule in unstated):
+            _warn_of_django_zone(task, has_app=app is not None)
+        return schedule
+    rules = [
+        replace(rule, time_zone=app.time_zone) if any(rule is x for x in unstated) else rule
+        for rule in rules
+    ]
+    return cast(
+        "S", replace(schedule, schedules=rules) if isinstance(schedule, Union) else rules[0]
+    )
+
+
+def _depends_on_zone(expression: object) -> bool:
+    """One that runs in every hour of every day does not."""
+    fields = str(expression).lower().split()
+    return fields != ["@hourly"] and not {"*", "?", "*/1"}.issuperset(fields[-4:])
+
+
+def _warn_of_django_zone(task: str, *, has_app: bool) -> None:
+    zone = django_project.time_zone()
+    if zone is None or zone in _reported_zones or not _differs_from_utc(zone):
+        return
+    _reported_zones.add(zone)
+    remedy = (
+        "App(..., time_zone=settings.TIME_ZONE)" if has_app else "Cron(..., settings.TIME_ZONE)"
+    )
+    warn_of_mistake(
+        f"task {task!r}: a cron schedule without a time zone runs in UTC, and not in Django's "
+        f"TIME_ZONE, {zone!r}; write {remedy}, or 'UTC' in its place to keep the times"
+    )
+
+
+def _differs_from_utc(zone: str) -> bool:
+    with suppress(OSError, ValueError, ZoneInfoNotFoundError):
+        return any(datetime(2026, x, 1, tzinfo=ZoneInfo(zone)).utcoffset() for x in (1, 7))
+    return False

@@ -1,0 +1,97 @@
+"""The endpoint that finds the schedules that were put for a task."""
+
+from __future__ import annotations
+
+from timeball.client import messages
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.views.jobs import job_size, marked_call, masked_call
+from timeball.cluster.api.views.schedules import render_exact, render_fires, render_timetable
+from timeball.cluster.api.writes.task_schedules.lookups import (
+    CallersTask,
+    follows_queue,
+    name_given,
+    require_reachable,
+)
+from timeball.cluster.state.indexes.listings import listing_key
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.queries import MAX_SCANNED
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.wire.query import MAX_PAGE_BYTES
+
+endpoints = Endpoints("timetables")
+
+_SCANNED_AT_ONCE = 50
+
+
+@endpoints.post(
+    "/v1/schedules/find",
+    summary="Find the schedules that were put for a task",
+    permission=permissions.READ_OR_SUBMIT,
+    kind="read",
+    body=messages.TaskScheduleQuery,
+    replies={200: Reply(messages.TaskSchedules, "Those of one name, or one page of all.")},
+)
+async def find_task_schedules(call: ApiCall) -> messages.TaskSchedules:
+    body: messages.TaskScheduleQuery = call.body()
+    call.require_access(body.of_task.queue, "of_task.")
+    await call.wait_until_fresh()
+    services, task = call.services, CallersTask(call, body.of_task)
+    index, follows = services.applied_index, services.state.level >= feature_levels.TASK_SCHEDULES
+    if not body.of_task.name:
+        views, cursor = await _page(call, task, body.cursor)
+        return messages.TaskSchedules(views, cursor, index, follows_tasks=follows)
+    place, job = _place(call, task)
+    jobs = [job] if job is not None else list(filter(call.may_see, task.namesakes()))
+    views = [_view(call, each) for each in jobs]
+    return messages.TaskSchedules(views, None, index, place, follows)
+
+
+def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Job | None]:
+    """Return the place of the caller's name, and its job if that is the task's."""
+    name = task.job_name()
+    if (job := call.named_job(name)) is None:
+        if (hidden := call.services.state.named(name)) is not None and task.owns(hidden):
+            require_reachable(call, hidden)
+        return messages.SchedulePlace(name), None
+    owner, is_own = messages.owner_of(job.options.tags), task.owns(job)
+    place = messages.SchedulePlace(name, str(job.id), job.version, owner, not is_own)
+    return place, job if is_own else None
+
+
+async def _page(
+    call: ApiCall, task: CallersTask, after: str
+) -> tuple[list[messages.TaskScheduleView], str | None]:
+    """The state may change whenever this yields, so the scan then resumes from its key."""
+    views: list[messages.TaskScheduleView] = []
+    scanned = size = 0
+    while jobs := call.services.state.recurring.after(after, _SCANNED_AT_ONCE):
+        for job in jobs:
+            after, scanned = listing_key(job), scanned + 1
+            if not call.may_see(job):
+                continue
+            if task.owns(job):
+                views.append(_view(call, job))
+                size += job_size(job)
+            # A cursor is a name, so a page may end only at a job that the caller can see.
+            if len(views) == messages.MAX_BATCH or size > MAX_PAGE_BYTES or scanned >= MAX_SCANNED:
+                return views, after
+        await call.services.time_slice.begin()
+    return views, None
+
+
+def _view(call: ApiCall, job: Job) -> messages.TaskScheduleView:
+    assert job.recurrence is not None
+    timetable = job.recurrence.timetable
+    return messages.TaskScheduleView(
+        name=name_given(job),
+        job_id=str(job.id),
+        queue=job.queue,
+        schedule=render_exact(timetable) or render_timetable(timetable),
+        payload=render_value(masked_call(marked_call(call, job)), call.request.response_format),
+        paused=bool(job.recurrence.paused_ms),
+        next_at=next(iter(render_fires(job, call.services.now_ms(), 1)), None),
+        follows_queue=follows_queue(call.services.state, job),
+    )

@@ -1,0 +1,1 @@
+"""The schedules of `put_schedule`, which follow their task through deploys (decision 0053)."""

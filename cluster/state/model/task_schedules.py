@@ -1,0 +1,107 @@
+"""The schedules that were put for a task: which jobs they are, and which options are their own."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import asdict, replace
+
+from timeball.cluster.state.model.records import ExecutionState, Job
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.definitions import NewJob, Options
+from timeball.cluster.state.schema.operations import Change
+from timeball.cluster.state.schema.task_schedules import OWNER_PREFIX
+
+_NOT_SETTINGS = ("task", "app", "put", "workflow", "debounce", "expires_ms")
+"""The fields of `Options` that a schedule does not take from its task's options."""
+
+
+def has_task_owner(options: Options) -> bool:
+    """Return whether a named job with these options is a task's schedule."""
+    is_tagged = any(tag.startswith(OWNER_PREFIX) for tag in options.tags)
+    return is_tagged and bool(options.task) and options.workflow is None
+
+
+def home_of(job: Job) -> str:
+    """Return the queue with which the name of a task's schedule begins; "" for any other job."""
+    recurrence, put = job.recurrence, job.options.put
+    if recurrence is None or not recurrence.name or not has_task_owner(job.options):
+        return ""
+    return job.queue if put is None else put.home
+
+
+def settings_of(job: Job | NewJob) -> dict[str, Any]:
+    """Return all that can follow a task, by the names in the API. The tags lack the owner."""
+    options = job.options or NO_OPTIONS
+    return {
+        **{name: value for name, value in asdict(options).items() if name not in _NOT_SETTINGS},
+        "tags": tuple(tag for tag in options.tags if not tag.startswith(OWNER_PREFIX)),
+        "queue": job.queue,
+        "priority": job.priority,
+        "partition_key": job.partition_key,
+        "retry": job.retry or DEFAULT_POLICY,
+        "timeout_ms": job.timeout_ms,
+    }
+
+
+def differences(one: dict[str, Any], other: dict[str, Any]) -> set[str]:
+    """Return the names of the settings that differ."""
+    return {name for name, value in one.items() if other[name] != value}
+
+
+def with_given(options: Options, names: set[str]) -> Options:
+    """Return the options of a task's schedule in which these settings no longer follow the task."""
+    if (put := options.put) is None or names.issubset(put.given):
+        return options
+    return replace(options, put=replace(put, given=tuple(sorted(names.union(put.given)))))
+
+
+def after_edit(job: Job, change: Change, options: Options) -> Options:
+    """Make what a partial change edits the schedule's own. Limits follow its payload instead."""
+    before = settings_of(job)
+    after = settings_of(NewJob(job.queue, b"", options=options))
+    after |= {name: before[name] for name in ("partition_key", "limits", "batch")}
+    after["retry"] = change.retry or job.retry
+    after["priority"] = job.priority if change.priority < 0 else change.priority
+    after["timeout_ms"] = job.timeout_ms if change.timeout_ms < 0 else change.timeout_ms
+    return with_given(options, differences(after, before))
+
+
+def in_place_of(job: Job, new: NewJob) -> NewJob:
+    """Give a put the queue and the keys of the job that it replaces, unless it states them.
+
+    Only `FollowTasks` changes those, and it may have done so since the put was parsed.
+    """
+    options = new.options
+    if options is None or (put := options.put) is None:
+        return new
+    if "concurrency_key" not in put.given:
+        options = replace(options, concurrency_key=job.options.concurrency_key)
+    return replace(
+        new,
+        queue=new.queue if "queue" in put.given else job.queue,
+        partition_key=new.partition_key if "partition_key" in put.given else job.partition_key,
+        options=options,
+    )
+
+
+def changes_place(job: Job, queue: str, partition_key: str, options: Options) -> bool:
+    """Return whether a job would get another queue, partition key or concurrency key."""
+    place = job.queue, job.partition_key, job.options.concurrency_key
+    return place != (queue, partition_key, options.concurrency_key)
+
+
+def must_wait(job: Job, queue: str, partition_key: str, options: Options) -> bool:
+    """Return whether a run that has begun keeps a schedule from taking this queue and options.
+
+    A lease or a held key counts against its queue and key. The workers of a pinned run's version
+    may lack the new queue, name or tags.
+    """
+    assert job.recurrence is not None
+    moves = changes_place(job, queue, partition_key, options)
+    reroutes = moves or (options.task, options.requires) != (job.options.task, job.options.requires)
+    for run in job.recurrence.live.values() if reroutes else ():
+        holds_key = run.table is not None and run.table.holds_key
+        if run.version or (moves and (holds_key or run.state is not ExecutionState.SCHEDULED)):
+            return True
+    return False

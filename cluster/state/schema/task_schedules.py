@@ -1,0 +1,51 @@
+"""What is stored so that the schedules of `put_schedule` follow their task (decision 0053)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
+
+OWNER_PREFIX: Final = "managed-by:task:"
+"""A named recurring job with a tag that starts like this is a *task's schedule*."""
+MAX_NAME_CHARS: Final = 255
+MAX_FORMER_QUEUES: Final = 32
+
+
+class TaskPut(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a put has said about a task's schedule. A client before this record says none of it."""
+
+    home: str
+    """The queue with which the job's name begins. The job may have left it."""
+    given: tuple[str, ...] = ()
+    """The options that do not follow the task, by their names in the API, sorted."""
+    declared_in: str = ""
+    """The queue of the task's declaration; "" if the put's API key may use any."""
+    name: str = ""
+    """The name that the put gave, unless the job's name shows it."""
+
+    def is_valid(self) -> bool:
+        """Check the limits."""
+        texts = (self.home, self.declared_in, *self.given)
+        return (
+            bool(self.home)
+            and max(len(self.given), *map(len, texts)) <= MAX_QUEUE_CHARS
+            and len(self.name) <= MAX_NAME_CHARS
+        )
+
+
+class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a task's declaration knows of its origin, and of the declarations before it."""
+
+    scope: tuple[str, ...] = ()
+    """Of the API key that has declared it. No schedule is changed beyond it."""
+    is_copy: bool = False
+    """Whether its queue is not that of the task's decorator. No schedule follows a copy."""
+    former_queues: tuple[str, ...] = ()
+    """The queues that the task has left, latest first."""
+    baseline: tuple[str, bytes] | None = None
+    """The queue and the definition with which schedules without a `TaskPut` were put."""
+    takes_over: str = ""
+    """The name that the task had until a rollback."""
