@@ -47,8 +47,9 @@ class SqlAlchemyWrites:
     """
 
     def __init__(self, *, is_alone: bool) -> None:
-        self._unsent = {each: _unsent(each) for each in _open_sessions()} if is_alone else {}
-        """By session, the changes that it had before the block."""
+        earlier = _open_sessions() if is_alone else []
+        self._unsent = {each: (each.get_transaction(), _unsent(each)) for each in earlier}
+        """By session: its transaction, and the changes that it had before the block."""
         self._transactions: set[Any] = set()
         """Those that a write was sent in."""
         _block.set(self)
@@ -61,7 +62,8 @@ class SqlAlchemyWrites:
     def are_uncommitted(self) -> bool:
         """Whether any of the block's writes is neither committed nor rolled back."""
         return any(each.is_active for each in list(self._transactions)) or any(
-            _unsent(session) - before for session, before in list(self._unsent.items())
+            transaction.is_active and _unsent(session) - before
+            for session, (transaction, before) in list(self._unsent.items())
         )
 
 
@@ -80,7 +82,9 @@ def _unsent(session: Any) -> set[tuple[int, str]]:
 
     changes = {(id(row), "") for row in (*session.new, *session.deleted)}
     for row in session.dirty:
-        changes |= {(id(row), x.key) for x in inspect(row).attrs if x.history.has_changes()}
+        state = inspect(row)
+        names = (*state.mapper.column_attrs.keys(), *state.mapper.relationships.keys())
+        changes |= {(id(row), name) for name in names if state.attrs[name].history.has_changes()}
     return changes
 
 
@@ -97,7 +101,7 @@ def _note_transaction(session: Any, transaction: Any) -> None:
     if transaction.parent is None:
         _remember(session)
         if (block := _block.get()) is not None:
-            block._unsent[session] = set()
+            block._unsent[session] = (transaction, set())
 
 
 def _note_statement(connection: Any, _cursor: Any, sql: str, *_: Any) -> None:

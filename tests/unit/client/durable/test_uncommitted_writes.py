@@ -21,6 +21,7 @@ class Order(Base):
     __tablename__ = "orders"
     id = orm.mapped_column(sqlalchemy.Integer, primary_key=True)
     state = orm.mapped_column(sqlalchemy.String)
+    status = orm.synonym("state")
 
 
 PAY = "UPDATE orders SET state = 'paid'"
