@@ -7,12 +7,15 @@ test uses a fixture. That is also why it is not in `timeball.client`, whose impo
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+
     from timeball.client.testing import (
         ImmediateCluster,
         RecordingCluster,
@@ -36,9 +39,28 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini(_FORBID, text, type="bool", default=False)
 
 
+class _PlainImports:
+    """Finds Timeball's modules without pytest's import hook.
+
+    pytest rewrites the asserts of each package that has a plugin. That compiles hundreds of modules
+    again in every new environment.
+    """
+
+    def __init__(self, hook: object) -> None:
+        self._skipped = (_PlainImports, type(hook))  # pytest may run inside another pytest
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if not name.startswith("timeball."):
+            return None
+        finders = [each for each in sys.meta_path if not isinstance(each, self._skipped)]
+        return next(filter(None, (each.find_spec(name, path, target) for each in finders)), None)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Apply the setting before any code of the project is imported."""
+    """Apply the setting, and spare Timeball's modules, before the project imports any."""
+    sys.meta_path.insert(0, finder := _PlainImports(early_config.pluginmanager.rewrite_hook))
+    early_config.add_cleanup(lambda: sys.meta_path.remove(finder))
     _apply_setting(early_config)
 
 

@@ -106,3 +106,21 @@ def test_the_plugin_imports_nothing_and_names_the_missing_extra(tmp_path):
     output = run_pytest(tmp_path, WITHOUT_THE_SERVER, "timeball")
     assert "1 passed, 1 error" in output, output
     assert "pip install '.[server]'" in output
+
+
+NOT_REWRITTEN = """
+import timeball.client.errors
+
+def test_loaders():
+    assert type(__loader__).__name__ == "AssertionRewritingHook"
+    assert type(timeball.client.errors.__loader__).__name__ == "SourceFileLoader"
+"""
+
+
+def test_pytest_does_not_rewrite_the_asserts_of_timeball(tmp_path, monkeypatch):
+    """`as_installed` marks the package as pytest does for the files of a wheel."""
+    marking = "import pytest; pytest.register_assert_rewrite('timeball')"
+    (tmp_path / "as_installed.py").write_text(marking)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    output = run_pytest(tmp_path, NOT_REWRITTEN, "as_installed", "timeball")
+    assert "1 passed" in output, output
