@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from timeball.client.runtime.dev_ports import DEV_DIRECTORY
 from timeball.cluster.config import Settings, load_settings
 from timeball.cluster.dev.local_cluster import LOOPBACK, PORTS, port_problem, write_config
 from timeball.cluster.raft.errors import Misconfigured
@@ -24,7 +25,19 @@ _PORT_STEP = 10
 
 
 def prepare_config(config: Path, base_port: int | None) -> None:
-    """Create the file, or move its nodes to `base_port`. Raises CommandFailed before any change."""
+    """Create the file, or move its nodes to `base_port`. Raises CommandFailed before any change.
+
+    Git ignores the directory if it is new or the default one. Another may hold the user's files.
+    """
+    data = config.parent
+    default = next((each for each in (data, data.parent) if each.name == DEV_DIRECTORY), None)
+    own = default or (None if data.exists() else data)
+    _choose_ports(config, base_port)
+    if own is not None and not (own / ".gitignore").exists():
+        (own / ".gitignore").write_text("*\n", "ascii")
+
+
+def _choose_ports(config: Path, base_port: int | None) -> None:
     wanted = _ports(base_port or HTTP_PORT)
     http_ports, raft_ports = wanted[: len(NODES)], wanted[len(NODES) :]
     if not config.exists():

@@ -67,6 +67,20 @@ def test_programs_find_the_dev_cluster_of_their_project(tmp_path, monkeypatch):
     assert resolve(None).urls == DEFAULT_URLS
 
 
+@pytest.mark.usefixtures("dev")
+@pytest.mark.parametrize(
+    ("options", "ignored"),
+    [([], "timeball-data"), (["--sample"], "timeball-data"), (["--data=new"], "new")],
+)
+def test_git_ignores_the_data_but_no_directory_of_the_user(options, ignored, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "timeball-data").mkdir()
+    timeball("dev", "--base-port", free_dev_port(), *options)
+    timeball("dev", "--base-port", free_dev_port(), "--data=.")
+    found = {path.parent.name: path.read_text() for path in tmp_path.rglob(".gitignore")}
+    assert found == {ignored: "*\n"}
+
+
 def test_new_ports_may_overlap_the_old_ones_and_keep_other_settings(dev, tmp_path):
     base, config = free_dev_port(), tmp_path / "timeball.toml"
     http_ports = [base - 1, base, base + 1]
