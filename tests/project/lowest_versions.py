@@ -17,8 +17,9 @@ RAISED = {
     "opentelemetry-api": "1.28",
     "pydantic": "2.12.2",
     "pydantic-core": "2.41.4",
+    "tzdata": "2026.6",
 }
-"""The lowest versions that the agent frameworks and their tests accept."""
+"""The lowest versions that the agent frameworks and the tests accept."""
 
 
 def lowest(requirement: str) -> str:

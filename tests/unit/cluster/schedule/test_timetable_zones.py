@@ -5,11 +5,15 @@ from __future__ import annotations
 import base64
 import datetime
 import io
-from importlib import metadata, resources
+import re
+import tomllib
+from importlib import resources
 from zoneinfo import ZoneInfo
 
 import pytest
+from packaging.requirements import Requirement
 
+from support.building import ROOT
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import first_after, next_fires
@@ -59,10 +63,16 @@ def test_every_listed_time_zone_loads_and_gives_a_next_fire_time():
         assert after < got <= after + 86_400_000
 
 
-def test_tzdata_dependency_is_pinned_to_the_reported_version():
-    (needed,) = [text for text in metadata.requires("timeball") or () if text.startswith("tzdata")]
-    pinned, _, _ = needed.partition(";")
-    assert pinned.strip() == f"tzdata=={data_version()}"
+def test_an_application_may_pin_tzdata_but_deployed_nodes_get_the_tested_version():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    (needed,) = [x for x in project["optional-dependencies"]["server"] if x.startswith("tzdata")]
+    assert all(map(Requirement(needed).specifier.contains, ["2024.1", data_version(), "2030.1"]))
+    assert f"tzdata=={data_version()}" in (ROOT / "constraints.txt").read_text().split()
+    assert "PIP_CONSTRAINT=/src/constraints.txt" in (ROOT / "configs/Dockerfile").read_text()
+    for page in ("deployment.md", "runbook.md"):
+        text = (ROOT / "docs/guides" / page).read_text()
+        (options,) = re.findall(r"pip install (.*)(?:whl|wheel).*\[server\]", text)
+        assert "-c constraints.txt" in options
 
 
 def test_repeated_half_past_midnight_in_havana_fires_once_with_older_zone_data(monkeypatch):
