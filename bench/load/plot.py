@@ -9,6 +9,7 @@ from typing import Any
 from timeball.bench.load.driver import Observed
 from timeball.bench.load.records import NEVER
 from timeball.bench.load.results import Figures, fire_lags, measured
+from timeball.client.runtime.extras import needs_extra
 
 SPANS_MS = (100, 200, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 600_000)
 MAX_POINTS = 150
@@ -27,7 +28,7 @@ def _pyplot() -> Any:
     try:
         import matplotlib
     except ImportError as error:
-        raise PlotUnavailable("run pip install '.[plot]' in a clone of Timeball") from error
+        raise PlotUnavailable(f"a plot {needs_extra('plot')}") from error
     matplotlib.use("Agg")
     from matplotlib import pyplot
 

@@ -29,6 +29,7 @@ from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.runtime.extras import needs_extra
 from timeball.client.transport.scopes import current_loop
 
 try:
@@ -58,7 +59,7 @@ try:
     from timeball.client.agents.langgraph_values import ResultCodec
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        f"this module needs pip install '.[langgraph]', run in a clone of Timeball ({error})",
+        f"this module {needs_extra('langgraph', error)}",
         name=error.name,
     ) from error
 

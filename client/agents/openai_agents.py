@@ -24,6 +24,7 @@ from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.agents.questions import ModelCall
 from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import NonRetryable, current_execution
+from timeball.client.runtime.extras import needs_extra
 from timeball.client.transport.scopes import ContextValue
 
 try:
@@ -34,7 +35,7 @@ try:
     from agents.usage import deserialize_usage, serialize_usage
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        f"this module needs pip install '.[openai-agents]', run in a clone of Timeball ({error})",
+        f"this module {needs_extra('openai-agents', error)}",
         name=error.name,
     ) from error
 

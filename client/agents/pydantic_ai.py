@@ -24,6 +24,7 @@ from timeball.client.durable.errors import CheckpointError, ReceiveTimeout
 from timeball.client.durable.record.error_copies import subclasses_of
 from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import NonRetryable, current_execution
+from timeball.client.runtime.extras import needs_extra
 from timeball.client.transport.scopes import ContextValue
 
 try:
@@ -39,7 +40,7 @@ try:
     from timeball.client.agents import pydantic_requests
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        f"this module needs pip install '.[pydantic-ai]', run in a clone of Timeball ({error})",
+        f"this module {needs_extra('pydantic-ai', error)}",
         name=error.name,
     ) from error
 

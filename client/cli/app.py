@@ -16,9 +16,9 @@ from typing import Any
 import click
 
 from timeball.client.cli.command_list import BUILT_IN, LISTED, SECTIONS
+from timeball.client.runtime.extras import needs_extra
 
 COMMANDS = "timeball.commands"
-_INSTALL_HINT = "requires the server extra: run pip install '.[server]' in a clone of Timeball"
 _WORDS = "timeball.words"
 """The key of the whole command line in `Context.meta`."""
 
@@ -121,7 +121,7 @@ def _load(entry: EntryPoint) -> click.Command:
     try:
         command = entry.load()
     except (ImportError, AttributeError) as error:
-        return _missing(entry.name, str(error))
+        return _missing(entry.name, error)
     finally:
         if collecting:
             gc.enable()
@@ -134,14 +134,14 @@ def server_command(group: str, name: str) -> click.Command:
     for entry in entry_points(group=COMMANDS, name=group):
         if isinstance(loaded := _load(entry), click.Group):
             return loaded.commands[name]
-    raise NotInstalled(_INSTALL_HINT)
+    raise NotInstalled(needs_extra("server"))
 
 
-def _missing(name: str, why: str) -> click.Command:
+def _missing(name: str, why: Exception) -> click.Command:
     """Build a placeholder command that reports what to install."""
 
     def fail() -> None:
-        raise NotInstalled(f"`timeball {name}` {_INSTALL_HINT} ({why})")
+        raise NotInstalled(f"`timeball {name}` {needs_extra('server', why)}")
 
     return click.Command(
         name,

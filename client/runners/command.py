@@ -78,6 +78,8 @@ class CommandExecutor:
         retry_after_ms: Duration = 30_000,
         fatal: Collection[int] = FATAL_EXITS,
     ) -> None:
+        if not hasattr(os, "killpg"):
+            raise ValueError("a worker cannot run shell commands on Windows: use a task instead")
         wrong = sorted(code for code in fatal if not 1 <= code <= 255 or code == EX_TEMPFAIL)
         if wrong:
             raise ValueError(

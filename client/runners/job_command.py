@@ -7,11 +7,10 @@ worker claims it, whatever its release.
 from __future__ import annotations
 
 import os
-import pwd
 import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -22,6 +21,9 @@ from timeball.client.runners.command import CommandExecutor
 from timeball.client.runners.process_group import SHELL, ProcessGroup
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
+
+if TYPE_CHECKING:
+    from pwd import struct_passwd
 
 TASK = "timeball.command"
 COMMANDS_TAG = "run-commands"
@@ -85,6 +87,8 @@ class JobCommandRunner(CommandExecutor):
 
     def __init__(self, users: Iterable[str] = (), *, timeout_ms: int | None = None) -> None:
         super().__init__(timeout_ms=timeout_ms)
+        import pwd  # not on Windows, where the line above raises
+
         self._own = _own_account()
         self._accounts = {self._own.pw_name: self._own}
         for user in users:
@@ -146,7 +150,9 @@ class JobCommandRunner(CommandExecutor):
             ) from None
 
 
-def _own_account() -> pwd.struct_passwd:
+def _own_account() -> struct_passwd:
+    import pwd
+
     uid = os.geteuid()
     try:
         return pwd.getpwuid(uid)

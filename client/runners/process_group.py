@@ -19,16 +19,18 @@ import contextlib
 import errno
 import logging
 import os
-import pwd
 import signal
 import subprocess
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
-from typing import IO, Self
+from typing import IO, TYPE_CHECKING, Self
 
 from timeball.client.handlers.attempt_output import AttemptOutput, Tail
 from timeball.client.runners.attempt import MAX_OUTPUT_BYTES
+
+if TYPE_CHECKING:
+    import pwd
 
 log = logging.getLogger("timeball.runners")
 

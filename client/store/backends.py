@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.runtime.extras import needs_extra
 from timeball.client.store.bucket_options import BucketOptions, summary
 
 PARTIAL = ".partial"
@@ -81,7 +82,7 @@ class Directory:
         return False
 
     def confirm(self, key: str) -> None:
-        for directory in ((self._root / key).parent, self._root):
+        for directory in ((self._root / key).parent, self._root) if _is_unix() else ():
             descriptor = os.open(directory, os.O_RDONLY)
             try:
                 os.fsync(descriptor)
@@ -125,9 +126,14 @@ class Directory:
             path.parent.rmdir()
 
 
+def _is_unix() -> bool:
+    """Windows has no user ids, and cannot open a directory to sync it."""
+    return hasattr(os, "geteuid")
+
+
 def _share(path: Path, root: os.stat_result) -> None:
     """Give a file or folder of this user the group and the permissions of a shared root."""
-    if not root.st_mode & _SHARED or (own := path.lstat()).st_uid != os.geteuid():
+    if not (root.st_mode & _SHARED and _is_unix()) or (own := path.lstat()).st_uid != os.geteuid():
         return
     mode = root.st_mode & (0o2777 if stat.S_ISDIR(own.st_mode) else 0o666)
     if own.st_gid != root.st_gid:
@@ -148,8 +154,7 @@ class Bucket:
         try:
             import obstore
         except ImportError:
-            remedy = "run pip install '.[store]' in a clone of Timeball"
-            raise ValueError(f"{url} requires the store extra: {remedy}") from None
+            raise ValueError(f"{url} {needs_extra('store')}") from None
         self._errors: Any = obstore.exceptions
         self._url = url
         self._options = BucketOptions(url, options)

@@ -13,6 +13,7 @@ This is the only part of the client that imports the server (decision 0020).
 """
 
 from timeball.client.compatibility import import_paths
+from timeball.client.runtime.extras import needs_extra
 from timeball.client.transport.guards import RealClusterForbidden
 
 try:
@@ -25,7 +26,7 @@ try:
     from timeball.client.testing.virtual_time import TimeStood
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        f"a virtual cluster needs pip install '.[server]', run in a clone of Timeball ({error})",
+        f"a test cluster {needs_extra('server', error)}",
         name=error.name,
     ) from error
 

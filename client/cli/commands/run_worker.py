@@ -316,7 +316,7 @@ def _job_command_runner(
     try:
         return JobCommandRunner(users, timeout_ms=timeout_ms)
     except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--run-as") from error
+        raise click.BadParameter(str(error), param_hint="--run-as" if users else None) from error
 
 
 def _task_keywords(given: dict[str, Any], quiet: bool) -> dict[str, Any]:

@@ -10,7 +10,6 @@ ignore an exit code, and continues after a trap for any other signal.
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import socket
 from collections.abc import Callable
@@ -42,6 +41,8 @@ class ScriptCalls:
     """The runner's end of one script's channel. Call `close` in any case."""
 
     def __init__(self, context: ExecutionContext) -> None:
+        import fcntl  # not on Windows
+
         self._context = context
         self._socket, theirs = socket.socketpair()
         with theirs:
