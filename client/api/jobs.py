@@ -11,12 +11,13 @@ from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import job_segment, segment
 from timeball.client.api.executions import ExecutionCalls
+from timeball.client.api.queues import QueueWarnings
 from timeball.client.definitions.times import Duration, Time
 from timeball.client.messages import Consistency
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 
-class JobCalls(ExecutionCalls):
+class JobCalls(ExecutionCalls, QueueWarnings):
     """The methods of `Client` for existing jobs, and for the relays of an outbox."""
 
     @facts.reads(of_handle=True)

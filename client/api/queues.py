@@ -21,16 +21,23 @@ from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 _WARNINGS = {
     "worker": "no worker has ever served queue %(queue)r, so this job waits: check the name, or "
     "start a worker for it",
+    "task": "no worker of queue %(queue)r has task %(name)r, so this job waits: start one that has "
+    "it, or send the job to another queue",
+    "tags": "no worker of queue %(queue)r has the tags %(name)s, so this job waits: start one with "
+    "--tag",
     "key_limit": "concurrency_key limits nothing in queue %(queue)r: declare "
     "app.queue(%(queue)r, max_concurrency_per_key=1)",
     "key": "this job of queue %(queue)r has hold_key but no concurrency_key, so it is not kept in "
     "order: enqueue it with_options(concurrency_key=...)",
-    "limit": "nothing has declared limit %(limit)r, so this job waits: check the name, or start "
+    "limit": "nothing has declared limit %(name)r, so this job waits: check the name, or start "
     "a worker of the app that declares it",
 }
+_OF_WORKERS = ("worker", "task", "tags")
 _MAX_WARNINGS = 1_000
 _warned: set[tuple[str, str]] = set()
 """The queues and causes that this process does not warn of again."""
+_workers: dict[str, set[str]] = {}
+"""For each queue of this process's workers, their tasks and tags."""
 
 
 def expect_key_limit(queue: str) -> None:
@@ -43,23 +50,29 @@ def expect_limit(name: str) -> None:
     _warned.add(("", f"limit {name}"))
 
 
-def expect_worker(queue: str) -> None:
-    """Do not warn that a queue has had no worker: the cluster may not know this process's yet."""
+def expect_worker(queue: str, tasks_and_tags: Iterable[str] = ()) -> None:
+    """Do not warn that a queue lacks this process's worker: the cluster may not know it yet."""
     _warned.add((queue, "worker"))
+    _workers.setdefault(queue, set()).update(tasks_and_tags)
 
 
-def warn_of_queue(queue: str, lacks: Iterable[str]) -> None:
-    """Log each cause once, with the caller's line. The job exists, so nothing may be raised."""
+def warn_of_queue(queue: str, lacks: Iterable[str], origin: str = "") -> None:
+    """Log each cause once. The job exists, so nothing may be raised.
+
+    The line begins with `origin`, if this process has not made the call, or else with the caller.
+    """
     for cause in lacks:
-        kind, _, limit = cause.partition(" ")
-        subject = "" if limit else queue, cause
+        kind, _, name = cause.partition(" ")
+        subject = "" if kind == "limit" else queue, cause
+        if kind in _OF_WORKERS and _workers.get(queue, set()).issuperset(name.split(",")):
+            continue
         if kind in _WARNINGS and subject not in _warned and len(_warned) < _MAX_WARNINGS:
             _warned.add(subject)
             log, level = logging.getLogger("timeball.client"), caller_level()
             file, line, *_ = log.findCaller(stacklevel=level)
             # A call that an event loop runs as a task of its own has no caller to name.
-            place = "" if Path(file).parent.name == "asyncio" else f"{file}:{line}: "
-            details = {"queue": queue, "limit": limit, "place": place}
+            place = origin or ("" if Path(file).parent.name == "asyncio" else f"{file}:{line}")
+            details = {"queue": queue, "name": name, "place": place and f"{place}: "}
             log.warning("%(place)s" + _WARNINGS[kind], details, stacklevel=level)
 
 
@@ -78,9 +91,17 @@ def subject_of(result: messages.DeclarationResult) -> str:
 class QueueWarnings(BaseClient):
     """For the methods that create jobs, whose responses say what a queue lacks."""
 
-    def _warn_of(self, queue: str, lacks: tuple[str, ...]) -> None:
+    def _warn_of(self, queue: str, lacks: tuple[str, ...], origin: str = "") -> None:
         is_real = self._uses_network and self._route is self._own  # a test need not run a worker
-        warn_of_queue(queue, lacks if is_real else set(lacks) - {"worker"})
+        shown = [each for each in lacks if is_real or each.partition(" ")[0] not in _OF_WORKERS]
+        warn_of_queue(queue, shown, origin)
+
+    def _warn_of_unserved(
+        self, kinds: Iterable[messages.Unserved], has_caller: bool = True
+    ) -> None:
+        for each in kinds:
+            origin = "" if has_caller else f"a job of task {each.task!r} is due"
+            self._warn_of(each.queue, (each.lacks,), origin)
 
 
 class QueueCalls(BaseClient):

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.api import call_deadline, facts
-from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.base import segment
+from timeball.client.api.queues import QueueWarnings
 from timeball.client.compatibility.older_servers import without_unknown
+from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, DeclarationResult, TaskDeclarations, TaskList
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 _DEFINITIONS_PER_REQUEST = 50
 """This many of the largest size fit in one request."""
+_looked_up: set[str] = set()
 
 
-class TaskCalls(BaseClient):
+class TaskCalls(QueueWarnings):
     """The methods of `Client` for the tasks that workers have declared."""
 
     @facts.reads()
@@ -51,12 +55,24 @@ class TaskCalls(BaseClient):
         """
         body = encode_request(messages.NewTaskJob(args=args, **options))
         path = f"/v1/tasks/{segment(task)}/jobs"
-        return await self._create(path, messages.JobCreated, body, request_id)
+        created = await self._create(path, messages.JobCreated, body, request_id)
+        if created.queue_lacks and (queue := options.get("queue") or await self._queue_of(task)):
+            self._warn_of(queue, created.queue_lacks)
+        return created
+
+    async def _queue_of(self, task: str) -> str:
+        """Return the queue for a task's first warning, or "". The job exists, so nothing raises."""
+        if task not in _looked_up:
+            _looked_up.add(task)
+            with suppress(TimeballError, ValueError):  # several queues may have it
+                [declared] = (await self._get("/v1/tasks", TaskList, task=task)).tasks
+                return declared.queue
+        return ""
 
     @facts.changes()
     async def declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         """Declare a program's tasks, as workers do. Only the definitions that are new are sent."""
-        optional = "versions", "own_queues", "former_queues"
+        optional = "versions", "own_queues", "former_queues", "watched"
         return await without_unknown(self._confirm_then_define, declarations, *optional)
 
     async def _confirm_then_define(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
@@ -73,6 +89,8 @@ class TaskCalls(BaseClient):
         return results
 
     async def _declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
-        body, reply = encode_request(declarations), messages.SchedulesDeclared
+        body, reply = encode_request(declarations), messages.TasksDeclared
         call = HttpCall("POST", "/v1/tasks", reply, body, repeat=Repeat.ALWAYS_SAFE)
-        return (await self._call(call)).results
+        declared = await self._call(call)
+        self._warn_of_unserved(declared.unserved, has_caller=False)
+        return declared.results

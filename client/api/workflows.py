@@ -12,6 +12,7 @@ from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import log_warnings, paginate, read_call, segment
 from timeball.client.api.executions import ExecutionCalls
+from timeball.client.api.queues import QueueWarnings
 from timeball.client.definitions.headers import has_context
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import InvalidRequest, TooLarge
@@ -20,7 +21,7 @@ from timeball.client.store.references import movable_bytes
 from timeball.client.transport.flow import HttpCall, encode_request
 
 
-class WorkflowCalls(ExecutionCalls):
+class WorkflowCalls(ExecutionCalls, QueueWarnings):
     """The workflow methods of `Client`."""
 
     @facts.changes(shown_as="enqueue")
@@ -61,7 +62,9 @@ class WorkflowCalls(ExecutionCalls):
                 f"{size} bytes, but a request holds at most {MAX_BODY_BYTES}; pass references "
                 "to the data, or add steps at run time",
             )
-        return await self._create("/v1/workflows", messages.WorkflowCreated, body, request_id)
+        created = await self._create("/v1/workflows", messages.WorkflowCreated, body, request_id)
+        self._warn_of_unserved(created.unserved)
+        return created
 
     @facts.reads(of_handle=True, one_deadline=False)
     async def workflow(

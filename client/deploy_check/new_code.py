@@ -33,14 +33,17 @@ class NewCode:
         self._queue_of = {name: queue for queue, name in self._tasks}
         self._queues = {each.queue for each in found.tasks}
         self._queues_without_app = {each.queue for each in found.tasks if each.app is None}
+        self._app_queues = {(each.queue, each.app) for each in found.tasks if each.app}
         self._declared_apps = {(each.queue, each.name): each.app for each in declared}
         self._in_any_queue = found.in_any_queue
         self._is_new_app = bool(apps) and self._apps.isdisjoint(self._declared_apps.values())
 
     def task(self, queue: str, name: str) -> Task[..., Any] | None:
         """Return the task that would run a job. One that is declared in `queue` may have moved."""
-        if name in self._in_any_queue and (queue, name) not in self._declared_apps:
-            queue = self._queue_of[name]
+        if (queue, name) not in self._tasks and name in self._in_any_queue:
+            task = self._tasks[self._queue_of[name], name]
+            if (queue, name) not in self._declared_apps or (queue, task.app) in self._app_queues:
+                return task
         return self._tasks.get((queue, name))
 
     def task_named(self, name: str) -> Task[..., Any] | None:

@@ -167,6 +167,14 @@ class NewJobs(Request, frozen=True):
     request_id: RequestId | None = None
 
 
+class Unserved(Answer, frozen=True):
+    """Jobs that no worker can take. `lacks` is as in `JobCreated.queue_lacks`."""
+
+    queue: str
+    task: str
+    lacks: str
+
+
 class JobCreated(Answer, frozen=True, omit_defaults=True):
     """The result of creating one job."""
 
@@ -182,9 +190,10 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     merged: bool = False
     """Whether the request was merged into a debounced job that an earlier request had created."""
     queue_lacks: tuple[str, ...] = ()
-    """"worker" if none has ever served the job's queue; "key_limit" if the job has a
-    `concurrency_key` and the queue has no `max_concurrency_per_key`; "key" if it has `hold_key` but
-    no `concurrency_key`; "limit NAME" for each named limit that nothing has declared."""
+    """"worker" if none has ever served the job's queue; "task NAME" or "tags TAG,…" if none of its
+    workers has that; "key_limit" if the job has a `concurrency_key` and the queue has no
+    `max_concurrency_per_key`; "key" if it has `hold_key` but no `concurrency_key`; "limit NAME" for
+    each named limit that nothing has declared."""
 
     def __hash__(self) -> int:
         return hash(self.execution_id or self.job_id)
@@ -287,6 +296,8 @@ class JobView(Answer, frozen=True):
     on_end: Reaction | None = None
     exact_schedule: Interval | UnsetType = UNSET
     """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
+    app: str | UnsetType = UNSET
+    """The app that has enqueued it, if the cluster has recorded one."""
 
     def __post_init__(self) -> None:
         use_exact_schedule(self)

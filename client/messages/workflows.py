@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from timeball.client.messages.base import Answer, Duration, Key, Request, Time
 from timeball.client.messages.executions import HistoryStatus, ResultTypes
-from timeball.client.messages.jobs import NewJob
+from timeball.client.messages.jobs import NewJob, Unserved
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.schedules import Retry, Schedule
 
@@ -76,11 +76,13 @@ class NewWorkflow(Request, frozen=True, omit_defaults=True):
     ignore_headers: bool = False
 
 
-class WorkflowCreated(Answer, frozen=True):
+class WorkflowCreated(Answer, frozen=True, omit_defaults=True):
     """The result of creating a workflow."""
 
     status: Literal["created", "duplicate"]
     workflow_id: str
+    unserved: tuple[Unserved, ...] = ()
+    """The first few kinds of its steps that no worker can take."""
 
 
 class WorkflowCancel(Request, frozen=True, omit_defaults=True):

@@ -36,6 +36,8 @@ def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]
     """Replace each app with its tasks, after importing the modules that it includes."""
     tasks: list[Task[..., Any]] = []
     for each in [given] if isinstance(given, App) else given:
+        if not isinstance(each, Task | App):
+            raise TypeError(f"not a task: {each!r}; decorate it with @task, or use Worker.serve")
         if not isinstance(each, App):
             tasks.append(each)
             continue
@@ -77,10 +79,6 @@ class TaskRoute:
         loaded_sources("")  # the modules that were imported after the tasks
         queues: dict[str, dict[str, Task[..., Any]]] = {}
         for each in tasks:
-            if not isinstance(each, Task):
-                raise TypeError(
-                    f"not a task: {each!r}; decorate it with @task, or use Worker.serve"
-                )
             named = queues.setdefault(each.queue, {})
             for name in (each.name, *each.aliases):
                 if name in named:

@@ -42,6 +42,8 @@ class Declarer:
 
     def __init__(self, client: Client) -> None:
         self.tasks: list[Task[..., Any]] = []
+        self.program: Sequence[Task[..., Any]] = ()
+        """All tasks of the program, if the worker serves only those of some queues."""
         self.modules: Sequence[str] = ()
         """The modules that the tasks were found in."""
         self.force = False
@@ -137,10 +139,14 @@ class Declarer:
             await asyncio.sleep(0)  # a schema may take milliseconds
         versions = declaring_versions(self.tasks, self.modules)
         request = TaskDeclarations(
-            tuple(tasks), self.force, versions=versions, own_queues=own_queues(self.tasks)
+            tuple(tasks),
+            self.force,
+            versions=versions,
+            own_queues=own_queues(self.tasks),
+            watched=tuple(own_queues(self.program or self.tasks)),
         )
         logged = set[str]()
-        while request.tasks:
+        while request.tasks or request.watched:
             delay_s = INTERVAL_S
             try:
                 results = await self._client.declare_tasks(request)

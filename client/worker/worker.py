@@ -42,6 +42,7 @@ from timeball.client.outbox.relay import Relay
 from timeball.client.outbox.waiting import uses_network
 from timeball.client.tasks import App, Task, TaskRoute
 from timeball.client.tasks.app_middleware import handler_middleware
+from timeball.client.tasks.other_queues import with_rest_of_apps
 from timeball.client.tasks.routing import tasks_in
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.lease import Route
@@ -199,12 +200,13 @@ class Worker:
     ) -> Self:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         served = tasks_in(tasks)
-        for queue, route in TaskRoute.by_queue(served).items():
+        runnable = with_rest_of_apps(served, self._declarer.program or served)
+        for queue, route in TaskRoute.by_queue(runnable).items():
             self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
         unpinned = [x.name for x in served if x.options.get("pin") and x.app and not x.app.version]
         if unpinned:
             log.warning("task %r is pinned, but its app has no version to pin it to", unpinned[0])
-        middleware = [*self._options.middleware, *handler_middleware(served)]
+        middleware = [*self._options.middleware, *handler_middleware(runnable)]
         self._options = self._options._replace(middleware=middleware)
         self._declarer.tasks += served
         return self
@@ -229,7 +231,7 @@ class Worker:
             raise ValueError(f"prefetch must be 0 to 100000, or None to adapt, got {prefetch}")
         tags = self._options.tags + (route.tags if isinstance(route, TaskRoute) else ())
         self._queues[queue] = QueueOptions(route, handler_name, slots, prefetch, tasks, tags)
-        expect_worker(queue)
+        expect_worker(queue, (*tasks, *tags))
 
     @property
     def counts(self) -> Counter[str]:

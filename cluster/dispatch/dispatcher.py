@@ -10,7 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.dispatch.claims.roster import Profile
+from timeball.cluster.dispatch.claims.roster import Mismatch, Profile
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
@@ -342,6 +342,21 @@ class Dispatcher:
                 offers = [] if lanes is None else list(lanes.offers.get(needs, ()))
                 add_count(counts, needs[1], count + sum([lane.size - 1 for lane in offers]))
         return dict(sorted(counts.items()))
+
+    def mismatches(self) -> list[tuple[str, Mismatch]]:
+        """Return the queue and the reason for each kind of due job that no current worker takes."""
+        scheduler = self._scheduler
+        found: list[tuple[str, Mismatch]] = []
+        if scheduler is None:
+            return found
+        for queue in self._state.queues:
+            sets = scheduler.ready.sets_of(queue)
+            if sets is not None:
+                for needs, _ in sets.by_needs():
+                    mismatch = scheduler.rosters.mismatch(queue, needs)
+                    if mismatch is not None:
+                        found.append((queue, mismatch))
+        return found
 
     def oldest_due_ms(self, queue: str) -> int | None:
         """Return the earliest due time among a queue's unclaimed due executions, or None."""

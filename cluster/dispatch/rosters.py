@@ -52,6 +52,7 @@ class Rosters:
         self._plain = Roster((), (), state.draining_versions, {})
         self._misfiled: set[str] = set()
         """The queues whose due executions may not require the tags of their apps yet."""
+        self._known: dict[str, tuple[Profile, ...]] = {}
         self._check_ms = 0
 
     def of(self, queue: str) -> Roster:
@@ -59,6 +60,13 @@ class Rosters:
         current = [x.profile for x in self._workers.of_queue(queue) if x.profile is not UNKNOWN]
         stored = self._stored.get(queue, ())
         return Roster(current, stored, self._state.draining_versions, self._latest)
+
+    def known(self, queue: str) -> tuple[Profile, ...]:
+        """Return what a queue's workers can run, also those that have stopped or are draining."""
+        if queue not in self._known:
+            current, roster = [x.profile for x in self._workers.of_queue(queue)], self.of(queue)
+            self._known[queue] = tuple({*current, *roster.active, *roster.draining})
+        return self._known[queue]
 
     def able(self, queue: str, needs: Needs) -> list[Presence]:
         """Return the current workers that take an execution, without the quiet ones."""
@@ -96,6 +104,7 @@ class Rosters:
     def set_profile(self, presence: Presence, profile: Profile) -> None:
         """Note what a worker says that it can run."""
         self._workers.set_profile(presence, profile)
+        self._known.pop(presence.queue, None)
         if (roster := self._filed_by.get(presence.queue)) is not None:
             if profile not in roster.current:
                 self._refresh(presence.queue)
@@ -122,6 +131,7 @@ class Rosters:
         """Notice the workers that have stopped."""
         if monotonic_ms >= self._check_ms:
             self._check_ms = monotonic_ms + _EXPIRY_CHECK_MS
+            self._known.clear()
             for queue, roster in list(self._filed_by.items()):
                 if roster.current != {one.profile for one in self._workers.of_queue(queue)}:
                     self._refresh(queue)

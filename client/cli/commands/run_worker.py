@@ -112,8 +112,8 @@ _TASK_OPTIONS = (
 @click.argument("modules", nargs=-1, metavar="[MODULE]...")
 @repeatable(
     "--queue",
-    "Queue to claim jobs from. Repeatable. [default: the queues of all tasks; "
-    "'default' with --exec and --http]",
+    "Queue to claim jobs from. Repeatable. One that no task names gets all tasks. "
+    "[default: the queues of all tasks; 'default' with --exec and --http]",
     to="queues",
 )
 @option("--exec COMMAND", "Shell command to run for each execution.", to="command")

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from timeball.client.handlers.log_capture import DefaultHandler, application_handlers, has_filters
+from timeball.client.messages.validation import suggestion
 from timeball.client.runtime.logs import (
     LogFormat,
     enable_own_loggers,
@@ -74,6 +75,10 @@ def log_banner(
     for queue, slots in sorted(concurrency.items()):
         names = sorted(task.name for task in tasks if task.queue == queue)
         log.info("queue %r, %d at a time: %s", queue, slots, ", ".join(names))
+        own = {task.declared_options.get("queue", "default") for task in tasks}
+        if queue not in own and not any(x.is_declared for x in tasks if x.queue == queue):
+            text = "no task names queue %r, so it gets only the jobs that callers send there%s"
+            log.info(text, queue, suggestion(queue, own))
 
 
 def _without_traceback(record: logging.LogRecord) -> bool:

@@ -24,6 +24,7 @@ from timeball.client.runtime import django_project
 from timeball.client.runtime.logs import printable
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
+from timeball.client.tasks.other_queues import copies_in
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
 from timeball.client.worker.hosting.hooks import Hook, kinds_of
 from timeball.client.worker.hosting.locations import location_of_function, summary
@@ -56,10 +57,17 @@ class Discovered:
     modules: list[str] = field(default_factory=list)
     apps: list[App] = field(default_factory=list)
     django_tasks: list[Any] = field(default_factory=list)
-    in_any_queue: set[str] = field(default_factory=set)
-    """The names of the Django tasks that a worker serves in whichever queues it is given."""
+    in_listed_queues: set[str] = field(default_factory=set)
+    """The names of the Django tasks whose backend allows only some queues."""
+    of_django: set[str] = field(default_factory=set)
+    """The names of all Django tasks, whose backend decides on their queues."""
     connection: Callable[[], ConnectionSettings] | None = None
     """Reads the cluster in the settings of a Django project."""
+
+    @property
+    def in_any_queue(self) -> set[str]:
+        """The names of the tasks that a worker serves in whichever queues it is given."""
+        return {task.name for task in self.tasks} - self.in_listed_queues
 
     def choose_cluster(self, given: ConnectionSettings) -> ConnectionSettings:
         """Return `given` if it names a cluster, or else the application's or the project's."""
@@ -83,14 +91,22 @@ class Discovered:
         return [around_middleware, *middleware]
 
     def tasks_of(self, queues: Sequence[str]) -> list[Task[..., Any]]:
-        """Return the tasks of these queues, or all tasks if none is given."""
-        known = sorted({task.queue for task in self.tasks})
-        for queue in queues:
-            if queue not in known:
-                raise WorkerStartError(
-                    f"no task uses queue {queue!r}; the tasks use: {', '.join(known)}"
-                )
-        return [task for task in self.tasks if not queues or task.queue in queues]
+        """Return the tasks of these queues, or all tasks if none is given.
+
+        A queue that no task names is one that callers choose at run time, so it gets all tasks.
+        """
+        served = [task for task in self.tasks if not queues or task.queue in queues]
+        free = [task for task in self.tasks if task.name not in self.of_django]
+        named = {task.queue for task in free} | {
+            x.declared_options.get("queue", "default") for x in self.tasks
+        }
+        for queue in dict.fromkeys(x for x in queues if x not in named):
+            present = [task for task in served if task.queue == queue]
+            served += (copies := copies_in(queue, free, present))
+            if not (copies or present):
+                known = ", ".join(sorted({task.queue for task in self.tasks}))
+                raise WorkerStartError(f"no task uses queue {queue!r}; the tasks use: {known}")
+        return served
 
 
 @explaining_delay("importing the tasks", 'move the call under `if __name__ == "__main__":`')
@@ -223,7 +239,8 @@ def _add_django(found: Discovered, alias: str | None, queues: Sequence[str]) -> 
         if backend is not None:
             tasks = backend.worker_tasks(None if alias else found.django_tasks, queues)
             found.tasks = _distinct([*found.tasks, *tasks])
-            found.in_any_queue = set() if backend.queues else {task.name for task in tasks}
+            found.of_django = {task.name for task in tasks}
+            found.in_listed_queues = found.of_django if backend.queues else set()
             found.connection = _as_start_error()(backend.connection)
     found.tasks = as_requests(found.tasks)
 

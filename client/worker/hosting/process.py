@@ -23,12 +23,13 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn, Self, cast
 
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
 from timeball.client.handlers.error_groups import leaves
 from timeball.client.middleware import Handle
+from timeball.client.tasks import Task
 from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.health.probe import Probe
 from timeball.client.worker.hosting.hooks import Hook, call_hook
@@ -83,6 +84,11 @@ class HostedWorker(Worker):
     def declare_for(self, modules: Sequence[str], force: bool) -> None:
         """Set the modules whose periodic tasks it declares; see `Declarer`."""
         self._declarer.modules, self._declarer.force = modules, force
+
+    def among(self, program: Sequence[Task[..., Any]]) -> Self:
+        """Name all tasks of the program, before `serve_tasks` gets those of some queues."""
+        self._declarer.program = program
+        return self
 
     def leave_outboxes(self) -> None:
         """Do not relay: another process of this worker does, and one connection is enough."""

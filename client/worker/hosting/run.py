@@ -90,7 +90,7 @@ def run_worker(
 
     Args:
         tasks: Tasks, apps, and names of modules whose tasks and hooks are used.
-        queues: Serve only these queues. Default: those of all tasks.
+        queues: Serve only these queues. One that no task names gets all tasks. Default: theirs.
         concurrency: Jobs at a time per queue and process: one number, or one per queue name. The
             name "*" stands for the other queues.
         processes: The number of worker processes.
@@ -170,7 +170,8 @@ def run_worker(
                     keep_logs=keep_logs,
                     hold_timeouts=hold_timeouts,
                     isolate_crashes=isolate_crashes,
-                ).serve_tasks(served, concurrency=slots, prefetch=prefetch)
+                ).among(application.tasks)
+                worker.serve_tasks(served, concurrency=slots, prefetch=prefetch)
             except (TypeError, ValueError) as error:
                 raise WorkerStartError(str(error)) from error
             worker.until_empty = until_empty

@@ -41,11 +41,11 @@ from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.api.writes.scheduled_workflows import render_steps
 from timeball.cluster.history.lookups import find_job, not_found, required, with_archived
 from timeball.cluster.runtime.inline_future import InlineFuture
+from timeball.cluster.services.missing_workers import missing_worker
 from timeball.cluster.services.named_limits import limit_waits
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.schema import feature_levels, operations
-from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.results import JobsCreated
 from timeball.cluster.wire.ids import encode_execution_id
@@ -280,9 +280,8 @@ def render_created(
 
 def queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
     """Return what a job needs and its queue lacks; see `JobCreated.queue_lacks`."""
-    lacks: tuple[str, ...] = ()
-    if job.queue not in services.state.served and _has_never_had_worker(services, job.queue):
-        lacks = ("worker",)
+    worker = missing_worker(services, job.queue, job.options.task, job.options.requires)
+    lacks: tuple[str, ...] = (worker,) if worker else ()
     for use in job.options.limits:
         if use.limit not in services.state.limits.definitions:
             lacks = (*lacks, f"limit {use.limit}")
@@ -293,18 +292,6 @@ def queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
     elif job.options.hold_key:
         return (*lacks, "key")
     return lacks
-
-
-def _has_never_had_worker(services: Services, queue: str) -> bool:
-    """Look for the traces of a worker that does not describe itself, or has not done so yet."""
-    state = services.state
-    counts = state.queues[queue]
-    if counts.leased or counts.total_succeeded or counts.total_dead or counts.suspended:
-        return False
-    remembers = (
-        state.level >= feature_levels.SERVED_QUEUES and len(state.served) < MAX_SERVED_QUEUES
-    )
-    return remembers and services.serving() and not services.dispatcher.workers().has_worker(queue)
 
 
 def _results_of(result: JobsCreated, expected: int) -> Sequence[Created]:

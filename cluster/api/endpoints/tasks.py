@@ -40,6 +40,7 @@ from timeball.cluster.api.endpoints.jobs import PendingCreate
 from timeball.cluster.api.parsing.job_options import parse_debounce
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.parsing.task_calls import job_of_call
+from timeball.cluster.api.writes.task_schedules.lookups import lineage_of
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import TaskDeclaration
@@ -172,8 +173,14 @@ def _joining_same_spelling(
 
 
 def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:
-    named = call.services.state.declarations.tasks.named(name).values()
+    services = call.services
+    named = services.state.declarations.tasks.named(name).values()
     found = [one for one in named if queue in (None, one.queue) and call.may_use(one.queue)]
+    if not found and queue is not None and services.serving():
+        # The workers of a queue that callers choose at run time do not declare its tasks.
+        workers = [x for x in services.dispatcher.rosters().known(queue) if name in (x.tasks or ())]
+        own = [x for x in named if x.app and any(x.app in worker.apps for worker in workers)]
+        found = [replace(one, queue=queue) for one in own if call.may_use(one.queue)][:1]
     if not found:
         known = {
             one.name for one in call.services.state.declarations.tasks if call.may_use(one.queue)
@@ -184,6 +191,8 @@ def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:
             f"no task {name!r} is declared{place}{suggestion(name, known - {name})}: start one of"
             " its workers, or run `timeball deploy apply MODULE`",
         )
+    if len({one.app for one in found}) == 1:  # a copy gets only the calls that name its queue
+        found = [one for one in found if not lineage_of(one).is_copy] or found
     if len(found) > 1:
         queues = ", ".join(sorted(one.queue for one in found))
         raise InvalidRequest.at("queue", f"required, because these queues have the task: {queues}")

@@ -28,6 +28,7 @@ from timeball.cluster.api.errors.rejections import (
     require_workflows,
 )
 from timeball.cluster.api.parsing.repeated_steps import require_unique_names
+from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views import workflows as views
 from timeball.cluster.api.views.parents import has_stored_result, parents_page, render_parents
 from timeball.cluster.api.views.workflow_lookups import find_workflow, with_results, workflows_page
@@ -35,6 +36,7 @@ from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.api.writes.workflow_graphs import parse_graph, upload_draft
 from timeball.cluster.archive.queries import WorkflowFilter
 from timeball.cluster.history.letter_records import exclusive_letters, family_of
+from timeball.cluster.services.missing_workers import unserved_among
 from timeball.cluster.services.scope import FOREIGN_LIMIT
 from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.model.workflows import ACTIVE, Workflow, WorkflowState
@@ -104,7 +106,9 @@ async def create_workflow(call: ApiCall) -> HandlerResult:
     if result.status not in (ChangeStatus.CREATED, ChangeStatus.UNCHANGED):
         raise refusal_error(call.services.state, result, [one.queue for one in body.steps.values()])
     is_new, workflow_id = result.status is ChangeStatus.CREATED, encode_workflow_id(result.id)
-    message = messages.WorkflowCreated("created" if is_new else "duplicate", workflow_id)
+    kinds = ((x.queue, x.task or called_task(x.payload), x.requires) for x in body.steps.values())
+    unserved = unserved_among(call.services, kinds) if is_new else ()
+    message = messages.WorkflowCreated("created" if is_new else "duplicate", workflow_id, unserved)
     headers = {"Location": f"/v1/workflows/{workflow_id}"}
     return HandlerResult(message, 201 if is_new else 200, headers)
 

@@ -101,6 +101,7 @@ def job_view(
         payload=render_value(masked_call(payload) if listed or masked else payload, form),
         schedule=_schedule(job, executions),
         exact_schedule=render_exact(job.timetable),
+        app=options.app or msgspec.UNSET,
         retry=render_policy(job.retry),
         idempotency_key=job.idempotency_key or None,
         created_at=render_timestamp(job.created_ms),

@@ -46,6 +46,13 @@ async def test_pending_jobs_need_their_task_and_arguments(client, function, opti
     assert [(x.count, expected in x.detail) for x in found.findings] == [(5, True)] * found.hurts
 
 
+async def test_job_in_a_queue_that_its_caller_chose_is_judged_by_its_task(client):
+    await work(client, old := release(order))
+    await old.with_options(queue="host-7").submit(client, 1, Address())
+    assert not (await report(client, release(order))).hurts
+    assert "order.to: unknown field" in await findings(client, release(without_one))
+
+
 async def test_jobs_of_other_programs_are_not_checked(client):
     await started(client, release(order, App("blog"), name="post"), 1, Address())
     await client.create(payload={"no": "task"})

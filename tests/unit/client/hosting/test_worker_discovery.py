@@ -69,7 +69,6 @@ def test_broken_task_module_is_reported_in_one_line_with_its_location(write, tex
         ("shop.absent", "no module named 'shop.absent' in /"),
         ("shop.a:app", "is not a module name"),
         ("shop.a shop.b", "are named 'send': shop/a.py:2 and shop/b.py:2"),
-        ("shop.a --queue mail", "no task uses queue 'mail'; the tasks use: default"),
         ("shop.a --concurrency mail=2", "this worker serves only: default"),
         ("shop.a --middleware shop.a:absent", "has no attribute 'absent'"),
         ("shop.a --middleware shop.a:Worker.x", "has no attribute"),

@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from types import ModuleType
+from uuid import uuid4
 
 import pytest
 
@@ -52,3 +53,12 @@ async def test_a_task_of_the_app_that_overruns_runs_once(app):
         with pytest.raises(TaskFailed) as caught:
             await (await slow.submit(client)).result()
     assert len(caught.value.execution.attempts) == 1
+
+
+def test_a_job_is_found_by_an_id_of_ones_own(app, timeball_sync_cluster, monkeypatch):
+    monkeypatch.setitem(sys.modules, "exports", exports := ModuleType("exports"))
+    exec(FILES["exports.py"], vars(exports))
+    with timeball_sync_cluster.working(lambda client: Worker(client, tasks=[exports.export])):
+        token, _ = exports.start(), exports.start()
+        assert exports.find(token).result() == f"{token}.csv"
+        assert exports.find(uuid4()) is None

@@ -1,0 +1,59 @@
+"""Finds the jobs that no worker can take, not even one of a fleet that has scaled to zero."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+
+from timeball.client.messages import Unserved
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
+
+_MAX_LISTED = 20
+
+
+def missing_worker(services: Services, queue: str, task: str, tags: Sequence[str]) -> str:
+    """Return "worker", "task NAME" or "tags TAG,…"; "" if a worker is or may be there."""
+    if queue not in services.state.served and _has_never_had_worker(services, queue):
+        return "worker"
+    if not ((task or tags) and services.serving()):
+        return ""
+    lacks = ""
+    for one in services.dispatcher.rosters().known(queue):
+        if not task or one.tasks is None or task in one.tasks:
+            if not tags or one.tags.issuperset(tags):
+                return ""
+            lacks = "tags " + ",".join(tags)
+        elif not lacks:
+            lacks = f"task {task}"
+    return lacks
+
+
+def _has_never_had_worker(services: Services, queue: str) -> bool:
+    """Look for the traces of a worker that does not describe itself, or has not done so yet."""
+    state = services.state
+    counts = state.queues.get(queue)
+    if counts and (
+        counts.leased or counts.total_succeeded or counts.total_dead or counts.suspended
+    ):
+        return False
+    remembers = (
+        state.level >= feature_levels.SERVED_QUEUES and len(state.served) < MAX_SERVED_QUEUES
+    )
+    return remembers and services.serving() and not services.dispatcher.workers().has_worker(queue)
+
+
+def unserved_among(
+    services: Services, kinds: Iterable[tuple[str, str, Sequence[str]]]
+) -> tuple[Unserved, ...]:
+    """Describe the first few kinds of job, each a queue, a task and tags, that lack a worker."""
+    found = (Unserved(*kind[:2], missing_worker(services, *kind)) for kind in dict.fromkeys(kinds))
+    return tuple(islice((each for each in found if each.lacks), _MAX_LISTED))
+
+
+def due_without_worker(services: Services) -> Iterator[tuple[str, str, Sequence[str]]]:
+    """Yield the kinds of due job that no current worker takes, however they were created."""
+    for queue, mismatch in services.dispatcher.mismatches():
+        tags = mismatch.detail.split(", ") if mismatch.reason == "tags" else ()
+        yield queue, mismatch.task, tuple(tags)
