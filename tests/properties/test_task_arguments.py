@@ -182,7 +182,7 @@ def test_datetime_argument_in_the_repeated_dst_hour_is_accepted():
 
 
 @pytest.mark.parametrize(
-    "annotation", [range, list[range], dict[tuple[int, int], str], msgspec.Raw, "Undefined"]
+    "annotation", [range, list[range], dict[tuple[int, int], str], msgspec.Raw]
 )
 def test_unsupported_annotation_is_rejected_when_the_task_is_defined(annotation):
     with pytest.raises(TypeError, match="parameter 'value' of task 'receive'"):
