@@ -59,6 +59,8 @@ def find_object(url: str) -> BucketObject | None:
     """Parse `s3://BUCKET/KEY?OPTIONS` or the like. Return None for a path. Raises ValueError."""
     if not re.match(r"[A-Za-z][A-Za-z0-9+]+://", url):
         return None
+    if re.search(r"\s(#|$)", url):  # from a file of variables, which keeps them
+        raise ValueError("the URL ends with a space or a comment; remove it")
     name, _, query = url.partition("?")
     scheme, _, path = name.partition("://")
     bucket, _, key = path.partition("/")

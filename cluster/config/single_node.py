@@ -66,8 +66,10 @@ def _value(environ: Mapping[str, str], name: str) -> str | None:
     if not value:
         raise ConfigError(_SOURCE, name, "is empty; give it a value, or unset it")
     if value[0] in "\"'“‘$":
-        detail = f"begins with {value[0]}, so nothing has expanded it; write the value itself"
+        detail = f"begins with {value[0]}, which is taken literally; write the value itself"
         raise ConfigError(_SOURCE, name, detail)
+    if re.search(r"\s#|[\r\n]", value):  # a directory with such a name is not on the volume
+        raise ConfigError(_SOURCE, name, "contains a comment or a line break; remove it")
     return value
 
 

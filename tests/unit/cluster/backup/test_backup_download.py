@@ -94,3 +94,14 @@ async def test_backup_to_a_stream_is_not_started_again_after_it_broke_off(backup
         with pytest.raises(Unavailable, match="interrupted"):
             await client.backup(stream)
     assert backup[:-5].startswith(stream.getvalue())
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://b/p?{} ", "s3://b/p?{} # daily", "s3:///p?{}", "https://b/p"]
+)
+async def test_backup_to_an_invalid_url_is_refused_before_any_request(url):
+    async with node() as unused, Client(unused) as client:
+        with pytest.raises(ValueError, match=r"comment|s3://BUCKET/KEY"):
+            await client.backup(
+                url.format(f"endpoint={unused}&access_key_id=a&secret_access_key=b")
+            )

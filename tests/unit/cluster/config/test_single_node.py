@@ -36,7 +36,7 @@ def test_node_with_a_key_opens_only_its_http_port():
     [
         *(("TIMEBALL_ADMIN_KEY", x) for x in ("", "hunter2", f'"{KEY}"', f"{KEY} x", f"{KEY}é")),
         *(("PORT", x) for x in ("", "0", "65536", "$PORT", "tcp://10.0.0.1:7001", "8080.0")),
-        *(("TIMEBALL_DATA_DIR", x) for x in (" ", "'/data'", "${VOLUME}/data")),
+        *(("TIMEBALL_DATA_DIR", x) for x in (" ", "'/data'", "${VOLUME}/data", "/data # disk")),
     ],
 )
 def test_invalid_variable_is_named_but_not_quoted(name, value):
