@@ -43,9 +43,10 @@ def is_ready() -> bool:
 
 
 def time_zone() -> str | None:
-    """Return the setting `TIME_ZONE`; None unless the settings are loaded."""
+    """Return the setting `TIME_ZONE`; None unless the settings are loaded, and state it."""
     settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
-    return settings.TIME_ZONE if settings is not None and settings.configured else None
+    is_stated = settings is not None and settings.configured and settings.is_overridden("TIME_ZONE")
+    return settings.TIME_ZONE if is_stated else None
 
 
 def _backends() -> dict[str, Any]:

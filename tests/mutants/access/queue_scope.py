@@ -307,10 +307,26 @@ RULES = (
     Mutant(
         "declared-task-of-another-queue",
         "A key that is limited to queues cannot move another queue's task.",
-        "cluster/api/writes/declarations/tasks.py::_predecessor",
-        " if call.may_use(x.queue)",
+        "cluster/api/writes/declarations/tasks.py::predecessor",
+        " and call.may_use(x.queue)",
         "",
         ["test_a_limited_key_sees_calls_and_changes_only_the_tasks_of_its_queues"],
+    ),
+    Mutant(
+        "schedule-follows-into-any-queue",
+        "A schedule that a limited key has put follows no task of another queue.",
+        "cluster/api/writes/task_schedules/following.py::_put_of",
+        "call.scope is None and ",
+        "",
+        ["test_limited_keys_move_schedules_only_between_their_own_queues"],
+    ),
+    Mutant(
+        "schedule-list-beyond-scope",
+        "A task's schedules in other queues are not listed.",
+        "cluster/api/endpoints/task_schedules.py::_page",
+        "not call.may_see(job)",
+        "False",
+        ["test_async_methods_need_only_the_role_submit_in_the_tasks_queue"],
     ),
     Mutant(
         "notify-beyond-scope",

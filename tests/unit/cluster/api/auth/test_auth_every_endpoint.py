@@ -29,7 +29,7 @@ GRANTED = {
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|(pause|resume|continue)Execution"
     "|sendRequest|getReply"
-    "|listTasks|(enqueue|preview)Task"
+    "|listTasks|(enqueue|preview)Task|findTaskSchedules"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getWaitReason"
     "|getStore|getCluster|getDescription|getIdentity",
@@ -40,6 +40,7 @@ GRANTED = {
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|checkDeclarations|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
+    "|findTaskSchedules"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|WaitReason|Delivery|Queue|QueueSlots|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
@@ -199,6 +200,7 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
 NOT_AUDITED = (
     "heartbeatExecutions?|(describe|remove)Worker"  # they only say whether a worker is alive
     "|preview(Task|Schedule|Bulk)|check(Schedules|Declarations)|findUnusedValues"  # they only read
+    "|findTaskSchedules"
 )
 """Every other endpoint but a GET must be audited."""
 ONLY_FOR_PEOPLE = (
