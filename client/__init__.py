@@ -55,6 +55,7 @@ from timeball.client.messages import DeadReason as DeadReason
 from timeball.client.messages import Debounce as Debounce
 from timeball.client.messages import Delivery as Delivery
 from timeball.client.messages import Discard as Discard
+from timeball.client.messages import Erasure as Erasure
 from timeball.client.messages import Event as Event
 from timeball.client.messages import EventType as EventType
 from timeball.client.messages import Every as Every

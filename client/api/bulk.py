@@ -18,8 +18,8 @@ from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 _WAIT_MS = 1_000
 
 
-class BulkFilterKeywords(TypedDict, total=False):
-    """The filters of `search_executions`, and ranges of creation and due times."""
+class CommonFilters(TypedDict, total=False):
+    """The filters of a bulk action or an erase, except for the state."""
 
     query: str
     args: Mapping[str, Any]
@@ -28,7 +28,6 @@ class BulkFilterKeywords(TypedDict, total=False):
     task: str
     job: str
     workflow: str
-    state: BulkFilterState
     tag: str
     worker: str
     error_type: str
@@ -41,6 +40,12 @@ class BulkFilterKeywords(TypedDict, total=False):
     created_before: Time
     due_after: Time
     due_before: Time
+
+
+class BulkFilterKeywords(CommonFilters, total=False):
+    """The filters of `search_executions`, and ranges of creation and due times."""
+
+    state: BulkFilterState
 
 
 def filter_fields(keywords: BulkFilterKeywords) -> dict[str, Any]:

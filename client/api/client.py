@@ -27,6 +27,7 @@ from timeball.client.api.connection import (
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
+from timeball.client.api.erasures import ErasureCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.named_limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
@@ -66,6 +67,7 @@ class Client(
     ClusterCalls,
     DeadLetterCalls,
     DurableCalls,
+    ErasureCalls,
     LimitCalls,
     NotificationCalls,
     QueueCalls,

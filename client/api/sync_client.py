@@ -294,6 +294,7 @@ class SyncClient:
     bulk_actions = blocking(Client.bulk_actions)
     wait_for_bulk = blocking(Client.wait_for_bulk)
     stop_bulk = blocking(Client.stop_bulk)
+    erase_jobs = blocking(Client.erase_jobs)
 
     create_workflow = blocking(Client.create_workflow)
     workflow = blocking(Client.workflow)

@@ -15,6 +15,7 @@ from timeball.client.messages.cluster import *
 from timeball.client.messages.dead_letters import *
 from timeball.client.messages.deploys import *
 from timeball.client.messages.durable import *
+from timeball.client.messages.erasures import *
 from timeball.client.messages.events import *
 from timeball.client.messages.executions import *
 from timeball.client.messages.job_updates import *

@@ -45,7 +45,7 @@ from timeball.client.messages import (
 )
 from timeball.client.store.access import GiveUpPolicy, StoreAccess, StoreUnavailable
 from timeball.client.store.backends import PAGE_KEYS
-from timeball.client.store.copies import EMPTY, PROBES, UNUSED, ListedObject, entry_of
+from timeball.client.store.copies import EMPTY, PROBES, UNUSED, ListedObject, entry_of, own_clusters
 
 _NOTE_MS = 5_000
 _MAX_FAILED_NOTES = 3
@@ -122,8 +122,7 @@ class Sweep:
     async def next_prefixes(self) -> list[str]:
         """Return the next values to ask the cluster about; none at the end."""
         if not self._own:
-            adopted = await self._access.keys(f"adopted-{self._info.cluster}")
-            self._own = {self._info.cluster, *(key.rpartition("/")[2] for key in adopted)}
+            self._own = await own_clusters(self._access, self._info)
         while self._after is not None and len(self._expired) < MAX_STORED_PREFIXES:
             keys = await self._access.keys(after=self._after)
             self._after = keys[-1] if len(keys) >= PAGE_KEYS else None

@@ -17,6 +17,7 @@ from timeball.cluster.archive.queries import (
     WorkflowFilter,
 )
 from timeball.cluster.archive.rows import Row
+from timeball.cluster.state.schema.erasures import Erasure
 
 RetentionByQueue = dict[str, tuple[int, int]]
 """The queues with their own retention: the age in ms and the size in bytes (0: the default)."""
@@ -107,6 +108,8 @@ class Write(Message, frozen=True):
     """Whether the next write is due already, so that indexing should wait."""
     compact: int = 0
     """What was deleted up to this entry is to leave the files."""
+    erasures: list[Erasure] = []
+    """The next ones after `Summary.erased`, of entries up to `through`."""
 
 
 class Piece(Message, frozen=True):
@@ -276,6 +279,8 @@ class Summary(Message, frozen=True):
     disk_low: bool = False
     busy: bool = False
     """Whether retention or indexing has more to do at once."""
+    erased: int = 0
+    """The entry of the latest erasure that a `Write` has brought."""
     evicted: Evicted | None = None
     lacks: Literal["nothing", "successes", "dead letters"] = "nothing"
     """What was evicted, or may be by the next change. So no read can miss a record unnoticed."""

@@ -22,6 +22,7 @@ from timeball.cluster.archive.rows import encode
 from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, RunDetails, run_details
+from timeball.cluster.state.schema.erasures import Erasure
 
 _log = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ BACKLOG_QUEUES = 100
 _QUEUES_SCANNED = 2_000
 _CHUNK_BYTES = 150
 _SALVAGE_STEP = 250
+_ERASED_PER_WRITE = 250
 _NOTHING_PURGED: set[tuple[int, int]] = set()
 
 
@@ -129,6 +131,9 @@ class Feed(StateObserver):
             self._chunks.clear()
             self.bytes, self._taken = 0, (index, time_ms)
         self.index, self._time_ms, self._removed = index, time_ms, removed
+        if state.erasures.index == index:
+            self.changed_index = index
+            self._due()
         for queue in applied.queues:
             self._read_limits(queue)
 
@@ -189,6 +194,10 @@ class Feed(StateObserver):
         if not chunks or (chunks[0].rows is not None and chunks[0].through > last):
             self._taken = max(self._taken, (last, self._time_ms))
         return Write(*after, *self._taken, data)
+
+    def erasures(self, after: int, through: int) -> list[Erasure]:
+        """Return the next erasures for one write. The state has them, so no gap hides one."""
+        return self._state.erasures.after(after, through, _ERASED_PER_WRITE)
 
     def take_queue_limits(self) -> RetentionByQueue | None:
         """Return the queues' limits if they have changed, and are no older than the archive's."""

@@ -10,7 +10,7 @@ from typing import Final, Literal
 import msgspec
 
 from timeball.cluster.search.arguments import SensitiveNames
-from timeball.cluster.search.terms import Query
+from timeball.cluster.search.terms import Matcher, Query
 
 END_MS: Final = 2**62
 """Later than any time."""
@@ -51,11 +51,19 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     """Conditions on arguments, keys, names and the words of errors."""
     sensitive: SensitiveNames = msgspec.field(default_factory=dict)
     """The arguments that `content` must not match, even if a payload does not list them."""
+    reveals: bool = False
+    """Whether `content` matches sensitive arguments too. No index has those."""
+    quotes: tuple[bytes, ...] = ()
+    """The payload contains one of these. The archive also accepts them elsewhere in a record."""
     from_ms: int = 0
     """The earliest time of finishing, inclusive."""
     before_ms: int = END_MS
     scope: tuple[str, ...] | None = None
     """The queues that the caller may see: exact names, and prefixes that end in `*`."""
+
+    def matcher(self) -> Matcher | None:
+        """Return the test of `content`, if it has a condition."""
+        return Matcher(self.content, self.sensitive, reveals=self.reveals) if self.content else None
 
 
 class WorkflowFilter(msgspec.Struct, frozen=True, kw_only=True):

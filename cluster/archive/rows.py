@@ -26,7 +26,11 @@ PURGED: Final = 12
 """This and `REPLAYED` remove the earlier row of the same execution."""
 REWOUND: Final = 13
 """Log time was set back to `finished_ms`."""
-CHANGES: Final = frozenset({REPLAYED, PURGED, REWOUND})
+ERASED: Final = 14
+"""Removes the earlier rows of a one-shot job or a workflow, or of one run of a schedule."""
+REDACTED: Final = 15
+"""Removes from the earlier row of an execution what it has of a child. `task` is the child's id."""
+CHANGES: Final = frozenset({REPLAYED, PURGED, REWOUND, ERASED, REDACTED})
 """The rows that change other rows, instead of being stored in blocks."""
 JOB_NOMINAL_MS: Final = 2**62
 

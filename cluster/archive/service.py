@@ -149,7 +149,8 @@ class ArchiveService(Archive):
             pause_s = SPACING_S
             if not (self._inline and storage.summary.busy):
                 self._release_readers()
-            if self._waiting or storage.summary.busy or self.feed.bytes >= WRITE_BYTES:
+            is_busy = storage.summary.busy or storage.reached < storage.summary.index
+            if self._waiting or is_busy or self.feed.bytes >= WRITE_BYTES:
                 self._wake.set()
             hurry = self._inline or self.feed.bytes >= WRITE_BYTES
             await asyncio.sleep(0 if hurry else SPACING_S)
@@ -184,7 +185,7 @@ class ArchiveService(Archive):
             backlog, self._backlog = [one for sample in self._backlog for one in sample], []
         queues = self.feed.take_queue_limits()
         now_ms, behind = self._expiry_time(), self.feed.bytes >= WRITE_BYTES
-        write = replace(write, compact=self._state.compaction[0])
+        write = replace(write, compact=0 if write.erasures else self._state.compaction[0])
         return replace(write, now_ms=now_ms, queues=queues, backlog=backlog, behind=behind)
 
     def compact(self, index: int) -> bool:
@@ -271,7 +272,7 @@ class ArchiveService(Archive):
         storage = self.storage
         if storage.problem or not self._tasks:
             raise ArchiveUnavailable(storage.problem or "this node is starting or stopping")
-        if storage.is_open and storage.summary.index >= index and not self._inline:
+        if storage.is_open and storage.reached >= index and not self._inline:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[future] = index
@@ -283,7 +284,7 @@ class ArchiveService(Archive):
 
     def _release_readers(self) -> None:
         for future, index in list(self._waiting.items()):
-            if index <= self.storage.summary.index and not future.done():
+            if index <= self.storage.reached and not future.done():
                 del self._waiting[future]
                 future.set_result(None)
 
@@ -297,7 +298,8 @@ class ArchiveService(Archive):
 
     def _removals(self) -> int:
         counters = self._state.counters
-        return counters.replayed + counters.purged + self.feed.skipped_index
+        indexes = self.feed.skipped_index + self._state.erasures.index
+        return counters.replayed + counters.purged + indexes
 
     async def read(self, command: commands.Read, expected: type[R]) -> R:
         if self._is_slow():

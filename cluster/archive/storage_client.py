@@ -51,11 +51,20 @@ class StorageClient:
         self._unconfirmed: Write | None = None
         self._damage: Failure | None = None
 
+    @property
+    def reached(self) -> int:
+        """The entry up to which the archive has stored all rows, and made all erasures."""
+        index, erased = self.summary.index, self.summary.erased
+        waiting = self._feed.erasures(erased, index)
+        return waiting[0].index - 1 if waiting else index
+
     async def write(self, complete: Callable[[Write], Write], through: int | None = None) -> None:
         """Store the next rows of the feed. A write that has failed is repeated first."""
         await self._open()
         if self._unconfirmed is None:
-            self._unconfirmed = complete(self._feed.take(through))
+            write = self._feed.take(through)
+            erasures = self._feed.erasures(self.summary.erased, write.through)
+            self._unconfirmed = complete(replace(write, erasures=erasures))
         await self.change(self._unconfirmed)
         self._unconfirmed = None
 

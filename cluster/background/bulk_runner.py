@@ -93,7 +93,8 @@ class BulkRunner:
                 ended = actions.get(action_id)
                 if ended is not None and ended.state != bulk.RUNNING:
                     who = ended.request.key_name or "a client"
-                    _log.info("bulk action %d of %s: %s", action_id, who, steps.summary(ended))
+                    summary = steps.summary(replace(ended, request=ended.request.masked()))
+                    _log.info("bulk action %d of %s: %s", action_id, who, summary)
                 self._debounced = {k: v for k, v in self._debounced.items() if k in actions.running}
                 took_s = clock() - began_s
                 await asyncio.sleep(min(max(took_s, STEP_INTERVAL_S - took_s), RETRY_S))

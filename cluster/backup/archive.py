@@ -20,6 +20,7 @@ from timeball.cluster.archive.rows import encode, end_of
 from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.backup.source import Readable
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.erasures import Erasure
 
 _READ_BYTES = 1024 * 1024
 _decode = msgspec.msgpack.Decoder(Piece | StatisticsPage).decode
@@ -85,4 +86,6 @@ def restore_archive(
             decoder.feed(data)
         # The restore has skipped ahead in the log, over entries that never existed.
         skipping = commands.Write(*end, state.applied_index, state.log_time_ms)
-        return change(skipping).executions
+        # The frames were exported after every erasure in the state, so none has to be made again.
+        done = [Erasure(state.erasures.index)]
+        return change(msgspec.structs.replace(skipping, erasures=done)).executions

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.errors import PermissionDenied, Unavailable
+from timeball.client.errors import Conflict, PermissionDenied, Unavailable
 from timeball.client.messages import CLEANUP_CHECKPOINT, CONTINUED_CHECKPOINT
 from timeball.cluster.history.letter_records import find_related, read_archived
 from timeball.cluster.services.scope import ScopedCall
@@ -23,6 +23,7 @@ from timeball.cluster.state.apply.durable.waiters import waiting_instead
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
 from timeball.cluster.state.model.expiry import OUT_OF_TIME
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.redaction import ERASED
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.durable import (
@@ -47,7 +48,7 @@ async def continued_table(
 ) -> tuple[TableRecord, list[Related]]:
     """Return the new job's table and the descendants that resume. Set the warnings of `call`.
 
-    Raises PermissionDenied or Unavailable.
+    Raises Conflict, PermissionDenied or Unavailable.
     """
     old, call.warnings = ended.table or ExecutionTable(), ()
     record = old.stored()  # a dead letter may change while the archive is read
@@ -59,6 +60,13 @@ async def continued_table(
     _warn_of_cleanup(call, table, from_checkpoint)
     failures = () if ended.state is ExecutionState.SUCCEEDED else record.recent_failures
     dropped, retried = set(cut), set(failures)
+    if erased := [
+        x.name for x in record.checkpoints if x.error == ERASED and x.name not in dropped
+    ]:
+        raise Conflict(
+            f"the outcome of call {erased[0]!r} was erased: to make that call again, continue from"
+            " its checkpoint"
+        )
     unfinished = [
         one
         for one in record.checkpoints

@@ -14,7 +14,7 @@ from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import workflow_label
 from timeball.cluster.derived.failures import SEARCH
 from timeball.cluster.search.pending import content_of, cost_of
-from timeball.cluster.search.terms import Matcher, Query, Term
+from timeball.cluster.search.terms import Query, Term
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution
@@ -174,7 +174,7 @@ class ContentTest:
 
     def __init__(self, call: ScopedCall, wanted: Filter) -> None:
         self._state = call.services.state
-        self._matcher = Matcher(wanted.content, wanted.sensitive) if wanted.content else None
+        self._matcher = wanted.matcher()
         self.spent = 0
 
     def __call__(self, execution: Execution) -> bool:
@@ -255,6 +255,7 @@ def matches_filter(call: ScopedCall, wanted: Filter, execution: Execution) -> bo
         and (wanted.error_type is None or wanted.error_type == error_type_of(execution))
         and (wanted.worker is None or any(a.worker == wanted.worker for a in execution.attempts))
         and (wanted.label is None or wanted.label == _label_of(call, execution))
+        and (not wanted.quotes or any(map(job.payload.__contains__, wanted.quotes)))
         and call.may_see(job)
     )
 

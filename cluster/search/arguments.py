@@ -45,9 +45,9 @@ _HIDDEN: Final = Hidden()
 _decode_usual: Final = msgspec.msgpack.Decoder(list[_PlainCall | str | int | None]).decode
 
 
-def arguments_of(packed: bytes) -> Any:
+def arguments_of(packed: bytes, *, reveals: bool = False) -> Any:
     """Decode the arguments of a stored payload. Sensitive ones are `Hidden`, large ones bytes."""
-    arguments = _arguments(outline_of(packed))
+    arguments = _arguments(outline_of(packed), reveals)
     if len(packed) <= MAX_DECODED_BYTES:
         return arguments
     if type(arguments) is not dict or len(arguments) > _MAX_ARGUMENTS:
@@ -95,10 +95,10 @@ def _opened(raw: msgspec.Raw, *path: str) -> Any:
     return parts
 
 
-def _arguments(payload: Any) -> Any:
+def _arguments(payload: Any, reveals: bool) -> Any:
     if type(payload) is not dict:
         return payload
-    if "sensitive" in payload:
+    if "sensitive" in payload and not reveals:
         payload = _masked(payload, _HIDDEN)
     if not _is_call(payload):
         return payload

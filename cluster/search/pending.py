@@ -2,6 +2,7 @@
 
 It only grows: a job that changes is added again, and one that ends stays. It is dropped when it is
 mostly out of date, when no search has used it for an hour, or when a snapshot replaces the state.
+An erase drops it too, because a short value could be guessed from its hash.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ class PendingIndex(StateObserver):
         """Drop the index, because any job may have changed."""
         self.clear()
 
-    def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
+    def on_entry(self, index: int, applied: ApplyResult) -> None:
         """Note the indexed jobs that may have changed."""
         through, changed = self._through, self._changed
         if not through:
@@ -105,7 +106,12 @@ class PendingIndex(StateObserver):
                 else:
                     changed.add(job.id)
         unused = abs(self._state.log_time_ms - self._used_ms) > KEEP_MS
-        if unused or (len(changed) > max(before, _SPARE_JOBS // 10) and self._is_full()):
+        has_erased = self._state.erasures.index == index
+        if (
+            unused
+            or has_erased
+            or (len(changed) > max(before, _SPARE_JOBS // 10) and self._is_full())
+        ):
             self.clear()
 
     # Building.

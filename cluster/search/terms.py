@@ -91,7 +91,9 @@ def text_of(value: Any) -> str | None:
 class Matcher:
     """Tests executions against a query."""
 
-    def __init__(self, query: Query, sensitive: SensitiveNames) -> None:
+    def __init__(self, query: Query, sensitive: SensitiveNames, *, reveals: bool = False) -> None:
+        """With `reveals`, sensitive arguments match like any other."""
+        self._reveals = reveals
         self._query = query
         self._sensitive = sensitive
         self._needles = {term: _needles(term) for terms in query for term in terms}
@@ -138,7 +140,8 @@ class Matcher:
         if needles is not None and not any(needle in payload for needle in needles):
             return False
         path = term.path if term.place == "argument" else None
-        arguments = arguments_of(marked(self._sensitive, content.queue, content.payload))
+        packed = marked(self._sensitive, content.queue, content.payload)
+        arguments = arguments_of(packed, reveals=self._reveals)
         return arguments is not None and any(
             text_of(value) in term.values for value in _scalars(arguments, path)
         )

@@ -233,6 +233,9 @@ class RaftGroup(StateObserver):
             roster=self.roster,
             catch_up=catch_up.wait,
             may_be_deposed=self.consensus.may_be_deposed,
+            archiving_peers=self.consensus.aside_peers
+            if isinstance(self.consensus, Consensus)
+            else dict,
             event_log=self.event_log,
             completion_waiters=self.completion_waiters,
             cancel_waiters=self.cancel_waiters,

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -123,6 +123,8 @@ class Services:
     """Sends a write to the leader; see `Forwarder.forward`."""
     catch_up: Callable[[], Awaitable[None]] | None = None
     may_be_deposed: Callable[[], bool] | None = None
+    archiving_peers: Callable[[], Mapping[str, bool | None]] = dict
+    """Returns whether each peer keeps an archive; None for one that is not connected."""
     version: str = ""
     core: str = ""
     """The node's release, and whether its hot paths are compiled."""

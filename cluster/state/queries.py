@@ -161,6 +161,8 @@ class StateReader:
         """Every idempotency key."""
         self.declarations = store.declarations
         """What is known about the jobs and queues that are declared in code."""
+        self.erasures = store.erasures
+        """What the latest erases have deleted."""
         self.row_receipts = store.outbox
         """What the rows of outbox tables have created."""
         self.bulk_actions = store.bulk_actions

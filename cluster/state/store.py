@@ -24,8 +24,9 @@ from timeball.cluster.state.indexes.dedup import (
     RememberedRequest,
 )
 from timeball.cluster.state.indexes.durable import DurableIndex
+from timeball.cluster.state.indexes.erasures import Erasures
 from timeball.cluster.state.indexes.fifo import Fifo
-from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
 from timeball.cluster.state.indexes.memory import AUDIT_PART, BULK_PART, RULES_PART, MemoryAccount
@@ -104,6 +105,10 @@ class ChangeListener:
         """An execution is about to change, and possibly its job."""
         raise NotImplementedError
 
+    def keep_key(self, key: IdempotencyKey) -> None:
+        """The name of a key that has a window is about to change."""
+        raise NotImplementedError
+
     def leave_out(self, job_id: int) -> None:
         """A job that was removed earlier is about to be put back."""
         raise NotImplementedError
@@ -156,6 +161,7 @@ class Store:
         self.audit = AuditLog()
         self.last_backup_ms = 0
         """The log time at which a backup was last confirmed; 0 if none was."""
+        self.erasures = Erasures()
         self.declarations = Declarations()
         self.outbox = RowReceipts()
         self.bulk_actions = BulkActions()
@@ -308,6 +314,7 @@ class Store:
             + WINDOW_BYTES * self.start_windows
             + (self.limits.counted_bytes if self.limits.size else 0)
             + self.claims.size
+            + self.erasures.size
             + self.receipts.size
             + self.declarations.size
             + self.declarations.tasks.size

@@ -36,6 +36,7 @@ OF_OTHER_FEATURES = {
         *("PutNotificationRule", "DeleteNotificationRule", "SendTestNotification", "Notify"),
     },
     "administrator": {"DeclareQueue"},
+    "erase": {"Erase", "Compact", "ExpireHistory"},
     "outbox": {"SendRow", "ReleaseRows"},
     "real_worker": {"StageLetter", "UploadGraph"},
     "store": {"UseStores", "ResetStores"},

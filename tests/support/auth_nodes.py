@@ -147,6 +147,8 @@ def sample(endpoint, ids):
         "suspendExecutions": {"items": [{**hold, "delay_ms": 1}]},
         "send(Message|Request)": {"execution_id": ids["execution_id"], "name": "a"},
         "(replay|purge)Dead": {"execution_ids": [ids["dead"]]},
+        "previewErase": {"filter": {"queue": queue}},
+        "eraseJobs": {"ids": [ids["dead"]]},
         "(preview|start)Bulk": {"action": "cancel", "filter": {"queue": queue}},
     }
     matching = [body for pattern, body in bodies.items() if re.fullmatch(pattern, endpoint.id)]

@@ -10,6 +10,7 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, require_utf8, with_client, with_reading_client
 from timeball.client.cli.lookups import warn_of_short_tasks, warn_of_unused_queue
 from timeball.client.cli.options import (
+    Decorator,
     combined,
     execution_filters,
     flag,
@@ -28,15 +29,22 @@ _VERBS: dict[BulkKind, tuple[str, str]] = {
     "retry": ("Retry", "retried"),
     "move": ("Move", "moved"),
 }
-_FILTERS = (
-    *execution_filters.COMMON,
-    option("--query", "Only executions that `execution search QUERY` finds."),
-    option("--state", "Only executions in this state.", BulkFilterState),
-    option("--created-after", f"Only jobs created at or after this time: {FORMS}.", PAST_TIME),
-    option("--created-before", "Only jobs created before this time.", PAST_TIME),
-    option("--due-after", "Only executions due at or after this time.", PAST_TIME),
-    option("--due-before", "Only executions due before this time.", PAST_TIME),
-)
+
+
+def selection_options(states: Any) -> tuple[Decorator, ...]:
+    """Return the filters of an action on executions in one of these states."""
+    return (
+        *execution_filters.COMMON,
+        option("--query", "Only executions that `execution search QUERY` finds."),
+        option("--state", "Only executions in this state.", states),
+        option("--created-after", f"Only jobs created at or after this time: {FORMS}.", PAST_TIME),
+        option("--created-before", "Only jobs created before this time.", PAST_TIME),
+        option("--due-after", "Only executions due at or after this time.", PAST_TIME),
+        option("--due-before", "Only executions due before this time.", PAST_TIME),
+    )
+
+
+_FILTERS = selection_options(BulkFilterState)
 _RUN_FLAGS = (
     flag("--dry-run", "Only show how many executions match."),
     yes_option,

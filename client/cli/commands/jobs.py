@@ -11,6 +11,7 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.cli import deletions, output
 from timeball.client.cli.commands import bulk
+from timeball.client.cli.commands.erase import erase
 from timeball.client.cli.commands.timetables import (
     backfill,
     describe_timetable,
@@ -389,5 +390,6 @@ def _jobs_table(view: JobView) -> output.Row:
     }
 
 
-for _command in (pause, resume, trigger, backfill, explain, bulk.run_now, bulk.retry, bulk.move):
+_BULK = (bulk.run_now, bulk.retry, bulk.move, erase)
+for _command in (pause, resume, trigger, backfill, explain, *_BULK):
     job.add_command(_command)

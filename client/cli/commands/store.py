@@ -19,7 +19,7 @@ from timeball.client.messages import StoreUses, split_result
 from timeball.client.store.objects import STORE_VARIABLE, configured_store
 from timeball.client.store.sweep import StoreCleaned
 
-_store_option = option(
+store_option = option(
     "--store URL", f"The object store: a bucket's URL or a directory. [env var: {STORE_VARIABLE}]"
 )
 
@@ -29,7 +29,8 @@ def store() -> None:
     """Fetch large values from the object store, and clean it up."""
 
 
-def _use(setting: str | None) -> None:
+def use_store(setting: str | None) -> None:
+    """Make the value of `store_option` the store of this process."""
     if setting:
         os.environ[STORE_VARIABLE] = setting
     try:
@@ -44,7 +45,7 @@ def _use(setting: str | None) -> None:
 @option("--checkpoint NAME", "Fetch the value of this checkpoint instead.")
 @flag("--payload", "Fetch the whole payload instead.")
 @show_sensitive_option
-@_store_option
+@store_option
 @with_client
 def get(cli: CliContext, /, execution_id: str, store: str | None, **which: Any) -> None:
     """Write an execution's result to standard output, wherever it is stored.
@@ -53,7 +54,7 @@ def get(cli: CliContext, /, execution_id: str, store: str | None, **which: Any) 
     """
     if sum(bool(which[name]) for name in ("argument", "checkpoint", "payload")) > 1:
         raise click.UsageError("pass only one of --argument, --checkpoint and --payload")
-    _use(store)
+    use_store(store)
     value = cli.call(lambda client: _fetch(client, execution_id, **which))
     if cli.as_json or not isinstance(value, str | bytes):
         click.echo(msgspec.json.encode(value))
@@ -95,11 +96,11 @@ async def _fetch(
     "--adopt CLUSTER",
     "From now on, also clean up the objects of this cluster, which must no longer exist.",
 )
-@_store_option
+@store_option
 @with_client
 def clean(cli: CliContext, /, adopt: str | None, store: str | None) -> None:
     """Delete the values that nothing needs any more. Workers also do this regularly."""
-    _use(store)
+    use_store(store)
     cli.run(lambda client: client.clean_store(adopt=adopt), _format_cleaned)
 
 

@@ -12,14 +12,13 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, NotFound, Overloaded, QueueDraining
-from timeball.client.messages.warnings import epoch_seconds_hint
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.parsing.bulk_filters import parse_conditions
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.background.selection import Selection
-from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.scope import NO_JOB
 from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.indexes.memory import BULK_PART
@@ -30,7 +29,7 @@ from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.settings import DRAINING
 from timeball.cluster.wire.ids import decode_job_id
 from timeball.cluster.wire.query import PagePosition, decode_cursor, encode_cursor, number_parameter
-from timeball.cluster.wire.timestamps import parse_timestamp, render_optional, render_timestamp
+from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
 endpoints = Endpoints("bulk actions")
 
@@ -263,20 +262,9 @@ def _parse_request(
     call: ApiCall, body: messages.BulkSelection, expected: int | None = None
 ) -> bulk.BulkRequest:
     """Raises InvalidRequest, and PermissionDenied or NotFound for a queue that it may not use."""
-    kind, conditions = body.action, _conditions(body.filter)
-    try:
-        parameters, content = parse_search(conditions)  # `q` may name a queue or a state
-        queue = parse_filter(call, parameters, "unfinished", content).queue
-    except InvalidRequest as error:
-        raise InvalidRequest.at(
-            f"filter.{error.errors[0].field}", error.errors[0].detail
-        ) from error
-    if parameters.get("state", "any") != "any":
-        conditions["state"] = parameters["state"]
+    kind = body.action
+    conditions, queue = parse_conditions(call, body.filter)
     state = conditions.get("state", _STATES[kind][0])
-    names_state = conditions.get("state", "unfinished") != "unfinished"
-    if not (content or names_state or parameters.keys() - {"q", "state"}):
-        raise InvalidRequest.at("filter", "it is empty: name a queue, a task or another condition")
     _check_filter(kind, state, conditions)
     if body.force and kind != bulk.CANCEL:
         raise InvalidRequest.at("force", "only the action `cancel` accepts it")
@@ -304,24 +292,7 @@ def _parse_request(
     )
 
 
-def _conditions(wanted: messages.BulkFilter) -> dict[str, str]:
-    """Return the filter as the query parameters of a search."""
-    conditions: dict[str, str] = {}
-    for name, value in msgspec.structs.asdict(wanted).items():
-        if value is not None and name.endswith(("_after", "_before")):
-            time_ms = parse_timestamp(value, f"filter.{name}")
-            if hint := epoch_seconds_hint(time_ms):  # as a lower bound it would match everything
-                raise InvalidRequest.at(f"filter.{name}", hint)
-            conditions[name] = render_timestamp(time_ms)
-        elif value is not None:
-            conditions[name] = value
-    return conditions
-
-
 def _check_filter(kind: str, state: str, conditions: dict[str, str]) -> None:
-    for name in ("q", "text", "arg"):
-        if not conditions.get(name, "absent").strip():  # ignoring it would widen the action
-            raise InvalidRequest.at(f"filter.{name}", "empty: give a value, or leave it out")
     if kind == bulk.EMPTY and conditions.keys() != {"queue"}:
         raise InvalidRequest.at("filter", "`empty` takes only a queue: use `cancel` for a part")
     if state not in _STATES[kind]:

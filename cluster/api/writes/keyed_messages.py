@@ -26,6 +26,7 @@ from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
+from timeball.cluster.state.schema.erasures import message_digest
 from timeball.cluster.state.schema.results import Written
 
 MAX_EARLIER_JOBS: Final = 100
@@ -67,9 +68,11 @@ async def earlier_start(call: ApiCall, body: messages.NewMessage) -> Created | N
     """Return the result for a message with `job` that one of its key's jobs already has."""
     assert body.job is not None
     earlier = await earlier_recipient(call, replace(body, queue=body.job.queue))
-    if earlier is None:
-        return None
-    return Created(CreateStatus.DUPLICATE, earlier.job.id, earlier.nominal_ms)
+    if earlier is not None:
+        return Created(CreateStatus.DUPLICATE, earlier.job.id, earlier.nominal_ms)
+    digest = message_digest(body.job.queue, body.idempotency_key or "", body.message_id or "")
+    erased = call.services.state.erasures.recipient_of(digest)
+    return None if erased is None else Created(CreateStatus.DUPLICATE, *erased)
 
 
 def start_error(call: ApiCall, refusal: Created | Written, parsed: ParsedJob) -> TimeballError:

@@ -131,6 +131,8 @@ class Progress(msgspec.Struct, omit_defaults=True):
     """The default age limit that `blocks.check_ms` was computed with."""
     scrub: bool = False
     """Whether the write-ahead log may still hold purged bytes."""
+    erased: int = 0
+    """See `Summary.erased`."""
     queues: RetentionByQueue = {}
     evicted: Evicted | None = None
     dropped: dict[str, int] = {}

@@ -26,7 +26,7 @@ from timeball.cluster.archive.storage.database import load_progress, scalar, tra
 from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.search import hashing
-from timeball.cluster.search.terms import Matcher, Term
+from timeball.cluster.search.terms import Term
 
 MAX_DECODED = 200
 MAX_DECODED_BYTES = 32 * 1024 * 1024
@@ -180,7 +180,7 @@ class ArchiveReader:
         """
         below = _HIGHEST if after is None else after
         candidates, others = self._candidates(wanted, below - 1)
-        matcher = Matcher(wanted.content, wanted.sensitive) if wanted.content else None
+        matcher = wanted.matcher()
         considered = decoded = size = 0
         for segment, group in groupby(candidates, _segment_of):
             rows: list[Row] = []
@@ -214,7 +214,8 @@ class ArchiveReader:
                 ids = [one for one in blocks.holding_one_shot(wanted.job) if one <= highest]
                 return map(blocks.get, ids), required
             required.append(terms.recurring_term(wanted.job))
-        if wanted.content and wanted.idempotency_key is None and wanted.label is None:
+        is_narrow = wanted.idempotency_key is not None or wanted.label is not None
+        if wanted.content and not (is_narrow or wanted.reveals):
             self._budget.note_search()
             holding = hashing.candidates(
                 wanted.content, lambda probe: blocks.values.look_up(probe, highest), self._with_id

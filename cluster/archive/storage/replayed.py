@@ -8,6 +8,7 @@ the letter may have been forgotten, the export fails instead.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 from timeball.cluster.archive.rows import Row
 
@@ -38,6 +39,11 @@ class Replayed:
         while rows and (self._bytes > _MAX_BYTES or rows[0][0].finished_ms + _KEEP_MS < now_ms):
             self.forgotten = max(self.forgotten, rows[0][0].position)
             self._bytes -= _ROW_BYTES + len(rows.popleft()[1].body)
+
+    def drop(self, is_dropped: Callable[[Row], bool]) -> None:
+        """Forget some letters, which no export may have any more."""
+        self._rows = deque([pair for pair in self._rows if not is_dropped(pair[1])])
+        self._bytes = sum([_ROW_BYTES + len(letter.body) for _, letter in self._rows])
 
     def as_of(self, position: int, after: int) -> list[Row]:
         """Return the letters above `after` that were still dead at `position`."""

@@ -5,6 +5,7 @@ A collision only makes a search decode a block in vain, because every row is che
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Callable, Sequence
 from operator import attrgetter
@@ -101,6 +102,9 @@ def select(rows: list[Row], wanted: Filter) -> list[Row]:
     if wanted.scope is not None:
         visible = in_scope(wanted.scope)
         rows = [row for row in rows if visible(row.queue)]
+    if wanted.quotes:
+        find = re.compile(b"|".join(map(re.escape, wanted.quotes))).search
+        rows = [row for row in rows if find(memoryview(row.body))]
     states = FINISHED if wanted.states is None else wanted.states
     from_ms, before_ms = wanted.from_ms, wanted.before_ms
     return [row for row in rows if row.state in states and from_ms <= row.finished_ms < before_ms]

@@ -4,13 +4,14 @@ A row for each value would cost more than archiving the execution. So a block's 
 as one string, which a search reads whole. When enough of these *fresh* blocks have gathered, their
 entries move into a *shard*, sorted into buckets. A search reads one bucket of each shard.
 
-A shard never changes. When most of its blocks are deleted, it is deleted too, and the rest wait to
-be indexed again, like those of an earlier release and those that `index_budget` had no time for.
-A search checks each block that waits.
+When most of a shard's blocks are deleted, it is deleted too, and the rest wait to be indexed
+again, like those of an earlier release and those that `index_budget` had no time for. A search
+checks each block that waits. Until then, only `drop_stale` removes the entries of deleted blocks.
 """
 
 from __future__ import annotations
 
+import re
 import sqlite3
 import struct
 from array import array
@@ -104,6 +105,32 @@ class ValueIndex:
             db.execute("DELETE FROM shards WHERE id = ?", (shard,))
             sql = "UPDATE indexed SET shard = ?, skipped = x'' WHERE shard = ?"
             db.execute(sql, (WAITING, shard))
+
+    def drop_stale(self) -> None:
+        """Remove the entries of deleted blocks, from which a short value could be guessed."""
+        db = self._db
+        stale = db.execute(
+            "SELECT shards.id, entries FROM shards CROSS JOIN buckets"
+            " ON buckets.id = shards.id * ?1 + ?1 - 1"
+            " WHERE count > (SELECT sum(count) FROM indexed WHERE shard = shards.id)",
+            (BUCKETS + 1,),
+        )
+        for shard, listed in stale.fetchall():
+            own = dict(db.execute("SELECT block, count FROM indexed WHERE shard = ?", (shard,)))
+            blocks = enumerate(struct.iter_unpack("<q", listed))
+            gone = re.escape(bytes([number for number, (block,) in blocks if block not in own]))
+            rest = b".{%d}" % (ENTRY_BYTES - 1)
+            kept = re.compile(b"[%b]%b|((?:[^%b]%b)+)" % (gone, rest, gone, rest), re.DOTALL)
+            first, sql = (
+                shard * (BUCKETS + 1),
+                "SELECT entries, id FROM buckets WHERE id BETWEEN ? AND ?",
+            )
+            buckets = db.execute(sql, (first, first + BUCKETS - 1)).fetchall()
+            db.executemany(
+                "UPDATE buckets SET entries = ? WHERE id = ?",
+                [(b"".join(kept.findall(entries)), bucket) for entries, bucket in buckets],
+            )
+            db.execute("UPDATE shards SET count = ? WHERE id = ?", (sum(own.values()), shard))
 
     def seal(self) -> bool:
         """Move the oldest fresh blocks into a shard, if they fill one. Return whether they did."""

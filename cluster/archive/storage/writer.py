@@ -30,8 +30,10 @@ from timeball.cluster.archive.rows import (
     CANCELLED,
     CHANGES,
     DEAD,
+    ERASED,
     PLACE_BITS,
     PURGED,
+    REDACTED,
     REPLAYED,
     REWOUND,
     SKIPPED,
@@ -44,7 +46,7 @@ from timeball.cluster.archive.rows import (
     last_position,
     unpack,
 )
-from timeball.cluster.archive.storage import statistics
+from timeball.cluster.archive.storage import erasures, statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position
 from timeball.cluster.archive.storage.database import (
     empty_log,
@@ -119,6 +121,7 @@ class ArchiveWriter:
                         block, [r for r in self._blocks.take(block) if r.position <= end]
                     )
                 self._db.execute("DELETE FROM removals WHERE position > ?", (end,))
+                progress.erased = min(progress.erased, last_index)
                 progress.index, progress.position, progress.tail = last_index, 0, (0, 0, 0)
                 progress.compacted = 0
                 progress.adopting = FIRST_CELL  # the statistics have counted those entries
@@ -202,6 +205,8 @@ class ArchiveWriter:
         progress = self.progress
         if not progress.compacted < index <= progress.index or progress.gaps:
             return False
+        with transaction(self._db):
+            self._blocks.values.drop_stale()
         if self._scrubber.step(index):
             progress.compacted = index
         return True
@@ -231,6 +236,7 @@ class ArchiveWriter:
             oldest_ms=scalar(db, "SELECT min(first_ms) FROM blocks"),
             disk_low=disk.low,
             busy=busy,
+            erased=progress.erased,
             evicted=evicted,
             lacks="dead letters" if dead else "successes" if evicted or plan else "nothing",
             dropped=dropped,
@@ -263,6 +269,10 @@ class ArchiveWriter:
             rows = [row for row in unpack(rows) if row.position > stored]
         self._counting.count(rows, write.backlog)
         self._add(rows, live=True)
+        if new := [one for one in write.erasures if one.index > progress.erased]:
+            changes = [row for one in new for row in erasures.rows_of(one, write.through_ms)]
+            self._add(changes, live=True)
+            progress.erased = new[-1].index
         self._replayed.trim(write.now_ms)
         if rows:
             progress.position = last_position(rows[-1])
@@ -279,13 +289,15 @@ class ArchiveWriter:
         changes = unpack([row for row in rows if row.state in CHANGES])
         records = [row for row in rows if row.state not in CHANGES] if changes else rows
         if not live:
-            records = [row for row in unpack(records) if not self._removed(row)]
+            records = self._surviving(unpack(records))
         for rewound in [row for row in changes if row.state == REWOUND]:
             self._store([row for row in records if row.position < rewound.position], live)
             records = [row for row in records if row.position > rewound.position]
             self._rewind(rewound, live)
         self._store(records, live)
-        self._remove([row for row in changes if row.state != REWOUND])
+        self._remove([row for row in changes if row.state in (REPLAYED, PURGED)])
+        if erased := [row for row in changes if row.state in (ERASED, REDACTED)]:
+            self._erase(erased)
         # The table's columns are the leading fields of a row, and the reader builds rows from them.
         sql = "INSERT OR IGNORE INTO removals VALUES (?, ?, ?, ?, ?, ?, ?)"
         self._db.executemany(sql, [astuple(row)[:7] for row in changes])
@@ -306,9 +318,22 @@ class ArchiveWriter:
                 self._retention.add(group, segment, lane, kind)
                 self._steps += 2
 
+    def _surviving(self, rows: list[Row]) -> list[Row]:
+        """Return what the replays, purges and erasures that are known already leave of rows."""
+        rows = [row for row in rows if not self._removed(row)]
+        return erasures.surviving(rows, erasures.stored_for(self._blocks, rows))
+
+    def _erase(self, erased: list[Row]) -> None:
+        erasures.erase(self._blocks, erased)
+        gone = {_identity(row) for row in erased if row.state == ERASED}
+        self._replayed.drop(lambda letter: _identity(letter) in gone)
+        self.progress.scrub = True
+
     def _removed(self, row: Row) -> bool:
-        """Return whether a later replay or purge is known already."""
-        sql = "SELECT 1 FROM removals WHERE job = ? AND nominal_ms = ? AND position > ?"
+        sql = (
+            "SELECT 1 FROM removals WHERE job = ? AND nominal_ms = ? AND position > ?"
+            f" AND state IN ({REPLAYED}, {PURGED})"
+        )
         return row.state in (DEAD, CANCELLED, SKIPPED) and bool(
             scalar(self._db, sql, row.job, row.nominal_ms, row.position)
         )
@@ -386,12 +411,12 @@ class ArchiveWriter:
             for piece in command.pieces
             if piece.rows
             for row in _received(decode_rows, self._blocks.decompress(piece.rows))
-            if row.position <= through and row.state not in CHANGES and not self._removed(row)
+            if row.position <= through and row.state not in CHANGES
         }
         # Each node gives its own positions to salvaged rows, so compare dead letters by identity.
         held = self._held([row for row in found.values() if row.state == DEAD], DEAD)
         rows = [row for row in found.values() if row.state != DEAD or _identity(row) not in held]
-        self._merge(sorted(rows, key=by_position))
+        self._merge(sorted(self._surviving(rows), key=by_position))
         if all(piece.source != "archived" for piece in command.pieces):
             lost_ms = max([piece.lost_ms for piece in command.pieces], default=0)
             lost_ms = min(lost_ms or evicted.through_ms, evicted.through_ms)
@@ -405,7 +430,7 @@ class ArchiveWriter:
             return  # a repeat
         rows = _received(decode_rows, self._blocks.decompress(piece.rows)) if piece.rows else []
         self._add([row for row in rows if row.state in CHANGES], live=False)
-        records = [row for row in rows if row.state not in CHANGES and not self._removed(row)]
+        records = self._surviving([row for row in rows if row.state not in CHANGES])
         self._drop_salvaged(records)
         self._merge(records)
         rest = [replace(gap, through=after), replace(gap, after=through)]

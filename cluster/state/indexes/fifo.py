@@ -58,6 +58,11 @@ class Fifo(Generic[T]):
         """The rightmost item; there must be one."""
         return (self._last or self._blocks[-2])[-1]
 
+    def at(self, place: int) -> T:
+        """Return the item at a place from the left, which must exist."""
+        place += self._taken
+        return self._blocks[place // _BLOCK][place % _BLOCK]
+
     def take(self) -> T:
         """Remove the leftmost item; there must be one."""
         taken = self._taken

@@ -15,6 +15,7 @@ because replaying a dead letter must hold it again.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import blake2b
 from itertools import chain
 from typing import Final
 
@@ -29,6 +30,7 @@ _KEY_BYTES: Final = 130
 _FINGERPRINT: Final = (1 << 60) - 1
 
 
+_HASHED: Final = "\nerased:"
 UNTIL_ENDED: Final = 0
 """The window of a key that is held until its job ends."""
 
@@ -124,6 +126,8 @@ class IdempotencyKeys:
         """Their bytes. The other keys count as part of their jobs."""
         self.held = 0
         """How many keys are held until their job ends."""
+        self.has_hashes = False
+        """Whether `replace_by_hash` may have been used. It only saves lookups."""
 
     def __iter__(self) -> Iterator[IdempotencyKey]:
         """Iterate over the current keys with a window: by class, then oldest first."""
@@ -132,6 +136,12 @@ class IdempotencyKeys:
     def find(self, name: KeyName, now_ms: int) -> IdempotencyKey | None:
         """Return the key that holds this name, or None."""
         record = self._shards[hash(name) % _SHARDS].get(name)
+        if record is not None and record.holds(now_ms):
+            return record
+        if not self.has_hashes:
+            return None
+        hashed = _hashed(name)
+        record = self._shards[hash(hashed) % _SHARDS].get(hashed)
         return record if record is not None and record.holds(now_ms) else None
 
     def of_job(self, job: Job, now_ms: int) -> IdempotencyKey | None:
@@ -161,6 +171,29 @@ class IdempotencyKeys:
         order.append(record)
         self.windowed += 1
         self.size += _key_bytes(record.name)
+
+    def with_id(self, key_id: int) -> IdempotencyKey | None:
+        """Return the key with a window whose `job` is this id."""
+        for order in self._orders.values():
+            low, high = 0, len(order)
+            while low < high:
+                middle = (low + high) // 2
+                if order.at(middle).job < key_id:
+                    low = middle + 1
+                else:
+                    high = middle
+            if low < len(order) and order.at(low).job == key_id:
+                return order.at(low)
+        return None
+
+    def replace_by_hash(self, record: IdempotencyKey) -> None:
+        """Forget the text of a key with a window. It still recognises a repeat."""
+        self._unname(record)
+        self.size -= _key_bytes(record.name)
+        record.name = _hashed(record.name)
+        self.size += _key_bytes(record.name)
+        self._name(record)
+        self.has_hashes = True
 
     def _name(self, record: IdempotencyKey) -> None:
         shard = self._shards[hash(record.name) % _SHARDS]
@@ -273,6 +306,13 @@ class IdempotencyKeys:
 
     def _is_held_by(self, record: IdempotencyKey) -> bool:
         return self._shards[hash(record.name) % _SHARDS].get(record.name) is record
+
+
+def _hashed(name: KeyName) -> KeyName:
+    text = name if isinstance(name, str) else name[1]
+    if not text.startswith(_HASHED):
+        text = _HASHED + blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
+    return text if isinstance(name, str) else (name[0], text)
 
 
 def _key_bytes(name: KeyName) -> int:

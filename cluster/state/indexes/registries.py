@@ -123,8 +123,9 @@ class BulkActions:
 
     def put(self, action: BulkAction) -> None:
         """Store a new action, or the progress of a known one."""
-        if action.id not in self._by_id:
-            self.size += _action_size(action.request)
+        if (known := self._by_id.get(action.id)) is not None:
+            self.size -= _action_size(known.request)
+        self.size += _action_size(action.request)
         self._by_id[action.id] = action
         if action.state == RUNNING:
             self.running[action.id] = action

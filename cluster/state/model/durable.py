@@ -279,6 +279,11 @@ class ExecutionTable:
         return self._mailbox.keys()
 
     @property
+    def message_ids(self) -> list[str]:
+        """The ids of the messages that are unread or were received, sorted."""
+        return sorted(self._message_ids)
+
+    @property
     def has_messages(self) -> bool:
         """Whether any message is unread or was received."""
         return bool(self._message_ids)

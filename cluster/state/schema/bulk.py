@@ -17,6 +17,16 @@ MAX_KEPT: Final = 100
 """Running and ended actions together. The oldest ended one makes room for a new one."""
 MAX_FILTER_CHARS: Final = 8_192
 MAX_DETAIL_CHARS: Final = 500
+_WITH_VALUES: Final = (
+    "q",
+    "text",
+    "arg",
+    "tag",
+    "idempotency_key",
+    "partition_key",
+    "concurrency_key",
+)
+"""The conditions of a filter that may hold personal data."""
 
 
 class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -35,6 +45,15 @@ class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The queue patterns of the API key; empty if it may use every queue."""
     expected: int = -1
     """How many matches the client has previewed; -1 if it has not."""
+
+    def masked(self) -> BulkRequest:
+        """Return it without the values in its filter."""
+        try:
+            conditions = msgspec.json.decode(self.filter, type=dict[str, str])
+        except msgspec.DecodeError:
+            return self
+        conditions |= {name: "***" for name in _WITH_VALUES if name in conditions}
+        return msgspec.structs.replace(self, filter=msgspec.json.encode(conditions).decode())
 
     def is_valid(self) -> bool:
         """Check the limits."""

@@ -174,3 +174,5 @@ REACTIONS: Final = 18  # the option `on_end`
 INTERVAL_OPTIONS: Final = 18  # by the calendar, from the end of a run, or with a run at once
 
 TASK_SCHEDULES: Final = 18  # those of `put_schedule` follow their task's declaration
+
+ERASURES: Final = 18  # and no event shows the values in a bulk action's filter

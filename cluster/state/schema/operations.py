@@ -33,6 +33,7 @@ from timeball.cluster.state.schema.declarations import (
 from timeball.cluster.state.schema.definitions import Batch, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
+from timeball.cluster.state.schema.erasures import ErasedItem
 from timeball.cluster.state.schema.named_limits import Allowance, Uses
 from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
 from timeball.cluster.state.schema.outbox import NamedChange
@@ -1301,6 +1302,17 @@ class RecordVersion(Operation, frozen=True, tag=165):
     variants: Sequence[Variant] = ()
     replaced: Sequence[Variant] = ()
     make_latest: bool = False
+
+
+class Erase(AdminOperation, frozen=True, tag=190):
+    """Erase finished records. Result: for each, whether it is gone; False if it is in use."""
+
+    LEVEL = feature_levels.ERASURES
+    ITEMS = "executions"
+
+    executions: Sequence[ErasedItem]
+    merged_keys: Sequence[int] = ()
+    """The ids of the idempotency keys that a debounce has merged into them."""
 
 
 class ConfirmBackup(AdminOperation, frozen=True, tag=196):

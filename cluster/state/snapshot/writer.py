@@ -33,6 +33,7 @@ from timeball.cluster.state.indexes.dedup import RememberedClaim, RememberedRequ
 from timeball.cluster.state.indexes.idempotency_keys import (
     IdempotencyKey,
     IdempotencyKeys,
+    KeyName,
     MergedKey,
 )
 from timeball.cluster.state.indexes.workflows import WorkflowsView
@@ -81,8 +82,9 @@ def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:
     return isinstance(record.name, tuple), record.fingerprint, record.nominal_ms
 
 
-def _key_fields(key: IdempotencyKey) -> tuple[Any, ...]:
-    fields = key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
+def _key_fields(names: dict[int, KeyName], key: IdempotencyKey) -> tuple[Any, ...]:
+    name = names.get(key.job, key.name) if names else key.name
+    fields = name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
     return (*fields, key.covering_job()) if isinstance(key, MergedKey) else fields
 
 
@@ -129,13 +131,16 @@ def _sections_before_jobs(store: Store) -> _Sections:
 
 
 def _sections_after_jobs(
-    store: Store, workflows: WorkflowsView, stopped_ms: dict[int, int]
+    store: Store,
+    workflows: WorkflowsView,
+    stopped_ms: dict[int, int],
+    key_names: dict[int, KeyName],
 ) -> _Sections:
     """The iterators of the store's indexes are not affected by later changes."""
     return {
         sections.FINISHED: map(partial(_place, stopped_ms), iter(store.finished)),
         sections.DEAD: map(attrgetter("job.id", "nominal_ms"), list(store.dead)),
-        sections.KEYS: map(_key_fields, iter(store.keys)),
+        sections.KEYS: map(partial(_key_fields, key_names), iter(store.keys)),
         sections.REQUESTS: map(_request_fields, iter(store.requests)),
         sections.CLAIMS: map(_claim_fields, iter(store.claims)),
         sections.RECEIPTS: map(attrgetter("key", "since_ms", "recorded"), iter(store.receipts)),
@@ -201,7 +206,11 @@ class SnapshotWriter(ChangeListener):
         self._before_jobs = _sections_before_jobs(store)
         self._stopped_ms: dict[int, int] = {}
         """When each cancelled or skipped one-shot job that has changed since had ended."""
-        self._after_jobs = _sections_after_jobs(store, self._workflows, self._stopped_ms)
+        self._key_names: dict[int, KeyName] = {}
+        """The former names of the keys that an erase has replaced since, by their ids."""
+        self._after_jobs = _sections_after_jobs(
+            store, self._workflows, self._stopped_ms, self._key_names
+        )
         for kind, section in table.of_features.items():
             part = self._before_jobs if kind < sections.JOBS else self._after_jobs
             part[kind] = section.records(store)
@@ -270,6 +279,12 @@ class SnapshotWriter(ChangeListener):
             kept = self._executions.setdefault(job.id, {})
             if execution.nominal_ms not in kept:
                 kept[execution.nominal_ms] = _execution_record(execution)
+
+    def keep_key(self, key: IdempotencyKey) -> None:
+        """Save the name of a key."""
+        if self.older is not None:
+            self.older.keep_key(key)
+        self._key_names.setdefault(key.job, key.name)
 
     def leave_out(self, job_id: int) -> None:
         """Note that a job is absent, unless it was present when the snapshot began."""

@@ -54,6 +54,7 @@ from timeball.cluster.state.schema.definitions import (
     Timetable,
     Window,
 )
+from timeball.cluster.state.schema.erasures import ErasedItem
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
@@ -679,6 +680,22 @@ class Recorder:
         assert run.job.recurrence is not None
         assert run.job.recurrence.begun[due_ms].payload == b"\x01"
 
+    def record_erasures(self) -> None:
+        """Append entries that erase some of the finished executions, and try unfinished ones."""
+        page = self.machine.list_executions(limit=2_000)
+        items = []
+        for one in page.items[::3]:
+            link = None if one.table is None else one.table.parent
+            step = self.machine.workflows.steps_by_job.get(one.job.id)
+            parent = None if link is None else (link.job, link.nominal_ms)
+            workflow = 0 if step is None else step[0].workflow.id
+            items.append(
+                ErasedItem(one.job.id, one.nominal_ms, parent, workflow, "", (one.job.id,))
+            )
+        for start in range(0, len(items), 100):
+            self.apply(self.entries[-1][0] + 1, [operations.Erase(items[start : start + 100])])
+        assert self.machine.erasures.size
+
     def record_compaction(self) -> None:
         """Append entries that expire the records of the queues with a limit, and compact."""
         for queue in sorted(self.machine.queues)[::2]:
@@ -1274,6 +1291,7 @@ def main() -> None:
     recorder.record_audit_log(60)
     recorder.record_reactions()
     recorder.record_kept_arguments()
+    recorder.record_erasures()
     recorder.record_compaction()
     recorder.record_backups()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)

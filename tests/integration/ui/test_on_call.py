@@ -254,6 +254,41 @@ async def test_bulk_actions_count_confirm_and_change_only_the_matches(admin, clu
     assert await admin.serious_findings() == []
 
 
+async def test_an_admin_erases_the_matches_or_one_execution(admin, cluster, client):
+    @task(queue="exports")
+    async def export(customer: int):
+        pass
+
+    jobs = [await export.submit(client, customer) for customer in (7, 7, 8, 9, 10)]
+    await run_all(cluster, client, export, jobs)
+    payload = {"customer": 7}
+    await client.put_job("digest", queue="exports", payload=payload, schedule=Cron("0 3 1 1 *"))
+    await cluster.caught_up()
+    dialog = admin.page.get_by_role("dialog")
+
+    await admin.go("executions?q=customer%3D7+queue%3Aexports")
+    await admin.click("Erase…")
+    await expect(dialog).to_contain_text("2 executions will be erased.")
+    await expect(dialog).to_contain_text("schedule digest, active")
+    assert await admin.serious_findings() == []
+    await dialog.get_by_role("button", name="Erase").click()
+    await admin.shows("Erased 2 executions.")
+
+    await admin.go(f"executions/{jobs[2].id}")
+    await admin.click("Erase…")
+    await expect(dialog).to_contain_text("1 execution will be erased.")
+    await dialog.get_by_role("button", name="Erase").click()
+    await admin.shows("Erased 1 execution.")
+
+    await admin.go("executions?queue=exports")
+    await admin.page.get_by_role("checkbox", name=f"Select {jobs[3].id}").check()
+    await admin.click("Erase…")
+    await dialog.get_by_role("button", name="Erase").click()
+    await expect(rows(admin)).to_have_count(2)
+    left = client.search_executions(queue="exports", consistency="strong")
+    assert [one.execution_id async for one in left] == [jobs[4].id]
+
+
 async def test_a_running_action_survives_a_reload_and_can_be_stopped(admin, cluster, client):
     @task(queue="refunds", retry=Retry(max_attempts=1))
     async def refund():

@@ -83,7 +83,7 @@ RULES = (
     Mutant(
         "gap-fill-undoes-a-purge",
         "A record from a peer is dropped if a later purge or replay is known.",
-        f"{WRITER}._add",
+        f"{WRITER}._surviving",
         "if not self._removed(row)",
         "",
         ["test_archive_data_copied_from_a_peer_does_not_undo_a_later_purge"],

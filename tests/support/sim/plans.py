@@ -37,6 +37,7 @@ FEATURES = {
     "store": 1,
     "deploys": 2,
     "audit": 0,
+    "erase": 1,
 }
 """Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
 EARLY_PAUSES = "early_pauses"
@@ -48,7 +49,7 @@ _MIXED_ONLY = 0.4
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
 _BROKEN_BY_LEAP |= {"named_limits", "real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
-_BROKEN_BY_LEAP |= {"audit", "deploys", "mixed"}
+_BROKEN_BY_LEAP |= {"audit", "erase", "deploys", "mixed"}
 """Their checkers need the true time, which a leap of all clocks takes from the cluster."""
 
 
@@ -99,6 +100,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether real workers of several versions decline jobs, and run pinned ones."""
     audit: bool = False
     """Whether an operator acts on jobs, and checks the audit log."""
+    erases: bool = False
+    """Whether an admin erases the jobs of customers, and compacts."""
     archive: bool = False
     searches: bool = False
     notifications: bool = False
@@ -181,6 +184,7 @@ def plan(
         store="store" in on,
         deploys="deploys" in on,
         audit="audit" in on,
+        erases="erase" in on,
         archive="archive" in on,
         searches="searches" in on,
         notifications="notifications" in on,

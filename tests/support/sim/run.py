@@ -35,6 +35,7 @@ from support.sim.clients.debounce import Debouncer
 from support.sim.clients.deploys import DeployWorkload
 from support.sim.clients.durable_workload import DurableWorkload
 from support.sim.clients.enqueuers import Enqueuers
+from support.sim.clients.eraser import EraseWorkload
 from support.sim.clients.members import MembersOperator
 from support.sim.clients.named_limits import LimitsOperator
 from support.sim.clients.notifications import Subscriber
@@ -173,6 +174,7 @@ class Simulation:
         self.stored = StoreWorkload(self._around, plan.seed, self.places.values())
         self.deploys = DeployWorkload(self._around, plan.seed, self.places.values())
         self.audit = AuditWorkload(self._around, plan.seed, self.places.values())
+        self.eraser = EraseWorkload(self._around, plan.seed, self.places.values())
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[Any] = []
@@ -282,6 +284,8 @@ class Simulation:
             self._submitters += self.deploys.start()
         if plan.audit:
             self._submitters += self.audit.start()
+        if plan.erases:
+            self._submitters += self.eraser.start()
         if plan.notifications:
             self._submitters.append(Subscriber(*self._parts("subscriber")))
         if plan.searches:
@@ -393,6 +397,8 @@ class Simulation:
                 auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
                 auditor.process = self._auditor.process
                 await check_at_rest(auditor, self.mixed.checker.runs)
+            members = [self.places[name] for name in self.machines.urls]
+            self._consensus_checker.violations += self.eraser.judge(members)
             await self._audit_history()
         await self.durable.judge(self._auditor.process, at_rest=final is not None)
         self.done = True

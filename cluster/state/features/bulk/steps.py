@@ -119,7 +119,8 @@ def _end(store: Store, action: BulkAction, state: str) -> None:
     """End an action and emit its one audit event, which the events of its steps cannot evict."""
     action = replace(action, state=state, finished_ms=store.log_time_ms)
     store.bulk_actions.put(action)
-    request, what = action.request, f"{AUDITED_AS} {action.id} {summary(action)}"
+    request = action.request.masked() if store.level >= feature_levels.ERASURES else action.request
+    what = f"{AUDITED_AS} {action.id} {summary(replace(action, request=request))}"
     kind, who = EventKind.ADMIN_ACTION, request.key_name
     store.events.add(kind, 0, request.queue, action.id, 0, 0, action.changed, 0, who, what)
     if request.to_queue:

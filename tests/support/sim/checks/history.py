@@ -166,6 +166,9 @@ class History:
             if state.memory.used + self._largest + _RECORD_BYTES > budget // 2:
                 self._crowded_index = index
 
+    def erased(self, name: str, index: int) -> None:
+        self.records[name] = Record(None, index)
+
     def _was_purged(self, job_id: int, nominal_ms: int) -> bool:
         return self.records[f"{job_id}-{nominal_ms}"].facts is None
 

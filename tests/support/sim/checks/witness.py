@@ -39,6 +39,7 @@ class Witness(Observer):
         state, judge = self._place.node.group.state, self._limits
         self._run.stored.applied(index, entry)
         self._run.named_limits.applied(index, entry, state, applied)
+        self._run.eraser.applied(index, state)
         self._run.history.applied(index, state, applied)
         self._run._workflows.applied(index, state.log_time_ms, applied)
         self._run.tasks.checker.applied(index, state, applied)

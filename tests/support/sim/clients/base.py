@@ -58,6 +58,7 @@ STORED = "stored"
 DEPLOYED = "deployed"
 FOLLOWED_QUEUES = ("followed-1", "followed-2")
 AUDITED = "audited"
+ERASED = "erased"
 LIMITED = "limited"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
@@ -72,6 +73,7 @@ SEPARATE = (
     DEPLOYED,
     *FOLLOWED_QUEUES,
     AUDITED,
+    ERASED,
     LIMITED,
     NOTIFIED,
     *MIXED_QUEUES,

@@ -21,6 +21,7 @@ PUBLIC = sorted(
 UNCHECKED = {
     "backup",
     "clean_store",
+    "erase_jobs",
     "load",
     "purge",
     "purge_matching",

@@ -1,5 +1,6 @@
 """Large values in an object store: how they travel, and when they are deleted."""
 
+import asyncio
 import hashlib
 import os
 import re
@@ -22,6 +23,7 @@ from timeball.client import (
     Debounce,
     Every,
     InvalidRequest,
+    NewJob,
     NotFound,
     Outbox,
     Retry,
@@ -33,7 +35,15 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.messages import STORED_MARK, StoreInfo, Success, UnusedValues, is_reference
+from timeball.client.api.base import BaseClient
+from timeball.client.messages import (
+    STORED_MARK,
+    JobCreated,
+    StoreInfo,
+    Success,
+    UnusedValues,
+    is_reference,
+)
 from timeball.client.store import copies as stored_copies
 from timeball.client.store import objects
 from timeball.client.store.access import GiveUpPolicy
@@ -41,6 +51,7 @@ from timeball.client.store.objects import Store
 from timeball.client.store.references import Extraction, fields_of
 from timeball.client.store.sweep import Sweep
 from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.client.transport.flow import HttpCall
 from timeball.cluster.state.schema.operations import Lead
 from timeball.cluster.state.snapshot.writer import CHUNK_HEAD
 
@@ -610,3 +621,36 @@ def test_the_setting_inline_decides_which_values_move(tmp_path, inline, moved):
     sent = Extraction(moves=True, escapes=True, inline_bytes=size).request(fields_of(body))
     assert [name for name, one in sent["payload"]["args"].items() if is_reference(one)] == [*moved]
     assert is_reference(sent["result"]) == ("b" in moved)
+
+
+async def test_an_erase_deletes_at_once_the_values_that_no_other_job_uses(store):
+    async with running() as (_, client):
+        for value, order in ((LARGE + "own", 7), (LARGE + "shared", 7), (LARGE + "shared", 8)):
+            await (other := await echo.submit(client, value, order)).result()
+        assert len(copies(store)) == 2
+        erasure = await client.erase_jobs(args={"order": 7})
+        assert (len(erasure.erased), erasure.stored_values, erasure.warnings) == (2, 1, [])
+        assert len(copies(store)) == 1
+        assert await echo.result(client, other.id) == LARGE + "shared"
+
+
+async def test_an_erase_keeps_a_value_whose_submit_was_in_flight(store):
+    async with running() as (cluster, client):
+        await (await echo.submit(client, LARGE, 7)).result()
+        in_flight = await client._as_if_stored(NewJob(payload=echo.envelope(LARGE, 8)))
+        erasing = asyncio.create_task(client.erase_jobs(args={"order": 7}))
+        await cluster.advance(seconds=1)
+        call = HttpCall("POST", "/v1/jobs", JobCreated, msgspec.msgpack.encode(in_flight))
+        created = await BaseClient._call(client, call)
+        await cluster.advance(seconds=2)
+        assert (await erasing).stored_values == 0
+        assert await echo.result(client, created.execution_id) == LARGE
+
+
+async def test_an_erase_without_the_store_says_that_values_remain(store, monkeypatch):
+    async with running() as (_, client):
+        await (await echo.submit(client, LARGE, 7)).result()
+        monkeypatch.delenv("TIMEBALL_STORE")
+        [warning] = (await client.erase_jobs(args={"order": 7})).warnings
+        assert "this process has no store" in warning
+        assert len(copies(store)) == 1

@@ -62,6 +62,7 @@ async def writes(api):
         "purge": ("POST", "/v1/dead/purge", named, {}),
         "replay matching": ("POST", "/v1/dead/replay-matching", page, {}),
         "purge matching": ("POST", "/v1/dead/purge-matching", page, {}),
+        "erase": ("POST", "/v1/erasures", {"ids": named["execution_ids"]}, {}),
         "put queue": ("PUT", "/v1/queues/q", {"max_concurrency": 2}, {"if_match": '"0"'}),
         "patch queue": ("PATCH", "/v1/queues/q", {"max_concurrency": 2}, {"if_match": '"0"'}),
         "pause queue": ("POST", "/v1/queues/q/pause", None, {}),

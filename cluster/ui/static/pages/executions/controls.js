@@ -6,6 +6,7 @@ import { path, send, sendingOnce } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { can, canSteer } from "../../lib/session.js";
+import { eraseExecutionButton } from "../bulk/erase.js";
 import { trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
 import { moveDialog } from "../versions.js";
@@ -27,7 +28,10 @@ export function executionControls(execution, job) {
   const { execution_id: id, state, finished_at, workflow_id, queue } = execution;
   const stored = (execution.checkpoints ?? 0) + (execution.internal_records ?? 0);
   if (workflow_id && (finished_at || !execution.step)) {
-    return html`<a class="button" href=${href("workflows", workflow_id)}>Open workflow</a>`;
+    return [
+      html`<a class="button" href=${href("workflows", workflow_id)}>Open workflow</a>`,
+      finished_at && eraseExecutionButton(execution),
+    ];
   }
   if (!finished_at) {
     const possible = canSteer(queue) && job && !execution.cancel_requested;
@@ -73,6 +77,7 @@ export function executionControls(execution, job) {
       stored > 0 &&
       !job?.timetable &&
       dialogButton("Cancel children", "", () => cancelChildrenDialog(execution.job_id)),
+    eraseExecutionButton(execution),
   ];
 }
 

@@ -12,6 +12,7 @@ import { canSomewhere } from "../../lib/session.js";
 import { fromInput, toInput } from "../../lib/time.js";
 import { useState } from "../../vendor/preact-hooks.js";
 import { RunningActions } from "../bulk/actions.js";
+import { eraseMatchesButton } from "../bulk/erase.js";
 import { bulkControls } from "../bulk/start.js";
 import { runTaskDialog } from "../tasks/new-job.js";
 import { StateCounts } from "./counts.js";
@@ -107,5 +108,5 @@ export function ExecutionsPage({ query }) {
     <${RunningActions} />
     ${workflow && notice("info", link("workflows", workflow, `Open workflow ${workflow}`))}
     <${Matches} key=${JSON.stringify([search, submissions])} query=${search} help=${help}
-      title=${filtered ? "Matches" : "Unfinished, then recently finished"} controls=${bulkControls(filter)} />`;
+      title=${filtered ? "Matches" : "Unfinished, then recently finished"} controls=${[bulkControls(filter), eraseMatchesButton(filter)]} />`;
 }

@@ -4,6 +4,7 @@ import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
 import { useState } from "../../vendor/preact-hooks.js";
+import { eraseSelectedButton } from "../bulk/erase.js";
 import { selectionControls } from "../bulk/start.js";
 
 /** So that their ids fit into one query. */
@@ -31,13 +32,14 @@ export function useSelection(rows) {
       disabled=${disabled} onChange=${toggle} />`;
   }
 
+  const current = chosen.map((one) => find(rows, one.execution_id) ?? one);
   const first = allowed.slice(0, MAX_SELECTED);
   const bar = html`<div class="selection" role="group" aria-label="Selected rows">
     ${
       chosen.length
         ? html`<button type="button" onClick=${() => setChosen([])}>Clear selection</button>
           <strong>${plural(chosen.length, "row")} selected</strong>
-          ${selectionControls(chosen.map((one) => find(rows, one.execution_id) ?? one))}`
+          ${selectionControls(current)}${eraseSelectedButton(current)}`
         : html`<button type="button" onClick=${() => setChosen(first)}>
           Select ${first.length < allowed.length ? `the first ${first.length}` : "all rows"}
         </button>`

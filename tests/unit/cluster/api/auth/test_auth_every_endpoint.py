@@ -199,7 +199,8 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
 
 NOT_AUDITED = (
     "heartbeatExecutions?|(describe|remove)Worker"  # they only say whether a worker is alive
-    "|preview(Task|Schedule|Bulk)|check(Schedules|Declarations)|findUnusedValues"  # they only read
+    # These only read:
+    "|preview(Task|Schedule|Bulk|Erase)|check(Schedules|Declarations)|findUnusedValues"
     "|findTaskSchedules"
 )
 """Every other endpoint but a GET must be audited."""

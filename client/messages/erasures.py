@@ -1,0 +1,79 @@
+"""The requests and responses that erase finished jobs (decision 0054)."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta
+
+from timeball.client.messages.base import Answer, EndedStateName, Request
+from timeball.client.messages.bulk import BulkFilter
+
+MAX_ERASED_IDS: Final = 250
+"""In one request."""
+
+
+class EraseFilter(BulkFilter, frozen=True, kw_only=True, omit_defaults=True):
+    """The filter of a bulk action, for finished jobs. It also matches sensitive arguments."""
+
+    state: EndedStateName | None = None  # type: ignore[assignment]
+
+
+class PreviewErase(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """Body of `POST /v1/erasures/preview`."""
+
+    filter: EraseFilter
+    cursor: str | None = None
+
+
+class NotErased(Answer, frozen=True, kw_only=True):
+    """Something that matches, or that needs a match, and has not finished or may be replayed."""
+
+    id: str
+    kind: Literal["job", "schedule", "workflow"]
+    state: str
+    name: str = ""
+    """The name of the task, the schedule or the workflow."""
+
+
+class ErasePage(Answer, frozen=True, kw_only=True):
+    """One part of what an erase applies to. An id may appear again in a later part."""
+
+    ids: list[str]
+    """Of executions, workflows and ended schedules. Erase them in this order."""
+    unfinished: list[NotErased]
+    stored_values: list[str]
+    """The SHA-256 of each value in an object store that they refer to."""
+    incomplete: str | None
+    """Why the search may have missed some matches."""
+    cursor: str | None
+
+
+class EraseRecords(Request, frozen=True):
+    """Body of `POST /v1/erasures`: ids from a preview."""
+
+    ids: Annotated[
+        list[Annotated[str, Meta(max_length=40)]], Meta(min_length=1, max_length=MAX_ERASED_IDS)
+    ]
+
+
+class RecordsErased(Answer, frozen=True, kw_only=True):
+    """All ids are erased now, except for those in `kept`."""
+
+    kept: list[str]
+    """They, or what they belong to, have not finished."""
+    applied_index: int
+
+
+class Erasure(Answer, frozen=True, kw_only=True):
+    """What `erase_jobs` has erased, or would erase in a dry run, and what remains."""
+
+    erased: list[str]
+    """The ids of executions, workflows and ended schedules."""
+    unfinished: list[NotErased]
+    """These keep their values, and those of their steps, parents and children. Erase again when
+    they have ended."""
+    stored_values: int
+    """How many values were deleted from the object store."""
+    warnings: list[str]
+    """Why the search was incomplete, or values remain in the object store."""

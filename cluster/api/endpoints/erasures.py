@@ -1,0 +1,89 @@
+"""Endpoints that find and erase finished jobs (decision 0054)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, Unavailable
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.parsing.bulk_filters import parse_conditions
+from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.history.erasing.matches import START, Matches
+from timeball.cluster.history.erasing.operation import erase_operation
+from timeball.cluster.history.erasing.plan import Plan
+from timeball.cluster.history.letter_records import exclusive_letters
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
+from timeball.cluster.state.schema.erasures import WHOLE
+from timeball.cluster.wire.ids import decode_execution_id, decode_job_id, decode_workflow_id
+from timeball.cluster.wire.query import decode_cursor, encode_cursor
+
+endpoints = Endpoints("bulk actions")
+
+_CURSOR: Final = "erase"
+
+
+@endpoints.post(
+    "/v1/erasures/preview",
+    summary="Find the finished jobs to erase, and their copies, one part per request",
+    permission=permissions.ADMIN_CLUSTER,
+    kind="leader",
+    body=messages.PreviewErase,
+    replies={200: Reply(messages.ErasePage, "This part. It may be empty and have a cursor.")},
+    problems=(Conflict, Unavailable),
+)
+async def preview_erase(call: ApiCall) -> messages.ErasePage:
+    body: messages.PreviewErase = call.body()
+    conditions, _ = parse_conditions(call, body.filter)
+    if conditions.get("state", "finished") not in messages.ENDED | {"finished"}:
+        raise InvalidRequest.at("filter.state", "only finished jobs can be erased: cancel these")
+    position = decode_cursor(body.cursor, _CURSOR, len(START)) or START
+    call.services.require_level(feature_levels.ERASURES, "erasing jobs")
+    await call.services.confirm_current()
+    plan = Plan(call)
+    matches = Matches(call, conditions, plan)
+    next_after = await matches.add_page(position)
+    await plan.add_reports()
+    return messages.ErasePage(
+        ids=plan.ids(),
+        unfinished=list(plan.unfinished.values()),
+        stored_values=sorted(plan.stored_values),
+        incomplete=matches.incomplete,
+        cursor=None if next_after is None else encode_cursor(_CURSOR, next_after),
+    )
+
+
+@endpoints.post(
+    "/v1/erasures",
+    summary="Erase the executions, workflows and ended schedules that a preview has found",
+    permission=permissions.ADMIN_CLUSTER,
+    idempotent=True,
+    body=messages.EraseRecords,
+    replies={200: Reply(messages.RecordsErased, "Those that were kept.")},
+    problems=(Conflict,),
+)
+async def erase_jobs(call: ApiCall) -> messages.RecordsErased:
+    services = call.services
+    body: messages.EraseRecords = call.body()
+    named = {_parse_id(text, place): text for place, text in enumerate(body.ids)}
+    services.require_level(feature_levels.ERASURES, "erasing jobs")
+    async with exclusive_letters(services):  # or a replay could bring a record back
+        await services.confirm_current()
+        results = await Write(call, list[bool]).propose(await erase_operation(call, list(named)))
+    kept = [text for text, is_erased in zip(named.values(), results, strict=True) if not is_erased]
+    return messages.RecordsErased(kept=kept, applied_index=services.applied_index)
+
+
+def _parse_id(text: str, place: int) -> tuple[int, int]:
+    try:
+        if (workflow_id := decode_workflow_id(text)) >= 0:
+            return workflow_id, WHOLE
+        job_id, nominal_ms = decode_execution_id(text) if "-" in text else (decode_job_id(text), 0)
+        if nominal_ms <= MAX_TIME_MS:
+            return job_id, nominal_ms or WHOLE
+    except ValueError:
+        pass
+    raise InvalidRequest.at(f"ids[{place}]", "expected the id of an execution, job or workflow")

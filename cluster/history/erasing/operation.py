@@ -1,0 +1,54 @@
+"""Builds the operation that erases records, with what the state cannot read from the archive."""
+
+from __future__ import annotations
+
+from timeball.client.messages import RANDOM_ID_PREFIX
+from timeball.cluster.history.erasing.records import Identity, Record, find_all
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.indexes.idempotency_keys import MergedKey
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.erasures import ErasedItem, message_digest
+from timeball.cluster.state.schema.operations import Erase
+
+
+async def erase_operation(call: ScopedCall, named: list[Identity]) -> Erase:
+    """Return the operation. It also names unknown records, which another node may have."""
+    items = {one: ErasedItem(*one) for one in named}
+    debounced = set()
+    async for identity, record in find_all(call, named):
+        items[identity] = _item_of(record)
+        if record.execution.job.options.debounce is not None:
+            debounced.add(identity[0])
+    merged = await _merged_keys(call, debounced) if debounced else []
+    return Erase(list(items.values()), merged)
+
+
+def _item_of(record: Record) -> ErasedItem:
+    execution = record.execution
+    job, table = execution.job, execution.table
+    link = None if table is None else table.parent
+    message_ids = table.message_ids if table is not None and job.idempotency_key else []
+    return ErasedItem(
+        job.id,
+        execution.nominal_ms,
+        None if link is None else (link.job, link.nominal_ms),
+        record.workflow,
+        job.queue if execution.state is ExecutionState.DEAD else "",
+        tuple(
+            message_digest(job.queue, job.idempotency_key, one)
+            for one in message_ids
+            if not one.startswith(RANDOM_ID_PREFIX)
+        ),
+    )
+
+
+async def _merged_keys(call: ScopedCall, jobs: set[int]) -> list[int]:
+    """Return the ids of the idempotency keys of the submits that were merged into these jobs."""
+    time_slice, found = call.services.time_slice, []
+    await time_slice.begin()
+    for key in call.services.state.keys:
+        if isinstance(key, MergedKey) and key.covering_job() in jobs:
+            found.append(key.job)
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    return found

@@ -1,0 +1,226 @@
+"""Adds to each match of an erase what holds copies of its values, or names what still needs it.
+
+    erased with it     its descendants; the workflow of a step; the workflow and the steps of a
+                       schedule's run; the reactions and notifications that report it
+    keeps it for now   an unfinished parent, descendant or workflow; a dead parent
+
+A record is listed after those that are found through it, so an interrupted erase can be repeated.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.messages import STORED_MARK, NotErased
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.history import memory
+from timeball.cluster.history.erasing.records import Record, find_all, of_archive, of_memory
+from timeball.cluster.history.lookups import required
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, has_failed
+from timeball.cluster.state.model.workflows import Workflow, WorkflowState, workflow_id_of
+from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
+from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id, execution_state
+
+_PAGE: Final = 250
+_NOTIFICATIONS: Final = ""
+"""In place of the task of a reaction."""
+_find_hashes: Final = re.compile(re.escape(STORED_MARK) + b"(.{32})", re.DOTALL).findall
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class Plan:
+    """What one page of an erase applies to."""
+
+    def __init__(self, call: ScopedCall) -> None:
+        self._call = call
+        self._ids: dict[str, None] = {}
+        self._reports: list[str] = []
+        self._quoted: dict[str, dict[str, int]] = {}
+        """For each task of reactions, the ids that one may quote, and from which time on."""
+        self._parents: dict[tuple[int, int], Execution | None] = {}
+        self.unfinished: dict[str, NotErased] = {}
+        self.stored_values: set[str] = set()
+
+    def __len__(self) -> int:
+        return len(self._ids) + len(self.unfinished)
+
+    def ids(self) -> list[str]:
+        """Return the ids in the order in which to erase them."""
+        return list(dict.fromkeys([*self._reports, *self._ids]))
+
+    async def add_execution(self, record: Record) -> None:
+        """Add a match with its relatives."""
+        execution = record.execution
+        if _id_of(execution) in self._ids:
+            return
+        if not execution.finished_ms:
+            self._keep(execution)
+        elif (parent := await self._parent_that_needs(execution)) is not None:
+            self._keep(parent)
+        elif not self._is_running(record.workflow):
+            await self._add_family(record)
+
+    async def add_workflow(self, workflow_id: int) -> None:
+        """Add a workflow without its steps. The run of a schedule has a copy of their arguments."""
+        text = encode_workflow_id(workflow_id)
+        if text in self._ids or self._is_running(workflow_id):
+            return
+        if (workflow := await self._workflow(workflow_id)) is not None:
+            async for _, run in find_all(self._call, filter(None, [workflow.started_by])):
+                if run.execution.finished_ms and workflow_id_of(run.execution) == workflow_id:
+                    self._add(run.execution)
+            for subgraph in workflow.subgraphs.values():
+                for step, end in zip(subgraph.graph.steps, subgraph.ends, strict=True):
+                    self._note_values(step.job.payload + (b"" if end is None else end.result))
+                    await self._call.services.time_slice.begin()
+            self._expect(_NOTIFICATIONS, text, workflow.created_ms)
+        self._ids[text] = None
+
+    def add_schedule(self, job: Job) -> None:
+        """Add the definition of a recurring job, after its runs."""
+        if job.timetable_ended:
+            self._note_values(_encode(job.stored(None)))
+            self._ids[str(job.id)] = None
+        else:
+            self._keep_schedule(job)
+
+    def add_run(self, run: Execution) -> None:
+        """Add the run of a schedule without its steps."""
+        if run.finished_ms:
+            self._add(run)
+        else:
+            self._keep(run)
+
+    async def add_reports(self) -> None:
+        """Add the reactions and notifications that quote what was added."""
+        matches = self._ids
+        while self._quoted:
+            task, since_ms = self._quoted.popitem()
+            wanted = Filter(task=task) if task else Filter(tag=NOTIFICATION_TAG)
+            quotes = tuple(map(_encode, since_ms))
+            self._ids = {}
+            wanted = replace(wanted, quotes=quotes, from_ms=min(since_ms.values()))
+            async for record in self._search(wanted):
+                await self.add_execution(record)
+            self._reports[:0] = self._ids
+        self._ids = matches
+
+    async def _add_family(self, record: Record) -> None:
+        family, level = [record], [record]
+        while level:
+            named = [child for one in level for child in await self._children_of(one.execution)]
+            level = [one async for _, one in find_all(self._call, named)]
+            family += level
+        if unfinished := [one.execution for one in family if not one.execution.finished_ms]:
+            for execution in unfinished:
+                self._keep(execution)
+            return
+        if self._is_running(own := workflow_id_of(record.execution)):
+            return
+        if record.workflow:
+            await self.add_workflow(record.workflow)
+        for one in reversed(family[1:]):
+            self._add(one.execution)
+            await self._call.services.time_slice.begin()
+        if own:
+            await self.add_workflow(own)
+        self._add(record.execution)
+
+    async def _children_of(self, execution: Execution) -> list[tuple[int, int]]:
+        await self._call.services.time_slice.begin()
+        if execution.table is not None and execution.table.checkpoints:
+            return [one.child for one in execution.table.checkpoints.values() if one.child]
+        workflow = await self._workflow(own) if (own := workflow_id_of(execution)) else None
+        subgraphs = () if workflow is None else workflow.subgraphs.values()
+        return [(x.job, x.nominal_ms) for one in subgraphs for x in one.ends if x and x.job]
+
+    async def _parent_that_needs(self, child: Execution) -> Execution | None:
+        """The replay of a dead parent would take the outcome of an erased child for a failure."""
+        if child.table is None or (link := child.table.parent) is None:
+            return None
+        if (identity := (link.job, link.nominal_ms)) not in self._parents:
+            found = [one.execution async for _, one in find_all(self._call, [identity])]
+            ended = [x for x in found if x.finished_ms and x.state is not ExecutionState.DEAD]
+            self._parents[identity] = found[0] if found and not ended else None
+        return self._parents[identity]
+
+    async def _workflow(self, workflow_id: int) -> Workflow | None:
+        services = self._call.services
+        return services.state.workflows.get(workflow_id) or await required(
+            services.archive.workflow(workflow_id, with_steps=True)
+        )
+
+    async def _search(self, wanted: Filter) -> AsyncIterator[Record]:
+        """Yield the executions in any state. One that moves meanwhile comes twice."""
+        call, archive = self._call, self._call.services.archive
+        for among in ("unfinished", "finished"):
+            after = None
+            while True:
+                found, after = await (
+                    memory.search_unfinished(call, wanted, among, after, _PAGE)
+                    if among == "unfinished"
+                    else memory.search_finished(call, wanted, after, _PAGE)
+                )
+                for execution in found:
+                    yield of_memory(call, execution)
+                if after is None:
+                    break
+        position = None
+        while archive.is_on:
+            page = await required(archive.search(wanted, position, _PAGE))
+            for one in page.items:
+                yield of_archive(one)
+            if (position := page.next_after) is None:
+                break
+
+    def _add(self, execution: Execution) -> None:
+        job, text = execution.job, _id_of(execution)
+        self._ids[text] = None
+        self._note_values(_encode((job.stored(None), execution.stored())))
+        if has_failed(execution) or len(execution.attempts) > 1:  # it may have been replayed
+            self._expect(_NOTIFICATIONS, text, job.created_ms)
+        if (reaction := job.options.on_end) is not None:
+            self._expect(reaction.options.task, text, job.created_ms)
+
+    def _expect(self, task: str, quoted: str, since_ms: int) -> None:
+        self._quoted.setdefault(task, {})[quoted] = since_ms
+
+    def _note_values(self, data: bytes) -> None:
+        self.stored_values.update(one.hex() for one in _find_hashes(data))
+
+    def _is_running(self, workflow_id: int) -> bool:
+        """Name the workflow if it is."""
+        workflow = self._call.services.state.workflows.get(workflow_id)
+        if workflow is None or workflow.state is not WorkflowState.RUNNING:
+            return False
+        text = encode_workflow_id(workflow_id)
+        kept = NotErased(id=text, kind="workflow", state="running", name=workflow.name)
+        self.unfinished[text] = kept
+        return True
+
+    def _keep(self, execution: Execution) -> None:
+        job, text = execution.job, _id_of(execution)
+        if not (job.timetable_ended or execution.token):
+            self._keep_schedule(job)
+        else:
+            state = execution_state(execution)
+            self.unfinished[text] = NotErased(
+                id=text, kind="job", state=state, name=job.options.task
+            )
+
+    def _keep_schedule(self, job: Job) -> None:
+        assert job.recurrence is not None
+        name = job.recurrence.name or job.options.task
+        state = "paused" if job.recurrence.paused_ms else "active"
+        kept = NotErased(id=str(job.id), kind="schedule", state=state, name=name)
+        self.unfinished[kept.id] = kept
+
+
+def _id_of(execution: Execution) -> str:
+    return encode_execution_id(str(execution.job.id), execution.nominal_ms)
