@@ -11,7 +11,17 @@ from click.testing import CliRunner
 from playwright.async_api import expect
 
 from support.api_keys import DEVELOPER, TESTER, key_for, real_worker
-from timeball.client import App, Cron, Failure, Limit, NewStep, Retry, current_execution, task
+from timeball.client import (
+    App,
+    Cron,
+    Every,
+    Failure,
+    Limit,
+    NewStep,
+    Retry,
+    current_execution,
+    task,
+)
 from timeball.client.cli import main
 from timeball.client.messages import TaskDeclarations
 from timeball.client.tasks.declarations import task_declarations
@@ -218,6 +228,30 @@ async def test_user_can_create_a_schedule_but_not_replace_one(tab, client, share
     assert (new.schedule.expression, new.priority, old.schedule) == ("30 2 1 1 *", 9, yearly)
     assert new.payload["args"] == {"token": "secret-token"}
     tab.allow_failed_requests("412")
+
+
+async def test_editor_keeps_and_changes_the_options_of_an_interval(tab, client, shared_cluster):
+    monthly = Every(months=1, start="2040-01-31T08:00:00Z", time_zone="Europe/Berlin")
+    job = await client.put_job("ui.billing", queue="ui-billing", schedule=monthly)
+    await shared_cluster.caught_up()
+    await tab.go(f"schedules/{job.job_id}")
+    await tab.shows("this month has no day 31")
+    await tab.click("Edit schedule")
+    dialog = tab.page.get_by_role("dialog")
+    await expect(dialog).to_contain_text("Every month on day 31 (or the last day) at 09:00")
+    assert await tab.serious_findings() == []
+    await tab.click("Save")
+    await tab.shows("Nothing was changed.")
+    await tab.click("Edit schedule")
+    await dialog.get_by_label("Type").select_option("after_end")
+    await dialog.get_by_label("Also run when the schedule is created").check()
+    await expect(dialog).to_contain_text("1 hour after the previous run ends")
+    await expect(dialog.get_by_label("Runs missed in an outage")).to_be_hidden()
+    await tab.click("Save")
+    await tab.shows("later times count from the end of the previous run")
+    await expect(tab.button("Backfill")).to_have_count(0)
+    saved = (await client.job(job.job_id, consistency="strong")).schedule
+    assert (saved.after_end, saved.immediately, saved.months) == (True, True, 0)
 
 
 async def test_a_failed_step_beyond_the_first_page_is_listed_first(tab, client, shared_cluster):

@@ -12,11 +12,12 @@ import {
 import { notice } from "../../components/layout.js";
 import { messageOf, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
+import { DAY } from "../../lib/time.js";
 import { useCallback, useState } from "../../vendor/preact-hooks.js";
 import { nameOf, OWNER_TAG } from "./controls.js";
 import { Preview } from "./preview.js";
 
-/** @typedef {Api.Cron | Api.Every | Api.Union} Timetable */
+/** @typedef {Api.Cron | Api.Every | Api.Interval | Api.Union} Timetable */
 
 /** @type {Record<Api.Overlap, string>} */
 export const OVERLAP = {
@@ -33,11 +34,45 @@ const IN_FIELDS = [
   "expression",
   "time_zone",
   "interval_ms",
+  "months",
+  "after_end",
+  "immediately",
   "overlap",
   "catch_up",
   "jitter_ms",
   "pause_on_failure",
 ];
+
+const TYPES = {
+  cron: "Cron expression",
+  every: "Fixed interval",
+  calendar: "Days, weeks or months by the calendar",
+  after_end: "Interval from the end of each run",
+  union: "Several rules",
+};
+const UNITS = { days: "days", weeks: "weeks", months: "months" };
+
+/** @param {{schedule: unknown, exact_schedule?: Api.Interval}} view */
+export function scheduleOf(view) {
+  return /** @type {Timetable} */ (view.exact_schedule ?? view.schedule);
+}
+
+/**
+ * Returns the key of `TYPES` under which a schedule is edited.
+ * @param {Timetable} schedule
+ */
+function formOf(schedule) {
+  if (schedule.type !== "interval") return schedule.type;
+  if (schedule.after_end) return "after_end";
+  return schedule.time_zone ? "calendar" : "every";
+}
+
+/** @param {Api.Interval | null} interval */
+function calendarLength(interval) {
+  if (interval?.months) return { count: interval.months, unit: "months" };
+  const days = interval?.time_zone ? (interval.interval_ms ?? 0) / DAY : 14;
+  return days % 7 ? { count: days, unit: "days" } : { count: days / 7, unit: "weeks" };
+}
 
 /** @param {Api.JobView} job */
 export function ownerOf(job) {
@@ -56,19 +91,28 @@ export function buildSchedule(values) {
     throw new Error(`The other options are not valid JSON: ${messageOf(error)}`);
   }
   const { anchor, schedules, ...shared } = others ?? {};
+  const time_zone = values.time_zone || "UTC";
+  const interval_ms = durationValue(values, "interval");
+  const interval = { type: "interval", immediately: "immediately" in values };
+  const count = Number(values.count);
+  const length =
+    values.unit === "months"
+      ? { months: count }
+      : { interval_ms: count * (values.unit === "weeks" ? 7 : 1) * DAY };
   const rule = {
-    cron: { expression: values.expression, time_zone: values.time_zone || "UTC" },
-    every: { interval_ms: durationValue(values, "interval"), anchor },
-    union: { schedules },
+    cron: { type: "cron", expression: values.expression, time_zone },
+    every: { ...(interval.immediately ? interval : { type: "every" }), interval_ms, anchor },
+    calendar: { ...interval, ...length, time_zone, anchor: values.first || undefined },
+    after_end: { ...interval, interval_ms, after_end: true, overlap: "skip", catch_up: "one" },
+    union: { type: "union", schedules },
   }[values.type];
   return {
     ...shared,
-    ...rule,
-    type: values.type,
     overlap: values.overlap,
     catch_up: values.catch_up,
     jitter_ms: durationValue(values, "jitter") ?? 0,
     pause_on_failure: "pause_on_failure" in values,
+    ...rule,
   };
 }
 
@@ -101,27 +145,49 @@ export function editDialog(job, schedule) {
 export function Editor({ schedule }) {
   const [values, setValues] = useState(/** @type {Record<string, string> | null} */ (null));
   const edited = useCallback(() => (values ? buildSchedule(values) : schedule), [values]);
-  const type = values?.type ?? schedule.type;
+  const type = values?.type ?? formOf(schedule);
   const cron = schedule.type === "cron" ? schedule : null;
-  const others = Object.entries(schedule).filter(([name]) => !IN_FIELDS.includes(name));
-  const types = { cron: "Cron expression", every: "Fixed interval", union: "Several rules" };
+  const interval = schedule.type === "interval" ? schedule : null;
+  const first = interval?.time_zone ? interval.anchor : undefined;
+  const inFields = first ? [...IN_FIELDS, "anchor"] : IN_FIELDS;
+  const others = Object.entries(schedule).filter(([name]) => !inFields.includes(name));
+  const { count, unit } = calendarLength(interval);
+  const intervalMs = ("interval_ms" in schedule && schedule.interval_ms) || 3_600_000;
   return html`<div class="columns">
     <div class="stack" onInput=${(/** @type {Event} */ event) => setValues(formValues(event))}>
-      ${choice("Type", "type", schedule.type, types)}
+      ${choice("Type", "type", formOf(schedule), TYPES)}
       <div class="stack" hidden=${type !== "cron"}>
         ${field("Expression", "expression", cron?.expression ?? "0 3 * * *", {
           class: "mono",
           hint: "Minute, hour, day of month, month, day of week. With six fields, seconds come first.",
         })}
-        ${field("Time zone", "time_zone", cron?.time_zone ?? "UTC", { list: "zones" })}
+      </div>
+      <div class="stack" hidden=${type !== "calendar"}>
+        <div class="pair">
+          ${field("Repeat every", "count", String(count), { inputmode: "numeric" })}
+          ${choice("Unit", "unit", unit, UNITS)}
+        </div>
+        ${field("Counted from", "first", String(first ?? ""), {
+          class: "mono",
+          placeholder: "2030-01-31T09:00:00+01:00",
+          hint: "Gives the day and the time of day. Default: the start, or else now.",
+        })}
+      </div>
+      <div hidden=${type !== "cron" && type !== "calendar"}>
+        ${field("Time zone", "time_zone", (cron ?? interval)?.time_zone ?? "UTC", { list: "zones" })}
         <datalist id="zones">${Intl.supportedValuesOf("timeZone").map((zone) => html`<option value=${zone} />`)}</datalist>
       </div>
-      <div hidden=${type !== "every"}>
-        ${durationField("Every", "interval", schedule.type === "every" ? schedule.interval_ms : 3_600_000)}
+      <div hidden=${type !== "every" && type !== "after_end"}>
+        ${durationField("Every", "interval", intervalMs)}
       </div>
-      <div class="pair">
-        ${choice("If a run is still active", "overlap", schedule.overlap, OVERLAP)}
-        ${choice("Runs missed in an outage", "catch_up", schedule.catch_up, CATCH_UP)}
+      <div hidden=${type === "cron" || type === "union"}>
+        ${checkbox("Also run when the schedule is created", "immediately", interval?.immediately)}
+      </div>
+      <div hidden=${type === "after_end"}>
+        <div class="pair">
+          ${choice("If a run is still active", "overlap", schedule.overlap, OVERLAP)}
+          ${choice("Runs missed in an outage", "catch_up", schedule.catch_up, CATCH_UP)}
+        </div>
       </div>
       ${durationField("Jitter", "jitter", schedule.jitter_ms)}
       ${checkbox("Pause when a run fails", "pause_on_failure", schedule.pause_on_failure)}

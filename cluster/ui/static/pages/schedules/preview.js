@@ -51,11 +51,14 @@ function clockChanges(timeZone) {
  * @param {Api.SchedulePreviewed} next
  * @returns {Promise<Section[]>}
  */
-async function aroundClockChanges({ schedule, fires }) {
+async function aroundClockChanges({ fires, ...view }) {
+  const schedule = view.exact_schedule ?? view.schedule;
   if (fires.length < 2) return [];
-  const gapMs = toMs(fires[1].nominal_at) - toMs(fires[0].nominal_at);
+  const [before, last] = fires.slice("immediately" in schedule ? -2 : 0);
+  const gapMs = toMs(last.nominal_at) - toMs(before.nominal_at);
   const untilMs = "until" in schedule && schedule.until ? toMs(schedule.until) : Infinity;
-  const changes = clockChanges(fires[0].time_zone).filter(({ ms }) => ms < untilMs);
+  const startMs = "start" in schedule && schedule.start ? toMs(schedule.start) : 0;
+  const changes = clockChanges(fires[0].time_zone).filter(({ ms }) => startMs < ms && ms < untilMs);
   return Promise.all(
     changes.map(async ({ ms, day }) => ({
       title: `Clocks change on ${day}`,

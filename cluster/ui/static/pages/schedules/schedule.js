@@ -15,12 +15,10 @@ import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
 import { payloadDetails } from "../tasks/arguments.js";
 import { backfillDialog, quickControls } from "./controls.js";
-import { CATCH_UP, editDialog, OVERLAP, ownerOf } from "./editor.js";
+import { CATCH_UP, editDialog, OVERLAP, ownerOf, scheduleOf } from "./editor.js";
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
 import { fireList } from "./preview.js";
 import { Why } from "./why.js";
-
-/** @import {Timetable} from "./editor.js" */
 
 /** @param {string} idOrName */
 async function load(idOrName) {
@@ -31,7 +29,7 @@ async function load(idOrName) {
     get(path`v1/jobs/${id}`),
     get(path`v1/jobs/${id}/explain`, { limit: 21, fires: 5 }),
   ]);
-  return { job, explained, schedule: /** @type {Timetable} */ (job.schedule) };
+  return { job, explained, schedule: scheduleOf(job) };
 }
 
 /** @param {import("../../lib/router.js").Route} route */
@@ -46,6 +44,7 @@ export function SchedulePage({ id, query }) {
         canSteer(data.job.queue) && [
           quickControls(data.job),
           can("submit", data.job.queue) &&
+            !data.job.exact_schedule?.after_end &&
             dialogButton("Backfill", "", () => backfillDialog(data.job)),
           can("submit", data.job.queue) &&
             dialogButton("Edit", "schedule", () => editDialog(data.job, data.schedule)),
@@ -71,6 +70,8 @@ function details({ job, explained, schedule }, at) {
   const { paused, parked, runs, skipped, missed, coalesced } = explained.timetable;
   const past = explained.past.filter(({ fate }) => fate !== "planned");
   const { health } = explained;
+  const afterEnd = schedule.type === "interval" && schedule.after_end;
+  const waits = afterEnd && job.state === "active" && !paused && !parked;
   const trouble = !parked && !(paused && health?.status === "paused") && health?.cause;
   const all = html`<a href=${href("executions", "", { job: job.job_id })}>Search all runs</a>`;
   return html`
@@ -88,8 +89,8 @@ function details({ job, explained, schedule }, at) {
             : null,
         ],
         ["Expression", schedule.type === "cron" && html`<code>${schedule.expression}</code>`],
-        ["If a run is still active", OVERLAP[schedule.overlap ?? "allow"]],
-        ["Runs missed in an outage", CATCH_UP[schedule.catch_up ?? "one"]],
+        ["If a run is still active", !afterEnd && OVERLAP[schedule.overlap ?? "allow"]],
+        ["Runs missed in an outage", !afterEnd && CATCH_UP[schedule.catch_up ?? "one"]],
         ["Jitter", schedule.jitter_ms ? duration(schedule.jitter_ms) : null],
         ["Until", schedule.until && dateTime(schedule.until)],
         ["Managed by", ownerOf(job)],
@@ -103,7 +104,7 @@ function details({ job, explained, schedule }, at) {
       <div class="stack">
         <${Why} job=${job} at=${at} />
         <${Card} title="Next runs" aside=${html`<span class="muted">${explained.next[0]?.time_zone}</span>`}>
-          ${explained.next.length ? html`<div class="body">${fireList(explained.next)}</div>` : empty("No runs are planned")}
+          ${explained.next.length ? html`<div class="body">${fireList(explained.next)}</div>` : empty(waits ? "The next run is planned when the current one ends" : "No runs are planned")}
         <//>
         ${!job.step_count && html`<${Card} title="Arguments"><div class="body">${payloadDetails(job.payload)}</div><//>`}
       </div>

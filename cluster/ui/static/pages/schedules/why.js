@@ -101,7 +101,9 @@ async function answerFromRun(id) {
 async function answerFromRules(job, atMs, description) {
   const edited =
     job.version > 1 ? " The schedule has been edited, so it may have been different then." : "";
-  const next = await preview(job.schedule, 1, atMs - 1).then(
+  if (job.exact_schedule?.after_end)
+    return { tone: "info", text: `The schedule has no fixed times: ${description}.${edited}` };
+  const next = await preview(job.exact_schedule ?? job.schedule, 1, atMs - 1).then(
     ({ fires }) => fires[0],
     (error) => {
       if (error instanceof ApiError && error.status === 400) return undefined; // It has no later time.
