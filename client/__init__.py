@@ -128,6 +128,9 @@ if TYPE_CHECKING:
     from timeball.client.api.current import current_sync_client as current_sync_client
     from timeball.client.api.current import use_client as use_client
     from timeball.client.api.sync_client import SyncClient as SyncClient
+    from timeball.client.definitions.schedule_validation import (
+        validate_schedule as validate_schedule,
+    )
     from timeball.client.definitions.times import ScheduleWarning as ScheduleWarning
     from timeball.client.durable.errors import BlockTimeout as BlockTimeout
     from timeball.client.durable.errors import CheckpointError as CheckpointError
@@ -220,6 +223,7 @@ _LAZY = {
     "TaskJob UnknownTask task",
     "tasks.replies": "ReplyTimeout RequestFailed",
     "tasks.streams": "StreamReader SyncStreamReader",
+    "definitions.schedule_validation": "validate_schedule",
     "definitions.times": "ScheduleWarning",
     "runtime.mistakes": "UsageWarning",
     "transport.failover": "Backoff",

@@ -27,7 +27,7 @@ from timeball.client.messages.warnings import (
     INSTANT_FIELDS,
     SCHEDULE_FIELDS,
     epoch_seconds_hint,
-    quartz_hint,
+    expression_hint,
 )
 from timeball.client.runtime.mistakes import UsageWarning, warn_of_mistake
 
@@ -105,14 +105,14 @@ def normalized(message: T, prefix: str = "") -> T:
     """Return a request with its time fields converted; anything else is returned as it is.
 
     Payloads and results are not touched. Raises `InvalidRequest`, naming the field, and issues a
-    `ScheduleWarning` for a cron expression that looks like another dialect.
+    `ScheduleWarning` for a cron expression that probably means something else.
     """
     kind: type = type(message)
     for name, convert, default in _time_fields(kind):
         value = getattr(message, name)
         if value is default or value is None or _is_wire_form(value, convert) or value == default:
             continue
-        if isinstance(value, _SEQUENCES):
+        if isinstance(value, _SEQUENCES) and convert is not _schedule:
             converted = [convert(item, f"{prefix}{name}[{at}]") for at, item in enumerate(value)]
         else:
             converted = convert(value, prefix + name)
@@ -203,7 +203,7 @@ def _reaction(value: Any, field: str) -> Any:
 
 
 def _expression(value: Any, field: str) -> Any:
-    if isinstance(value, str) and (hint := quartz_hint(value)):
+    if isinstance(value, str) and (hint := expression_hint(value, field)):
         warn_of_mistake(f"{field}: {hint}", category=ScheduleWarning)
     return value
 
@@ -212,14 +212,33 @@ def _nested(value: Any, field: str) -> Any:
     return normalized(value, f"{field}.")
 
 
+def is_bare_schedule(value: object) -> bool:
+    """Whether a value that was given as a schedule belongs inside one, or is a `dateutil` rule."""
+    is_rrule = type(value).__module__ == "dateutil.rrule"
+    return is_rrule or isinstance(value, date | timedelta | str | int | float | list | tuple)
+
+
+def spelling_hint(value: object) -> str:
+    """Return a clause that spells a bare value as a recurring schedule; "" if none can."""
+    from timeball.client.cron.rrules import rrule_hint
+
+    if hint := rrule_hint(str(value)):
+        return f"; {hint}"
+    if isinstance(value, str) and (value.startswith("@") or len(value.split()) >= 5):
+        return f"; use Cron({value!r})"
+    if isinstance(value, timedelta):
+        return f"; to repeat it, use Every({repr(value).removeprefix('datetime.')})"
+    return "; to combine several, use Union([...])" if isinstance(value, list | tuple) else ""
+
+
 def _schedule(value: Any, field: str) -> Any:
     """Convert a schedule, and refuse a bare value that belongs inside one."""
-    if isinstance(value, date | timedelta | str | int | float):
+    if is_bare_schedule(value):
         raise InvalidRequest.at(
             field,
             f"expected a schedule, got a value of type {type(value).__name__}; use At(...) for a "
             "timestamp, After(...) for a delay, Every(...) for an interval or Cron(...) for a cron "
-            "expression",
+            f"expression{spelling_hint(value)}",
         )
     return _nested(value, field)
 

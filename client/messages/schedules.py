@@ -155,6 +155,7 @@ class AtRule(Request, frozen=True, tag_field="type", tag="at"):
         def __init__(self, times: Sequence[Time]) -> None: ...
 
 
+DAY_MS = 86_400_000
 INTERVAL_OPTIONS = ("months", "time_zone", "after_end", "immediately")
 """The fields that `Interval` adds to `Every`."""
 
@@ -213,7 +214,7 @@ class Interval(Every, frozen=True, tag="interval"):
     months: Annotated[int, Meta(ge=0, le=1_200)] = 0
     time_zone: TimeZone | None = None
     """Count whole days or months in this zone, and keep the anchor's local time of day. The default
-    for months is UTC, or in Python the `ZoneInfo` of `anchor` or `start`.
+    for months is UTC, or in Python the `ZoneInfo` of `anchor` or `start`, or else the app's zone.
     """
     after_end: bool = False
     """Count the interval from the end of the previous run, however that ended."""
@@ -245,8 +246,43 @@ class Cron(Recurring, frozen=True, tag_field="type", tag="cron"):
         ) -> None: ...
 
 
-class Union(Recurring, frozen=True, tag_field="type", tag="union"):
-    """Run at every time that any of `schedules` matches. Coinciding times run once."""
+class _UnionOfSchedules(PlainDurations):
+    """The metaclass that makes a `Union` take whole schedules in place of their rules."""
+
+    if not TYPE_CHECKING:
+
+        def __call__(cls, schedules, *others, **keywords):  # noqa: N805 - this is a metaclass
+            if others or not isinstance(schedules, list | tuple):
+                raise TypeError("Union() takes one list, as in Union([Cron(...), Cron(...)])")
+            return super().__call__(list(map(_as_rule, schedules)), **keywords)
+
+
+def _as_rule(member: object) -> object:
+    if isinstance(member, At):
+        return AtRule([member.time])
+    if isinstance(member, str):
+        raise TypeError(f"Union(): write each expression as a schedule, as in Cron({member!r})")
+    if isinstance(member, Interval | Union | After):
+        raise TypeError(
+            "Union(): a member is a Cron, an At, or an Every without months, time_zone, after_end "
+            f"and immediately; give this {type(member).__name__} a job of its own"
+        )
+    if not isinstance(member, Cron | Every):
+        return member
+    plain = Recurring()
+    for name in Recurring.__struct_fields__:
+        if getattr(member, name) != getattr(plain, name):
+            raise TypeError(f"Union(): {name} applies to all members: use Union([...], {name}=...)")
+    if isinstance(member, Cron):
+        return CronRule(member.expression, member.time_zone)
+    return EveryRule(member.interval_ms, member.anchor)
+
+
+class Union(Recurring, frozen=True, tag_field="type", tag="union", metaclass=_UnionOfSchedules):
+    """Run at every time that any of `schedules` matches. Coinciding times run once.
+
+    In Python, a member may also be a `Cron`, an `Every` or an `At` without options.
+    """
 
     schedules: Annotated[list[EveryRule | CronRule | AtRule], Meta(min_length=1, max_length=16)]
 
@@ -254,7 +290,7 @@ class Union(Recurring, frozen=True, tag_field="type", tag="union"):
 
         def __init__(
             self,
-            schedules: list[EveryRule | CronRule | AtRule],
+            schedules: Sequence[EveryRule | CronRule | AtRule | Every | Cron | At],
             **options: Unpack[_RecurringOptions],
         ) -> None: ...
 

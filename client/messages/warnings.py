@@ -37,7 +37,7 @@ def warnings_for(request: Request, prefix: str = "") -> list[str]:
             if isinstance(item, Request):
                 found += warnings_for(item, f"{field}.")
             elif (isinstance(item, int) and (hint := epoch_seconds_hint(item))) or (
-                name == "expression" and (hint := quartz_hint(item))
+                name == "expression" and (hint := expression_hint(item, field))
             ):
                 found.append(f"{field}: {hint}")
     return found
@@ -52,6 +52,13 @@ def epoch_seconds_hint(number: float) -> str:
         f"{number} looks like epoch seconds, but timestamps are epoch milliseconds, so it means "
         f"{read:%Y-%m-%d}; for {meant:%Y-%m-%dT%H:%M:%SZ} use {round(number * 1000)}"
     )
+
+
+def expression_hint(expression: str, field: str) -> str:
+    """Return a warning about the cron expression in `field`, or "". An exclusion skips no run."""
+    from timeball.client.cron.surprises import surprising_days
+
+    return quartz_hint(expression) or ("" if "exclude[" in field else surprising_days(expression))
 
 
 def quartz_hint(expression: str) -> str:

@@ -6,7 +6,7 @@ import inspect
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import date, datetime, timedelta
+from datetime import datetime, timedelta
 from enum import Enum
 from functools import reduce
 from operator import getitem
@@ -14,7 +14,7 @@ from typing import Any, TypedDict
 
 from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
 from timeball.client.definitions.likely_seconds import warn_if_seconds
-from timeball.client.definitions.times import Duration, normalized
+from timeball.client.definitions.times import Duration, is_bare_schedule, normalized, spelling_hint
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.executors import RunIn
 from timeball.client.handlers.task_policy import RetryOn
@@ -209,10 +209,10 @@ def _check_retry(retry: object, caller: str) -> None:
 
 def check_schedule(schedule: object, task: str) -> None:
     """Raise TypeError for a bare value in a decorator: workers would never run that task."""
-    if isinstance(schedule, int | float | str | date | timedelta):
+    if is_bare_schedule(schedule):
         raise TypeError(
             f"task {task!r}: schedule takes Every(timedelta(...)), Cron(...), After(...) or "
-            f"At(...), got {schedule!r}"
+            f"At(...), got {schedule!r}{spelling_hint(schedule)}"
         )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, Generic, NamedTuple, ParamSpec, cast
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, cast
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
@@ -12,6 +12,7 @@ from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.headers import APP_HEADER
 from timeball.client.definitions.job_names import schedule_job_name, task_owner
+from timeball.client.definitions.times import spelling_hint
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
 from timeball.client.hooks.enqueue import OutgoingCall, inherit_sensitive
@@ -38,6 +39,8 @@ from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedul
 from timeball.client.tasks.time_zones import in_zone_of
 
 P = ParamSpec("P")
+_NoneInTransaction: TypeAlias = Any
+"""In place of None, so that only a caller inside a transaction has to check for it."""
 
 _CHECK_MS = 2_000
 """How long a transaction waits for the cluster to check a change that goes through an outbox."""
@@ -101,7 +104,7 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
 
     def put_schedule(
         self, name: str, schedule: Timetable, /, *args: P.args, **kwargs: P.kwargs
-    ) -> JobChanged | None:
+    ) -> JobChanged | _NoneInTransaction:
         """Create or update the schedule `name`, which calls the task with these arguments.
 
         It uses the current client, and stays until `delete_schedule`. A repeat changes nothing.
@@ -123,7 +126,7 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
 
     async def aput_schedule(
         self, name: str, schedule: Timetable, /, *args: P.args, **kwargs: P.kwargs
-    ) -> JobChanged | None:
+    ) -> JobChanged | _NoneInTransaction:
         """Like `put_schedule`, for async code."""
         if blocking := await _in_transaction_thread(self.put_schedule, self, name):
             return cast("None", await blocking(name, schedule, *args, **kwargs))
@@ -296,9 +299,10 @@ def _options(
 ) -> dict[str, Any]:
     """Return the task's options for a job with this schedule. Raises TypeError."""
     if not isinstance(schedule, Recurring):
+        once = "; to run the task once, use with_options(schedule=...).enqueue(...)"
         raise TypeError(
-            f"{task.name}: a named schedule is an Every, a Cron or a Union, got {schedule!r}; to "
-            "run the task once, use with_options(schedule=...).enqueue(...)"
+            f"{task.name}: a named schedule is an Every, a Cron or a Union, got {schedule!r}"
+            f"{spelling_hint(schedule) or once}"
         )
     check_interval(schedule, task.name)
     if extra := undeclarable(task.options):

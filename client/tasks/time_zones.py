@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from timeball.client.definitions.times import normalized
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import Cron, CronRule, Recurring, Union
+from timeball.client.messages import Cron, CronRule, Interval, Recurring, Union
 from timeball.client.messages.schedules import UNSTATED_ZONE
 from timeball.client.messages.validation import suggestion
 from timeball.client.runtime import django_project
@@ -44,6 +44,8 @@ def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
 def in_zone_of(app: Any, schedule: S, task: str) -> S:
     """Return a schedule as an app's task has it. Any other value is returned as it is."""
     rules: list[Any] = list(schedule.schedules) if isinstance(schedule, Union) else [schedule]
+    if isinstance(schedule, Interval) and schedule.months and not schedule.time_zone and app:
+        return cast("S", replace(schedule, time_zone=app.time_zone))
     unstated = [x for x in rules if isinstance(x, Cron | CronRule) and x.time_zone is UNSTATED_ZONE]
     if not unstated:
         return schedule

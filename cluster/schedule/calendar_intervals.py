@@ -16,8 +16,8 @@ import itertools
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from timeball.client.cron.days import EPOCH, LAST_YEAR
 from timeball.cluster.schedule.cron import fire_times
-from timeball.cluster.schedule.cron.days import EPOCH, LAST_YEAR
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.schema.definitions import Interval
 

@@ -1,12 +1,5 @@
-"""The error raised for an invalid recurring schedule."""
+"""The error raised for an invalid recurring schedule. The cron parser raises it too."""
 
-from __future__ import annotations
+from timeball.client.cron.errors import TimetableError
 
-
-class TimetableError(ValueError):
-    """A timetable is invalid. `field` names the field; `detail` gives the problem and remedy."""
-
-    def __init__(self, field: str, detail: str) -> None:
-        super().__init__(f"{field}: {detail}")
-        self.field = field
-        self.detail = detail
+__all__ = ["TimetableError"]

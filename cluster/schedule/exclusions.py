@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Final, NamedTuple
 
-from timeball.cluster.schedule.cron.days import EPOCH
+from timeball.client.cron.days import EPOCH
 from timeball.cluster.schedule.cron.expression import parse
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone

@@ -63,7 +63,7 @@ PAGES = {
         {
             CLIENT: "At After Every Interval Cron Union EveryRule CronRule AtRule DatesExcluded "
             "WindowExcluded Schedule Timetable ScheduleWarning Retry Idempotency Debounce "
-            "Batch Reaction",
+            "Batch Reaction validate_schedule",
             MESSAGES: "Recurring JobOptions LaterJobOptions Duration Time",
         },
     ),

@@ -106,10 +106,11 @@ def import_crontab(
 
     Like `crontab FILE`, it replaces the previous import of that name into that queue. The jobs run
     on workers that are started with --allow-commands. MAILTO becomes a notification rule that
-    mails each failure.
+    mails each failure. If a line that cron would run cannot be carried over, the others are
+    imported and the exit code is 1.
     """
     text = read_text(crontab, "CRONTAB", MAX_FILE_BYTES, errors="surrogateescape")
-    entries, notes, left_out = read_crontab(crontab, text, system=system)
+    entries, notes, left_out, dropped = read_crontab(crontab, text, system=system)
     time_zone = time_zone or crontab_jobs.local_time_zone()
     if time_zone is None and not all(entry.time_zone for entry in entries):
         raise click.UsageError("cannot find this machine's time zone: pass --time-zone")
@@ -135,6 +136,11 @@ def import_crontab(
         click.echo(f"These jobs need: timeball worker --queue {queue} --allow-commands{run_as}")
         if job := next(iter(mail.jobs.values()), None):
             click.echo(f"Mail about their failures needs: {worker_command(job)}")
+    if dropped:
+        lines = f"line{'s' * (len(dropped) > 1)} {', '.join(map(str, dropped))}"
+        raise click.ClickException(
+            f"{crontab}: no job is made from {lines}: remove or rewrite that"
+        )
 
 
 @click.command()

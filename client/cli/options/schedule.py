@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import click
 
+from timeball.client.cli import output
 from timeball.client.cli.options import (
     duration_option,
     flag,
@@ -27,20 +28,26 @@ from timeball.client.messages import (
     DatesExcluded,
     Every,
     EveryRule,
+    Interval,
     Overlap,
     Recurring,
     Schedule,
     Union,
     WindowExcluded,
 )
+from timeball.client.messages.schedules import DAY_MS
 
 _OPTIONS = (
     repeatable("--at", "Run at this time (ISO 8601 with a UTC offset, or epoch ms).", TIMESTAMP),
     duration_option("--after", "Run once after this delay, such as 500ms, 5s, 1h30m, 1w or PT5M."),
     repeatable("--every", "Run repeatedly at this interval.", DURATION),
+    option("--months", "Run at an interval of this many months.", click.IntRange(1, 1_200)),
+    flag("--calendar", "Count --every in days of --time-zone, also if exclusions use that zone."),
+    flag("--after-end", "Count --every from the end of the previous run."),
+    flag("--immediately", "With --every or --months: also run once when the job is created."),
     option(
         "--anchor",
-        "Time that --every intervals are counted from. [default: --start, or the job's creation]",
+        "Time that intervals are counted from. [default: --start, or the job's creation]",
         TIMESTAMP,
     ),
     repeatable(
@@ -49,7 +56,8 @@ _OPTIONS = (
     ),
     option(
         "--time-zone, --tz",
-        "IANA time zone for --cron, --exclude-date and --exclude-window. [default: UTC]",
+        "IANA time zone for --cron, --months, --every with whole days, and exclusions. "
+        "[default: UTC]",
     ),
     option("--start", "Do not run before this time (ISO 8601 or epoch ms).", TIMESTAMP),
     option("--until", "Do not run after this time (ISO 8601 or epoch ms).", TIMESTAMP),
@@ -108,14 +116,20 @@ def _schedule(given: dict[str, Any]) -> Schedule | None:
         if given:
             raise click.UsageError(f"--schedule cannot be combined with {_names(given, 'or')}")
         return cast("Schedule", read_json(document, "--schedule", Schedule))
-    when = {name: given.pop(name) for name in ("at", "after_ms", "every", "cron") if name in given}
+    when: dict[str, Any] = {
+        name: given.pop(name) for name in ("at", "after_ms", "every", "cron") if name in given
+    }
     anchor, zone = given.pop("anchor", None), given.pop("time_zone", None)
     if "after_ms" in when and len(when) > 1:
         raise click.UsageError(f"{_names(when, 'and')} are mutually exclusive")
+    if interval := _interval_options(given, when, zone):
+        return Every(when.get("every", [0])[0], anchor, **interval, **_with_exclusions(given, zone))
     if anchor is not None and "every" not in when:
         raise click.UsageError("--anchor requires --every")
     if zone is not None and not {"cron", "exclude_dates", "exclude_windows"} & {*when, *given}:
-        raise click.UsageError("--time-zone requires --cron, --exclude-date or --exclude-window")
+        raise click.UsageError(
+            "--time-zone requires --cron, --months, one --every with whole days, or an exclusion"
+        )
     if given and (not when or "after_ms" in when):
         raise click.UsageError(
             f"{_names(given, 'and')} can only be used with --every, --cron or --at"
@@ -127,17 +141,41 @@ def _schedule(given: dict[str, Any]) -> Schedule | None:
         *(CronRule(expression, zone or "UTC") for expression in when.get("cron", ())),
         *([AtRule(list(when["at"]))] if "at" in when else []),
     ]
-    return _combine(rules, zone, **given) if rules else None
+    return _combine(rules, _with_exclusions(given, zone)) if rules else None
 
 
-def _combine(
-    rules: list[EveryRule | CronRule | AtRule], zone: str | None, **common: Any
-) -> Schedule:
-    """Return the simplest schedule for the rules, with the options of recurring schedules."""
+def _interval_options(
+    given: dict[str, Any], when: dict[str, Any], zone: str | None
+) -> dict[str, Any]:
+    """Take the options that make an `Interval` out of `given`, and return its fields."""
+    names = ("months", "calendar", "after_end", "immediately")
+    options = {name: given.pop(name) for name in names if name in given}
+    has_one_every = list(when) == ["every"] and len(when["every"]) == 1
+    if "months" in options and when:
+        raise click.UsageError(f"--months cannot be combined with {_names(when, 'or')}")
+    if options and not (has_one_every or "months" in options):
+        raise click.UsageError(f"{_names(options, 'and')} can only be used with one --every")
+    is_days = has_one_every and when["every"][0] % DAY_MS == 0 and "after_end" not in options
+    if options.pop("calendar", False) or "months" in options:
+        options["time_zone"] = zone or "UTC"
+    elif zone and not {"exclude_dates", "exclude_windows"} & {*given}:
+        if is_days or options:
+            options["time_zone"] = zone
+    elif zone and is_days:
+        output.warn("--time-zone applies only to the exclusions: for --every too, add --calendar")
+    return options
+
+
+def _with_exclusions(common: dict[str, Any], zone: str | None) -> dict[str, Any]:
     if dates := common.pop("exclude_dates", ()):
         common["exclude"] = [DatesExcluded(list(dates), zone)]
     for window in common.pop("exclude_windows", ()):
         common.setdefault("exclude", []).append(WindowExcluded(window, zone))
+    return common
+
+
+def _combine(rules: list[EveryRule | CronRule | AtRule], common: dict[str, Any]) -> Schedule:
+    """Return the simplest schedule for the rules, with the options of recurring schedules."""
     match rules:
         case [AtRule(times=[time])] if not common:
             return At(time)
@@ -168,6 +206,11 @@ def describe(schedule: Schedule | EveryRule | CronRule | AtRule | None) -> str:
             return f"at {times[0]} and {len(times) - 1} more"
         case After(delay_ms=delay_ms):
             return f"after {format_duration(delay_ms)}"
+        case Interval(interval_ms=interval_ms, after_end=True):
+            return f"{format_duration(interval_ms)} after each run"
+        case Interval(months=months, time_zone=zone) if zone:
+            length = f"{months} months" if months else format_duration(schedule.interval_ms)
+            return f"every {'month' if months == 1 else length} ({zone})"
         case EveryRule(interval_ms=interval_ms) | Every(interval_ms=interval_ms):
             return f"every {format_duration(interval_ms)}"
         case CronRule(expression=text, time_zone=zone) | Cron(expression=text, time_zone=zone):
@@ -184,6 +227,7 @@ def details(schedule: Schedule | None) -> list[tuple[str, object]]:
     window = schedule.catch_up_window_ms
     younger = f", of the last {format_duration(window)}" if window is not None else ""
     return [
+        ("first run", "at creation" if getattr(schedule, "immediately", False) else None),
         ("from", schedule.start),
         ("until", schedule.until),
         ("at most", f"{schedule.max_runs} runs" if schedule.max_runs else None),

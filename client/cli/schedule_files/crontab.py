@@ -63,6 +63,8 @@ class Crontab(NamedTuple):
     warnings: list[str]
     left_out: list[CrontabEntry]
     """Lines whose times give no job, such as 31 February."""
+    dropped: list[int]
+    """The numbers of the lines that cron would run, and that become no job."""
 
 
 def read_crontab(source: str, text: str, *, system: bool | None) -> Crontab:
@@ -118,7 +120,7 @@ class _Reader:
     """Reads lines in order. A variable applies to the jobs below it."""
 
     def __init__(self, source: str, system: bool | None) -> None:
-        self.crontab = Crontab([], [], [])
+        self.crontab = Crontab([], [], [], [])
         self._source, self._system = source, system
         self._env: dict[str, str] = {}
         self._line = self._time_zone_line = self._jitter_ms = 0
@@ -171,6 +173,7 @@ class _Reader:
     def _add(self, expression: str, rest: str) -> None:
         if expression == "@reboot":
             self._warn("@reboot is not carried over: start this command from your init system")
+            self.crontab.dropped.append(self._line)
             return
         user = ""
         if self._system:
@@ -200,6 +203,8 @@ class _Reader:
             command,
         )
         (self.crontab.entries if times.expression else self.crontab.left_out).append(entry)
+        if times.is_dropped:
+            self.crontab.dropped.append(self._line)
 
     def _read_command(self, text: str) -> tuple[str, str]:
         command, stdin = split_command(text)

@@ -10,6 +10,8 @@ import re
 import zlib
 from typing import NamedTuple
 
+from timeball.client.cron.surprises import nth_weekdays
+
 _ITEM = re.compile(r"(?:\*|(\w*)~(\w*)|(\w+)(?:-(\w+))?)(?:/([0-9]{1,9}))?", re.ASCII)
 _WITH_JUNK = re.compile(
     r"((?:\*|\w+-\w+)/[0-9]+(?![\w,])|\*(?![/,])|\w+-\w+(?![\w/,#])|\w+(?![\w/,#~-])).+", re.ASCII
@@ -45,6 +47,8 @@ class Times(NamedTuple):
 
     expression: str | None
     warnings: list[str]
+    is_dropped: bool = False
+    """Whether it becomes no job although cron would run it."""
 
 
 def translate(expression: str, seed: str) -> Times:
@@ -62,8 +66,12 @@ def translate(expression: str, seed: str) -> Times:
     if day.values == set():
         day.text = "*"
     elif both and "*" not in (day.text[0], weekday.text[0]) and weekday.text != "?":
-        reason = "runs only if the 1st of a month is such a weekday, which Timeball cannot express"
-        return Times(None, [f"{expression!r} {reason}, so this line is not carried over"])
+        nth = nth_weekdays(day.values or set(), {one % 7 for one in weekday.values or ()})
+        if not nth:
+            reason = f"runs only if day {day.text} is such a weekday, which Timeball cannot express"
+            return Times(None, [f"{expression!r} {reason}, so this line is not carried over"], True)
+        day.text, weekday.text = "*", nth
+        warnings[:] = [text for text in warnings if not text.startswith(f"{_DAY.name}: */")]
     return Times(" ".join(field.text for field in fields), warnings)
 
 

@@ -30,15 +30,17 @@ RECURRING = _keys(messages.Recurring.__struct_fields__, "exclude")
 RETRY = _keys(messages.Retry.__struct_fields__)
 """Each maps the keys that stand for one API field to that field."""
 
-WHEN = ("cron", "every", "rules")
+WHEN = ("cron", "every", "rules", "months")
 """A schedule has exactly one of these."""
+OF_INTERVAL = ("anchor", "calendar", "after_end", "immediately")
+"""The keys that need `every` or `months`."""
 WHAT = ("command", "args", "payload", "payload_json", "payload_msgpack")
 """A job has at most one of these."""
 QUALIFIERS = {"args": "task", "user": "command", "env": "command", "stdin": "command"}
 """Keys that are only allowed together with another."""
 
 DEFAULTS = (*JOB, *RECURRING, "retry", "exclude", "time_zone", "user", "env")
-SCHEDULE = (*DEFAULTS, *WHEN, *WHAT, "stdin", "anchor", "owner", "steps")
+SCHEDULE = (*DEFAULTS, *WHEN, *WHAT, *OF_INTERVAL, "stdin", "owner", "steps")
 STEP = (*JOB, *WHAT, "retry", "user", "env", "stdin", "after", "when", "delay")
 OF_RUN = ("queue", "tags", "expires_after", "deadline")
 """The job options that apply to a schedule with steps. Its others are defaults for the steps."""

@@ -13,10 +13,12 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from timeball.client import messages
+from timeball.client.cli import output
 from timeball.client.cli.options.types import parse_duration
 from timeball.client.cli.schedule_files import keys
 from timeball.client.cli.schedule_files.keys import KeyLines
 from timeball.client.cli.schedule_files.upload import FileJob, InvalidFile
+from timeball.client.messages.schedules import DAY_MS
 from timeball.client.messages.validation import explain, explain_json, suggestion
 from timeball.client.runners.job_command import Command
 
@@ -246,10 +248,10 @@ def _schedule(table: Table, own: Table) -> Table:
             _exclusion(item, key, zone) for key, item in _tables(table["exclude"], "exclude")
         ]
     kind = _one_of(table, keys.WHEN, "", required=True)
-    if "anchor" in own and kind != "every":
-        raise _InvalidKey("anchor", "allowed only together with `every`")
-    if kind == "every" and "time_zone" in own and "exclude" not in table:
-        raise _InvalidKey("time_zone", "has no effect on `every`; for times of day use `cron`")
+    if kind in ("every", "months"):
+        return schedule | _interval(table, own)
+    for key in own.keys() & keys.OF_INTERVAL:
+        raise _InvalidKey(key, "allowed only together with `every` or `months`")
     if kind != "rules":
         return schedule | _rule(table, kind, "", zone)
     rules = []
@@ -259,6 +261,28 @@ def _schedule(table: Table, own: Table) -> Table:
         _check_keys(item, [kind, *extra], f"{key}.")
         rules.append(_rule(item, kind, f"{key}.", item.get("time_zone", zone)))
     return schedule | {"type": "union", "schedules": rules}
+
+
+def _interval(table: Table, own: Table) -> Table:
+    rule = _rule(table, "every", "", None)
+    options: Table = {key: own[key] for key in ("months", "after_end", "immediately") if key in own}
+    # With exclusions, the zone may be meant only for them.
+    calendar = own.get("calendar", "time_zone" in own and "exclude" not in table)
+    if not isinstance(calendar, bool):
+        raise _InvalidKey("calendar", "expected true or false")
+    is_days = isinstance(ms := rule.get("interval_ms"), int) and ms % DAY_MS == 0
+    if calendar and "every" in own and not is_days:
+        detail = "has no effect on `every` unless that is whole days; for times of day use `cron`"
+        raise _InvalidKey("calendar" if "calendar" in own else "time_zone", detail)
+    if calendar or "months" in own:
+        options["time_zone"] = table.get("time_zone", "UTC")
+    elif is_days and "time_zone" in own and not own.keys() & {"calendar", "after_end"}:
+        output.warn(
+            f"every = {own['every']!r}: `time_zone` applies only to the exclusions; to keep the "
+            "local time of day, add calendar = true, and otherwise calendar = false"
+        )
+    is_plain = all(value is False for value in options.values())
+    return rule if is_plain else rule | options | {"type": "interval"}
 
 
 def _rule(table: Table, kind: str, prefix: str, zone: object) -> Table:

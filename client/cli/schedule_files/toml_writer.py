@@ -17,6 +17,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.cli.options.types import format_duration
 from timeball.client.cli.schedule_files import keys
+from timeball.client.messages.schedules import INTERVAL_OPTIONS
 from timeball.client.runners.job_command import Command
 
 Table = dict[str, Any]
@@ -69,6 +70,10 @@ def _schedule(schedule: messages.Schedule | None) -> Table:
 def _rule(rule: object) -> Table:
     if isinstance(rule, messages.Cron | messages.CronRule):
         return {"cron": rule.expression, "time_zone": rule.time_zone}
+    if isinstance(rule, messages.Interval):
+        fields = {"every": "interval_ms", "anchor": "anchor"} | {k: k for k in INTERVAL_OPTIONS}
+        table = _changed(rule, messages.Interval(), fields)
+        return table | ({"calendar": True} if rule.interval_ms and rule.time_zone else {})
     if isinstance(rule, messages.Every | messages.EveryRule):
         return {"every": format_duration(rule.interval_ms), "anchor": rule.anchor}
     assert isinstance(rule, messages.AtRule)

@@ -15,14 +15,15 @@ from datetime import date
 from typing import Any, Final, cast
 
 from timeball.client import messages
-from timeball.client.definitions.intervals import check_combination
+from timeball.client.definitions.cron_dialects import canonical_expression, canonical_zone
+from timeball.client.definitions.schedule_validation import check_combination
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.schedules import time_zone_of
-from timeball.cluster.api.parsing.cron_dialects import canonical_expression, canonical_zone
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.timetable import first_time, time_after
 from timeball.cluster.schedule.validation import validate
+from timeball.cluster.schedule.zones import zone_names
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.state.schema.canonical import canonical_settings
@@ -183,7 +184,7 @@ class _TimetableParser:
                 return "every", rule.interval_ms, anchor_ms, *_interval_options(rule, field)
             case messages.Cron() | messages.CronRule():
                 expression = canonical_expression(rule.expression, f"{field}.expression")
-                return "cron", expression, canonical_zone(rule.time_zone, f"{field}.time_zone")
+                return "cron", expression, _zone(rule.time_zone, f"{field}.time_zone")
             case messages.AtRule(times):
                 instants = {
                     _parse_time(time, f"{field}.times[{place}]") for place, time in enumerate(times)
@@ -194,7 +195,7 @@ class _TimetableParser:
         default_zone = time_zone_of(self._schedule) or "UTC"
         for place, exclusion in enumerate(self._schedule.exclude):
             field = f"{self._field}.exclude[{place}]"
-            time_zone = canonical_zone(exclusion.time_zone or default_zone, f"{field}.time_zone")
+            time_zone = _zone(exclusion.time_zone or default_zone, f"{field}.time_zone")
             match exclusion:
                 case messages.DatesExcluded(dates):
                     days = _parse_dates(dates, f"{field}.dates")
@@ -251,7 +252,7 @@ def _interval_options(rule: messages.Every | messages.EveryRule, field: str) -> 
         return ()
     check_combination(rule, field)
     name = rule.time_zone or ("UTC" if rule.months else "")
-    time_zone = canonical_zone(name, f"{field}.time_zone") if name else ""
+    time_zone = _zone(name, f"{field}.time_zone") if name else ""
     options = (rule.months, time_zone, rule.after_end, rule.immediately)
     return options if any(options) else ()
 
@@ -304,6 +305,10 @@ def _default_anchor(
         return former_ms
     # Nothing runs before its anchor. A future one would outlast an edit that removes the start.
     return max(now_ms - (now_ms - start_ms) % interval_ms, start_ms % interval_ms)
+
+
+def _zone(name: str, field: str) -> str:
+    return canonical_zone(name, field, zone_names())
 
 
 def _parse_time(value: str | int, field: str) -> int:

@@ -8,9 +8,9 @@ from typing import Any, cast
 from msgspec import UNSET, to_builtins
 
 from timeball.client import messages
+from timeball.client.cron.days import WEEKDAYS
 from timeball.cluster.health.schedule_health import Health
 from timeball.cluster.schedule.calendar_intervals import DAY_MS, anchor_date
-from timeball.cluster.schedule.cron.days import WEEKDAYS
 from timeball.cluster.schedule.cron.description import describe_expression, listed
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import next_fires
@@ -59,9 +59,11 @@ def render_exact(timetable: definitions.Timetable | None) -> Any:
     """Render the field `exact_schedule` as plain values, which leave `schedule` as it is."""
     if timetable is None or not isinstance(rule := timetable.rules[0], definitions.Interval):
         return UNSET
+    # An anchor that only repeats the start would outlast an edit of that start.
+    is_implied = rule.after_end or (rule.time_zone and 0 < rule.anchor_ms == timetable.start_ms)
     interval = messages.Interval(
         rule.interval_ms,
-        None if rule.after_end else render_timestamp(rule.anchor_ms),
+        None if is_implied else render_timestamp(rule.anchor_ms),
         months=rule.months,
         time_zone=rule.time_zone or None,
         after_end=rule.after_end,

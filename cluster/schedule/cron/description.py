@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import groupby, product
 
-from timeball.cluster.schedule.cron.days import MONTHS, WEEKDAYS, DaysOfMonth, DaysOfWeek
-from timeball.cluster.schedule.cron.parser import CronFields, parse_fields
+from timeball.client.cron.days import MONTHS, WEEKDAYS, DaysOfMonth, DaysOfWeek
+from timeball.client.cron.parser import CronFields, parse_fields
 
 _MAX_TIMES = 6
 """More times of day than this are described by their fields instead of being listed."""

@@ -48,8 +48,8 @@ from functools import lru_cache
 from itertools import product
 from typing import Final
 
-from timeball.cluster.schedule.cron.days import EPOCH, LAST_YEAR, CronDays
-from timeball.cluster.schedule.cron.parser import expression_error, parse_fields
+from timeball.client.cron.days import EPOCH, LAST_YEAR
+from timeball.client.cron.parser import matching_days, parse_fields
 
 HORIZON_YEARS: Final = 50
 """Longer than the gap between two matches of any expression. The rarest date, 29 February on a
@@ -75,14 +75,7 @@ class CronExpression:
         fields = parse_fields(text, second="*" if window else "0")
         self.is_wildcard: Final = fields.is_wildcard
         self._times: Final = _Times(fields.hours, fields.minutes, fields.seconds)
-        self._days: Final = CronDays(
-            fields.months, fields.days_of_month, fields.days_of_week, both=fields.both_days
-        )
-        if self._days.is_empty():
-            raise expression_error(
-                "day of month: never matches: none of the selected months has such a day"
-                + (" on a selected day of the week" if fields.both_days else "")
-            )
+        self._days: Final = matching_days(fields)
 
     def includes(self, wall_s: int) -> bool:
         """Whether this second matches."""

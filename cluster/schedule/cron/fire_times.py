@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from timeball.cluster.schedule.cron.days import LAST_YEAR
+from timeball.client.cron.days import LAST_YEAR
 from timeball.cluster.schedule.cron.expression import HORIZON_YEARS, CronExpression
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone
 

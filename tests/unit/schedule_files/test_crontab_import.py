@@ -10,7 +10,7 @@ CRONTAB = """\
 SHELL=/bin/bash
 MAILTO=ops@example.com
   17 *\t* * *\tcd /srv && ./bin/poll.sh --all
-@reboot /usr/bin/start
+# @reboot /usr/bin/start
 CRON_TZ=Europe/Berlin
 GREETING = " grüß dich "
 30 4 1,15 * FRI date +\\%F # part of the command
@@ -22,13 +22,12 @@ def by_program(jobs):
     return {name.removeprefix("cron.").rpartition("-")[0]: job for name, job in jobs().items()}
 
 
-def test_crontab_import_creates_jobs_and_reports_skipped_lines(schedule, jobs):
+def test_crontab_import_creates_jobs(schedule, jobs):
     planned = schedule(f"{IMPORT} --dry-run", CRONTAB)
     assert "3 to create" in planned.stdout
     assert not jobs()
     result = schedule(IMPORT)
-    (reboot,) = result.stderr.splitlines()
-    assert reboot.startswith("Warning: crontab:5: @reboot is not carried over")
+    assert not result.stderr
     assert "on days 1 and 15 of the month, and also on Friday (Europe/Berlin)" in result.stdout
     found = by_program(jobs)
     poll, date, mail = found["poll-sh"], found["date"], found["mail"]
@@ -156,12 +155,17 @@ def test_a_legacy_encoding_is_accepted_only_in_comments(schedule, jobs):
         ("0 0 31 2 *", None, "never occurs"),
         ("0 0 31 apr,jun */2", None, "never occurs"),
         ("0 0 */40 * mon", None, "cannot express"),
+        ("0 9 */100,1-7 * 1", "0 9 * * mon#1", ""),
+        ("0 9 */32,1-7,15-21 * sun,7", "0 9 * * sun#1,sun#3", ""),
+        ("0 9 */100,8-14 * 1", None, "only if day 1,8-14 is such a weekday"),
+        ("@reboot", None, "crontab:2: @reboot is not carried over"),
     ],
 )
 def test_time_fields_that_cron_implementations_accept_are_imported(
     schedule, jobs, times, expression, warning
 ):
-    result = schedule(IMPORT, f"@daily good\n{times} a\n")
+    is_dropped = expression is None and warning != "never occurs"
+    result = schedule(IMPORT, f"@daily good\n{times} a\n", code=int(is_dropped))
     job = by_program(jobs).get("a")
     assert (job and job.schedule.expression) == expression
     assert warning in result.stderr

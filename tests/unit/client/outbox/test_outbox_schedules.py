@@ -143,3 +143,15 @@ def test_unchecked_row_reaches_a_cluster_that_does_not_know_its_task(shop, monke
     change(shop, 1, checked=False)
     shop.sender().send()
     assert argument(shop) == 1
+
+
+def test_repeated_row_runs_an_immediate_schedule_once(shop):
+    job = schedules._job(shop.send, Every(months=1, immediately=True), (1,), {})
+    for _ in range(2):
+        with shop.connection:
+            run_sync(
+                schedules._write(adapters.borrow(shop.connection), shop.send, "ann", job, None)
+            )
+        shop.outbox.relay()
+    view = shop.client.job_by_name("mail.ann")
+    assert (view.schedule.months, view.version, view.timetable.fired) == (1, 1, 2)

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from timeball.client import (
+    App,
     Conflict,
     Cron,
     DatesExcluded,
@@ -97,6 +98,15 @@ async def test_months_follow_the_zone_of_their_start(cluster):
     assert times == ["2027-03-01T00:00", "2027-04-01T00:00"]
 
 
+async def test_months_without_any_zone_follow_that_of_their_app(cluster):
+    @App("shop", time_zone=BERLIN).task(schedule=Every(months=1, start=NOW + DAY))
+    async def bill(): ...
+
+    async with Worker(cluster.client(), tasks=[bill]):
+        await cluster.advance(seconds=1)
+    assert [each.job.schedule.time_zone async for each in cluster.api.schedules()] == [BERLIN]
+
+
 async def test_clock_changes_are_explained(cluster):
     for day, note in (("03-27", "never show 02:30"), ("10-30", "the first time only")):
         start = datetime.fromisoformat(f"2027-{day}T02:30").replace(tzinfo=ZoneInfo(BERLIN))
@@ -183,6 +193,21 @@ async def test_immediate_run_happens_once_however_often_the_schedule_is_put(clus
     assert sync.times == [0, 30]
 
 
+async def test_declared_immediate_run_is_not_repeated_by_restarts_or_deploys(cluster):
+    runs = []
+    for hours in (6, 6, 5):
+        app = App("shop")
+
+        @app.task(name="warm", schedule=Every(timedelta(hours=hours), immediately=True))
+        async def warm():
+            runs.append(current_execution().scheduled_at)
+
+        async with Worker(cluster.client(), tasks=[warm]):
+            await cluster.advance(seconds=2)
+    (view,) = [each async for each in cluster.api.schedules()]
+    assert (len(runs), view.job.schedule.interval_ms) == (1, 5 * 3_600_000)
+
+
 async def test_immediate_run_precedes_the_start_and_counts_as_a_run(cluster, sync):
     schedule = Every(10 * SECOND, start=NOW + 5 * SECOND, immediately=True, max_runs=2)
     assert await local_times(cluster, schedule) == ["2027-01-04T12:00"] * 2
@@ -242,6 +267,15 @@ async def test_schedule_goes_on_after_its_worker_is_lost(cluster):
     await cluster.api.claim(worker="lost", lease_ms=2_000)
     await cluster.advance(seconds=5)
     assert (await cluster.api.job(job.job_id)).next_fires[0][11:19] == "12:00:12"
+
+
+async def test_schedule_goes_on_after_its_waiting_run_is_cancelled(cluster):
+    job = await put(cluster, after_end(immediately=True))
+    await cluster.advance(seconds=2)
+    await cluster.api.start_bulk("cancel", queue="default")
+    await cluster.advance(seconds=2)
+    view = await cluster.api.job(job.job_id)
+    assert (view.execution_counts["cancelled"], view.next_fires[0][11:19]) == (1, "12:00:12")
 
 
 async def test_triggered_run_postpones_the_next_one(cluster, sync):

@@ -1,6 +1,6 @@
 """Rewrites common spellings of cron expressions and zone names into the form that is logged.
 
-The log holds only the syntax that `schedule.cron.parser` and `schedule.zones` accept, which is the
+The log holds only the syntax that `cron.parser` and a node's zone list accept, which is the
 same in every release. Text already in that form is unchanged. Another scheduler's dialect is
 rejected, with its name and the equivalent here.
 """
@@ -10,13 +10,14 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
+from timeball.client.cron.days import MONTHS, WEEKDAYS
+from timeball.client.cron.errors import TimetableError
+from timeball.client.cron.parser import NICKNAMES, parse_fields
+from timeball.client.cron.rrules import rrule_hint
+from timeball.client.cron.surprises import nth_weekdays
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import suggestion
 from timeball.client.messages.warnings import named_days
-from timeball.cluster.schedule.cron.days import MONTHS, WEEKDAYS
-from timeball.cluster.schedule.cron.parser import NICKNAMES, parse_fields
-from timeball.cluster.schedule.errors import TimetableError
-from timeball.cluster.schedule.zones import zone_names
 
 _CYCLES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
 """The values of each field, from the second to the day of week."""
@@ -45,7 +46,22 @@ def canonical_expression(text: str, field: str) -> str:
             f"{fields[5]!r} is not a day of the week (0-7 or sun-sat); if this is a crontab line, "
             f"leave out the command: {' '.join(fields[:5])!r}",
         )
-    return _rewritten(fields) if len(fields) in (5, 6) else tidy
+    return _rewritten(_without_first_week_idiom(fields)) if len(fields) in (5, 6) else tidy
+
+
+def _without_first_week_idiom(fields: list[str]) -> list[str]:
+    """Rewrite `*/100,1-7 * mon`, in which the long step only makes both day fields count."""
+    step = re.fullmatch(r"\*/([0-9]{2,3}),(.+)", fields[-3])
+    if step is None or int(step[1]) < 31:
+        return fields
+    try:
+        parsed = parse_fields(_rewritten(["0", "0", f"1,{step[2]}", *fields[-2:]]), second="0")
+    except TimetableError:
+        return fields
+    days, weekdays = parsed.days_of_month, parsed.days_of_week
+    are_plain = not (any(days[1:]) or any(weekdays[1:]))
+    nth = nth_weekdays(days.numbers, weekdays.numbers) if are_plain else ""
+    return [*fields[:-3], "*", fields[-2], nth] if nth else fields
 
 
 def _is_command(word: str) -> bool:
@@ -63,12 +79,12 @@ def _rewritten(fields: list[str]) -> str:
     )
 
 
-def canonical_zone(name: str, field: str) -> str:
-    """Return a zone's IANA name, in its own letter case. Raises InvalidRequest."""
-    if name in zone_names():
+def canonical_zone(name: str, field: str, names: frozenset[str]) -> str:
+    """Return the one of `names` that a zone's name means. Raises InvalidRequest."""
+    if name in names:
         return name
     folded = "_".join(name.lower().split())
-    known = _zones_by_folded_name()
+    known = _zones_by_folded_name(names)
     if folded in known:
         return known[folded]
     if offset := _OFFSET.fullmatch(name.strip()):
@@ -80,7 +96,7 @@ def canonical_zone(name: str, field: str) -> str:
             f"{name!r} is a UTC offset, whose sign POSIX and ISO 8601 read in opposite ways; name "
             "a place, such as 'Europe/Berlin', to follow its daylight saving time"
         )
-        if not minutes and fixed in zone_names():
+        if not minutes and fixed in names:
             side = "ahead of" if sign == "+" else "behind"
             detail += f", or use {fixed!r} for always {hours} h {side} UTC"
         raise InvalidRequest.at(field, detail)
@@ -95,9 +111,9 @@ def canonical_zone(name: str, field: str) -> str:
     )
 
 
-@lru_cache(maxsize=1)
-def _zones_by_folded_name() -> dict[str, str]:
-    return {"z": "UTC"} | {name.lower(): name for name in sorted(zone_names())}
+@lru_cache(maxsize=2)
+def _zones_by_folded_name(names: frozenset[str]) -> dict[str, str]:
+    return {"z": "UTC"} | {name.lower(): name for name in sorted(names)}
 
 
 @lru_cache(maxsize=1024)
@@ -168,6 +184,8 @@ def _value(text: str, position: int) -> int | None:
 def _dialect_hint(text: str) -> str:
     """Name the dialect of an expression and give its equivalent; empty if none is recognised."""
     fields = text.split()
+    if hint := rrule_hint(text):
+        return hint
     if prefix := re.fullmatch(r"(CRON_TZ|TZ)=(\S+) ?(.*)", text):
         return (
             f"{prefix[1]}= is a prefix of crontab files and Go's robfig/cron; use the expression "

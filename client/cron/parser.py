@@ -2,7 +2,7 @@
 
 Syntax that cron implementations interpret differently (wrapped ranges, steps that select one value,
 a bare `L` as a weekday, `L5`) is rejected with a hint. Every error names the field. This is the
-syntax stored in the log. Requests may use more spellings, which `api/parsing/cron_dialects.py`
+syntax stored in the log. Requests may use more spellings, which `definitions/cron_dialects.py`
 rewrites first.
 """
 
@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from timeball.cluster.schedule.cron.days import MONTHS, WEEKDAYS, DaysOfMonth, DaysOfWeek
-from timeball.cluster.schedule.errors import TimetableError
+from timeball.client.cron.days import MONTHS, WEEKDAYS, CronDays, DaysOfMonth, DaysOfWeek
+from timeball.client.cron.errors import TimetableError
 
 MAX_EXPRESSION_LENGTH: Final = 256
 _MAX_QUOTED: Final = 20
@@ -103,6 +103,17 @@ def parse_fields(text: str, *, second: str) -> CronFields:
         both_days=any(field.startswith(("*", "?")) for field in (fields[3], fields[5])),
         is_wildcard=any(field.startswith("*") for field in fields[:3]),
     )
+
+
+def matching_days(fields: CronFields) -> CronDays:
+    """Return the days that an expression matches. Raises `TimetableError` if there are none."""
+    days = CronDays(fields.months, fields.days_of_month, fields.days_of_week, both=fields.both_days)
+    if days.is_empty():
+        raise expression_error(
+            "day of month: never matches: none of the selected months has such a day"
+            + (" on a selected day of the week" if fields.both_days else "")
+        )
+    return days
 
 
 def _nickname(name: str, *, alone: bool) -> str:
