@@ -46,6 +46,7 @@ from timeball.cluster.state.schema.definitions import (
     Dates,
     Debounce,
     Every,
+    Interval,
     KeyRule,
     Options,
     Reaction,
@@ -199,6 +200,8 @@ TIMETABLES = [
         pause_on_failure=True,
     ),
     Timetable((Every(2_000, EPOCH_MS),), max_runs=9, overlap="buffer_one"),
+    Timetable((Interval(0, EPOCH_MS, 1, "Europe/Berlin", immediately=True),)),
+    Timetable((Interval(2_000, 0, after_end=True),), jitter_ms=300, overlap="skip"),
 ]
 
 

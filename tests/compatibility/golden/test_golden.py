@@ -16,7 +16,7 @@ import pytest
 from support.sim.checks.sizes import check_sizes
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Outcome
-from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Window
+from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Interval, Window
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import AnyOperation, decode_entry
 
@@ -78,7 +78,7 @@ def test_recorded_journals_cover_every_operation_schedule_rule_and_outcome() -> 
         for name, total in record.outcome(machine)["totals"].items():
             totals[name] = totals.get(name, 0) + total
     assert operations == set(get_args(AnyOperation))
-    assert parts == {Every, Cron, At, Dates, Window}
+    assert parts == {Every, Interval, Cron, At, Dates, Window}
     assert outcomes >= set(Outcome) - {Outcome.CANCELLED}, "no operation produces this outcome yet"
     assert all(totals.values()), totals
 

@@ -87,4 +87,20 @@ RULES = (
         "if False:",
         ["test_each_catch_up_policy_runs_the_expected_times_after_a_three_hour_outage"],
     ),
+    Mutant(
+        "after-end-plans-during-a-run",
+        "A schedule with `after_end` plans its next run only when the previous one has ended.",
+        "cluster/state/model/records.py::Recurrence.awaits_end",
+        "self.timetable.after_end and self.planned_ms > self.passed_ms",
+        "False",
+        ["test_interval_counts_from_the_end_of_each_run"],
+    ),
+    Mutant(
+        "after-end-ignores-a-triggered-run",
+        "A schedule with `after_end` counts from the end of any of its runs.",
+        "cluster/state/apply/executions.py::_count_from_end",
+        "planned.token or not ended.token or",
+        "True or",
+        ["test_triggered_run_postpones_the_next_one"],
+    ),
 )

@@ -1,7 +1,8 @@
 """Generates the timekeepers' schedules, and computes their nominal times arithmetically.
 
 Cron expressions fire every n-th second, where n divides 60, and exclusions are seconds of each
-minute. Epoch time has only whole minutes, so no calendar is needed.
+minute. Epoch time has only whole minutes, so no calendar is needed. Neither is one for an interval
+by the calendar: its zone never changes its offset, and 48 months are always 1,461 days.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from timeball.client.messages import (
 OVERLAPS = ("allow", "skip", "skip", "buffer_one", "buffer_one", "cancel_running", "cancel_running")
 MAX_JITTER_MS = 3_000
 STEPS_S = (1, 2, 5)
+DAY_MS = 86_400_000
 
 
 def new_schedule(rng: random.Random, now_ms: int) -> Timetable:
@@ -41,9 +43,19 @@ def new_schedule(rng: random.Random, now_ms: int) -> Timetable:
         "pause_on_failure": rng.random() < 0.15,
     }
     roll = rng.random()
-    if roll < 0.45:
-        return Every(_interval(rng), anchor=_anchor(rng, now_ms), **common)
-    if roll < 0.7:
+    if roll < 0.15:
+        rules = {"catch_up", "catch_up_window_ms", "catch_up_limit"}
+        common = {name: value for name, value in common.items() if name not in rules}
+        common |= {"overlap": "skip", "immediately": rng.random() < 0.5}
+        return Every(_interval(rng), after_end=True, **common)
+    if roll < 0.55:
+        common["immediately"] = rng.random() < 0.3
+        if roll < 0.45:
+            return Every(_interval(rng), anchor=_anchor(rng, now_ms), **common)
+        anchor_ms = now_ms + rng.randint(0, 12_000) - 1_461 * DAY_MS
+        length = rng.choice([{"months": 48}, {"interval_ms": DAY_MS}])
+        return Every(anchor=anchor_ms, time_zone="Asia/Tokyo", **length, **common)
+    if roll < 0.75:
         return Cron(_cron(rng), **common)
     rules: list[EveryRule | CronRule | AtRule] = [
         EveryRule(_interval(rng), anchor=_anchor(rng, now_ms)),
@@ -71,6 +83,11 @@ def _window(rng: random.Random) -> WindowExcluded:
     return WindowExcluded(f"{first}-{first + rng.randint(0, 9)} * * * * *")
 
 
+def has_option(schedule: Timetable, name: str) -> bool:
+    """Whether it is an interval with `after_end`, which has no beats, or `immediately`."""
+    return getattr(schedule, name, False)
+
+
 def beats(schedule: Timetable, after_ms: int, until_ms: int) -> list[int]:
     """The nominal times (epoch ms) that a schedule names in `after_ms` < t <= `until_ms`."""
     if schedule.start is not None:
@@ -79,15 +96,16 @@ def beats(schedule: Timetable, after_ms: int, until_ms: int) -> list[int]:
         until_ms = min(until_ms, _instant(schedule.until))
     rules = schedule.schedules if isinstance(schedule, Union) else [schedule]
     named = {beat for rule in rules for beat in _beats(rule, after_ms, until_ms)}
-    return sorted(beat for beat in named if not _excluded(schedule, beat))
+    return sorted(beat for beat in named if not is_excluded(schedule, beat))
 
 
 def _beats(rule: object, after_ms: int, until_ms: int) -> list[int]:
     match rule:
         case Every() | EveryRule():
             anchor_ms = _instant(rule.anchor)
-            first = max(-(-(after_ms + 1 - anchor_ms) // rule.interval_ms), 0)
-            return list(range(anchor_ms + first * rule.interval_ms, until_ms + 1, rule.interval_ms))
+            step_ms = rule.interval_ms or rule.months // 48 * 1_461 * DAY_MS
+            first = max(-(-(after_ms + 1 - anchor_ms) // step_ms), 0)
+            return list(range(anchor_ms + first * step_ms, until_ms + 1, step_ms))
         case Cron() | CronRule():
             seconds, rest = rule.expression.split(" ", 1)
             assert rest == "* * * * *"
@@ -98,7 +116,7 @@ def _beats(rule: object, after_ms: int, until_ms: int) -> list[int]:
     raise TypeError(f"no rule: {rule}")
 
 
-def _excluded(schedule: Recurring, beat: int) -> bool:
+def is_excluded(schedule: Recurring, beat: int) -> bool:
     second = beat // 1_000 % 60
     for window in schedule.exclude:
         first, last = window.expression.split(" ")[0].split("-")

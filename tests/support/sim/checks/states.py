@@ -36,6 +36,9 @@ def find_violations(
     keys = [x.job.options.debounce.key for x in state.leased.values() if x.job.queue == DEBOUNCED]
     if len(keys) > len(set(keys)):
         yield f"debounce_overlap: jobs with the keys {keys} are leased"
+    for job in dict.fromkeys(one.job if isinstance(one, Execution) else one for one in touched):
+        if job.timetable is not None and job.timetable.after_end and not job.timetable_ended:
+            yield from _breaks_after_end(state, job)
     for record in touched:
         if isinstance(record, Execution) and _made_in_a_pause(state, record):
             yield (
@@ -46,6 +49,24 @@ def find_violations(
             waiting = _waiting(state, record, old_overlap_index)
             if waiting:
                 yield f"overlap: {record.id}: {waiting} wait under {record.timetable.overlap}"
+
+
+def _breaks_after_end(state: StateMachine, job: Job) -> Iterator[str]:
+    """Such a schedule waits only for a run that exists, plans one at a time, and never too soon."""
+    recurrence, timetable = job.recurrence, job.timetable
+    planned = recurrence.live.get(recurrence.planned_ms)
+    if recurrence.moves and not job.timetable_advances and planned is None:
+        yield f"after_end: {job.id} waits for the run at {recurrence.planned_ms}, which has ended"
+    own = [one for one in recurrence.live.values() if origin_of(one) is Origin.TIMETABLE]
+    unbegun = [one for one in own if not one.token]
+    if job.version > 1 or not unbegun:  # an earlier definition may have left any runs
+        return
+    if len(unbegun) > 1:
+        yield f"after_end: {job.id} has planned {[one.nominal_ms for one in unbegun]}"
+    ended_ms = max((one.finished_ms for one in state.executions_of(job) if one.token), default=0)
+    is_early = unbegun[0].due_ms < ended_ms + timetable.rules[0].interval_ms
+    if is_early and not timetable.start_ms:
+        yield f"after_end: {job.id} is due at {unbegun[0].due_ms}, after an end at {ended_ms}"
 
 
 def _leased_at_a_time(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:

@@ -17,7 +17,7 @@ from support.sim.checks.timetable_events import (
     Requested,
     Responded,
 )
-from support.sim.schedules import beats
+from support.sim.schedules import beats, has_option, is_excluded
 from timeball.bench.verify.history import Delivered, Event, FinalState
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import ExecutionView, JobExplained, Timetable
@@ -130,11 +130,17 @@ def judge_named(seen: Timetables) -> Iterator[str]:
     """Every run is at a nominal time of the timetable, or was triggered or backfilled."""
     for job_id, explained in seen.explained.items():
         named: set[int] = set()
-        views = seen.executions.get(job_id, [])
+        views, schedules = seen.executions.get(job_id, []), seen.schedules(explained)
+        if any(has_option(schedule, "after_end") for schedule in schedules):
+            continue  # `checks.states` has its rules
         if views:
             nominals = [instant_ms(view.nominal_at) for view in views]
-            for schedule in seen.schedules(explained):
+            for schedule in schedules:
                 named.update(beats(schedule, min(nominals) - 1, max(nominals)))
+        if any(has_option(schedule, "immediately") for schedule in schedules):
+            own = [instant_ms(view.nominal_at) for view in seen.of_origin(job_id, "timetable")]
+            if own and min(own) <= explained.created_ms:
+                named.add(min(own))
         for view in views:
             nominal_ms = instant_ms(view.nominal_at)
             if view.origin != "trigger" and nominal_ms not in named:
@@ -180,10 +186,13 @@ def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterato
         for asked in seen.asked
         if asked.source == seen.maker(explained).source and asked.schedule in schedules
     )
+    if any(has_option(schedule, "after_end") for schedule in schedules):
+        return
+    is_immediate = any(has_option(schedule, "immediately") for schedule in schedules)
     if len(schedules) > 1:
         # It is unknown which definition named a time, but no time may count twice.
         named = {beat for one in schedules for beat in beats(one, asked_ms, planned_ms)}
-        if total > len(named):
+        if total > len(named) + is_immediate:
             yield f"{job_id}: counts {total} times, of {len(named)} up to {planned_ms}: {timetable}"
         return
     schedule = schedules[0]
@@ -192,6 +201,12 @@ def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterato
     if firsts and not (asked_ms <= first <= (due[0] if due else first)):
         yield f"{job_id}: its first time is {first}, it was created at {created_ms}: {due[:1]}"
     named = set(beats(schedule, min(first - 1, created_ms), planned_ms))
+    if is_immediate and first <= created_ms:
+        named.add(first)
+    elif is_immediate and not any(
+        is_excluded(schedule, at) for at in range(asked_ms, created_ms + 1)
+    ):
+        yield f"{job_id}: did not run immediately: created at {created_ms}, first at {first}"
     if total != len(named):
         yield (
             f"{job_id}: counts {total} times, its schedule names {len(named)} from {first} to"

@@ -13,7 +13,7 @@ from typing import Any
 
 from support.sim.checks.timetable_events import QUEUE, Explained, Requested, Responded
 from support.sim.clients.base import Client, Environment
-from support.sim.schedules import new_schedule
+from support.sim.schedules import has_option, new_schedule
 from timeball.bench.verify.history import CancelAcknowledged
 from timeball.bench.verify.run import instant_ms
 from timeball.client import messages
@@ -123,7 +123,7 @@ class Timekeeper(Client):
                     **_told(answer),
                 )
             )
-        if isinstance(answer, messages.Problem) and answer.status in (404, 409):
+        if _is_problem(answer) and answer.status in (404, 409):
             self._start_over()
         return answer
 
@@ -289,7 +289,7 @@ class Timekeeper(Client):
         self._start_over()
 
     def _expect(self, answer: Any, *statuses: int) -> None:
-        if isinstance(answer, messages.Problem) and answer.status not in statuses:
+        if _is_problem(answer) and answer.status not in statuses:
             self.expect_full(answer, "a timekeeper")
 
 
@@ -307,6 +307,12 @@ class EarlyPauser(Timekeeper):
             await step()
             if not self._job_id:
                 return
+
+
+def _is_problem(answer: Any) -> bool:
+    """Whether it is an error, other than those to expect of an interval's options."""
+    expected = ("`immediately` needs feature level", "no past times to backfill")
+    return isinstance(answer, messages.Problem) and not any(x in answer.detail for x in expected)
 
 
 def _told(answer: Any) -> dict[str, Any]:
@@ -378,6 +384,9 @@ class Closing:
         if timetable.parked is not None:
             return [f"parked: {job.job_id}: {timetable.parked}"]
         if timetable.ended or timetable.paused is not None:
+            return []
+        is_unfinished = job.execution_counts.keys() - {"succeeded", "dead", "cancelled", "skipped"}
+        if has_option(job.schedule, "after_end") and is_unfinished:
             return []
         late_ms = self._around.true_ms() - instant_ms(timetable.planned_at) - job.schedule.jitter_ms
         if late_ms <= LATE_MS:

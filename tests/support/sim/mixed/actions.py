@@ -81,6 +81,9 @@ class Operator:
         if rng.random() < 0.2:
             job = {"steps": self._steps("expires_at"), "queue": task.queue}
         schedule = messages.Every(2_001, anchor=self._workload.around.true_ms() - 9_900, **rules)
+        if rng.random() < 0.3:
+            rules |= {"overlap": "skip", "immediately": rng.random() < 0.5}
+            schedule = messages.Every(1_001, after_end=True, **rules)
         name, definition = f"mixed-{rng.choice(KEYS)}", messages.JobPut(schedule=schedule, **job)
         if name == "mixed-a" or "steps" in job:
             await self._client.put_job(name, schedule=schedule, **job)
