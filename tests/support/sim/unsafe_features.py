@@ -178,8 +178,8 @@ FEATURE_BUGS = (
         "misfit-is-not-declined",
         "A worker declines a job whose arguments do not fit.",
         "client/tasks/routing.py::TaskRoute.decline",
-        "if not (misfit and fit.wait_ms):",
-        "if True:",
+        "not (misfit and fit.wait_ms)",
+        "True",
     ),
     Mutant(
         "declined-job-returns-to-its-code",
