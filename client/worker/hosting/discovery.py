@@ -6,6 +6,7 @@ import importlib
 import importlib.util
 import logging
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -19,6 +20,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings, completed
 from timeball.client.api.current import configured_connection
 from timeball.client.errors import TimeballError
+from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime import django_project
 from timeball.client.runtime.logs import printable
@@ -101,6 +103,8 @@ class Discovered:
             x.declared_options.get("queue", "default") for x in self.tasks
         }
         for queue in dict.fromkeys(x for x in queues if x not in named):
+            if not re.fullmatch(QUEUE_NAME, queue):
+                raise WorkerStartError(f"the name of a queue must be {NAME_RULE}, got {queue!r}")
             present = [task for task in served if task.queue == queue]
             served += (copies := copies_in(queue, free, present))
             if not (copies or present):

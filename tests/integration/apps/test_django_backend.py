@@ -34,7 +34,7 @@ def test_backend_passes_the_django_task_backend_contract(api, start, database, t
 
 @pytest.mark.parametrize(
     ("option", "says"),
-    [("--queue=nope", "no task uses queue 'nope'"), ("missing.tasks", "no module named")],
+    [("--queue=a,b", "the name of a queue must be"), ("missing.tasks", "no module named")],
 )
 def test_management_command_rejects_bad_input_with_a_one_line_error(start, option, says):
     variables = {"DATABASE": "dbname=none user=none host=/none", "QUEUE": "unused"}
