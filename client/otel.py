@@ -8,7 +8,7 @@ Spans follow the semantic conventions for messaging: `send <queue>` and `process
 The context travels in the headers of a task's job, in the format of the global propagator (W3C
 `traceparent` and `baggage` by default). Once this module is imported, steps and follow-ups get it
 too, although they pass through no client middleware. Jobs of plain handlers carry none, and their
-spans begin new traces. So do the runs of a recurring job.
+spans begin new traces. So do the runs of a recurring job, and jobs without a task.
 
 Needs the `otel` extra. The program's SDK decides which spans are exported.
 """

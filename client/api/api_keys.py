@@ -37,11 +37,12 @@ class ApiKeyCalls(BaseClient):
         """Create an API key. The result's `key` is the secret, and cannot be shown again.
 
         The secret is generated in this process and only its hash is sent, so a retry after a lost
-        response returns the same key.
+        response returns the same key. The replay of a durable task returns no secret, because
+        secrets are never stored.
 
         Args:
             name: Identifies the key in lists and events.
-            roles: One or more of "submit", "work", "read" and "admin".
+            roles: One or more of "submit", "work", "read", "operate", "backup" and "admin".
             queues: Limit the key to these queue names, or prefixes followed by `*`.
             limits: The named limits that a key with `queues` may use, in the same form.
             expires_at: When the key stops working. Default: never.

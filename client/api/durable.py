@@ -279,7 +279,11 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> AsyncIterator[messages.CheckpointView]:
-        """Iterate over an execution's checkpoints, oldest first. Raises `NotFound`."""
+        """Iterate over an execution's checkpoints, oldest first. Raises `NotFound`.
+
+        Names that start with `$` are Timeball's own. They count toward the limit of 10,000
+        checkpoints, and an execution counts them as `internal_records`.
+        """
         async for one in self._items(
             execution_id, "checkpoints", page_size, consistency, min_index
         ):

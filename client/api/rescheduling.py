@@ -31,6 +31,7 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
         """Move a one-time job that has not started. Return False if it is running or has ended.
 
         Its `deadline` and `expires_after` count from the new time. A paused job stays paused.
+        If the job is debounced, the next enqueue starts its delay again.
 
         Args:
             job_id: The id of the job or of its execution. Both stay valid.

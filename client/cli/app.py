@@ -158,4 +158,4 @@ def _missing(name: str, why: Exception) -> click.Command:
 )
 @click.version_option(package_name="timeball", prog_name="timeball")
 def main() -> None:
-    """Timeball, a replicated job scheduler: never early, milliseconds late, nothing lost."""
+    """Timeball: background jobs, cron and durable workflows for Python."""

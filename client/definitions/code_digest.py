@@ -15,6 +15,9 @@ tasks that are only enqueued. It is computed from syntax trees, because bytecode
 versions of Python, and the value of a variable may differ between processes.
 
 Runs store the digest, so a change of these rules looks like a deploy to every run in flight.
+
+The application is every module outside the standard library and `site-packages`, and the
+distribution that contains the task. A function whose source cannot be read counts as unchanged.
 """
 
 from __future__ import annotations

@@ -103,6 +103,9 @@ class Limit:
         """Charge this much to the rate, instead of 1. It is rounded up, to at least 1.
 
         `amount` is a number, or comes from a task's arguments as in `per`.
+
+        If a function's result equals a sensitive number, it is called again with other numbers to
+        rule out a coincidence.
         """
         if self.declaration is not None and self.declaration.rate_limit is None:
             raise ValueError(f"limit {self.name!r} has no rate_limit, so a cost would do nothing")

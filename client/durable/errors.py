@@ -23,6 +23,10 @@ class CheckpointError(FailsEveryRun):
 
     The execution becomes a dead letter even if the handler catches this. Fix the code and replay
     it: its checkpoints are kept.
+
+    A call is misused if it is never awaited, is made inside a checkpoint's function, or shares its
+    name with a concurrent call. It is also an error to add a follow-up inside a checkpoint, or to
+    `restart` after a follow-up or with unfinished calls.
     """
 
 

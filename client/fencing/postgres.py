@@ -9,6 +9,11 @@ A connection has one transaction, so each concurrent block needs its own connect
 nested. A block must leave commit and rollback to `fenced` or `once`, and catch a database error
 only outside a savepoint of its own (``with connection.transaction():``). Each of these mistakes
 raises an exception.
+
+A commit by SQL, or with another driver than psycopg, is noticed only at the end of the block, and
+what it has committed stays. In pipeline mode, any error may surface that late. Statements that
+another thread runs outside any block are not noticed, and join the open block's transaction. Nested
+blocks commit when the outer one ends.
 """
 
 from __future__ import annotations

@@ -442,6 +442,9 @@ class ExecutionContext(DurableMethods, _WorkerSide):
         They exist exactly once, and the steps that wait for this one also wait for them. Outside a
         workflow they start a new one. Raises ValueError beyond 20,000 steps.
 
+        An added step is named `PARENT/STEP`. Added steps can wait only for each other, and can add
+        further steps themselves.
+
         Args:
             *steps: Results of `Task.step`, lists of them, or `NewStep`s by name.
         """

@@ -467,6 +467,11 @@ class DurableMethods(RequestMethods, NamedLimitMethods, TransactionMethods, HasD
         """Return the `checkpoint_key` that a first checkpoint of this name has in this scope.
 
         Use it for an effect that the task itself tries again with other arguments.
+
+        If the task catches a checkpoint's error and uses that name again, it gets the same
+        `checkpoint_key` only for the same function and values. Those include the values of a
+        `partial`, of a lambda's variables and of `self`, but not the variables of a nested `def`.
+        So ``lambda: charge(order, timeout=10 * attempt)`` needs this method.
         """
         return self.start_durable().key_for(name)
 

@@ -87,6 +87,8 @@ class NamedLimitMethods(HasDurableState):
         `max_concurrency` is kept until the result is settled, or the job ends. `Limit.per` refers
         to the arguments of this task.
 
+        It waits in the same line as the jobs that need those keys to start.
+
         Raises:
             CheckpointError: A cost can never fit, or the API key may not use a limit.
         """
@@ -101,6 +103,9 @@ class NamedLimitMethods(HasDurableState):
 
         With `Limit.per` or `Limit.key` it holds that key, and otherwise every key. It never
         shortens an earlier hold, and a replay does not repeat it. This task goes on.
+
+        A hold lasts at most 31 days. The call takes up to 150 ms, during which workers may still
+        start the jobs that they had prefetched. Outside a task, use `Client.hold_limit`.
         """
         if current_loop() is None:
             warn_of_mistake(

@@ -127,6 +127,9 @@ class RequestMethods(HasDurableState):
         """Like `job.ask`, but send exactly once, suspend until the reply, and store it.
 
         `job` is a handle or its `id`. Uncaught, `RequestFailed` and `ReplyTimeout` are not retried.
+
+        This job gets its own copy of the reply as soon as it is given, so the asked job is free to
+        restart.
         """
         message = {
             "name": topic,

@@ -93,6 +93,8 @@ class Debounce(Request, frozen=True, metaclass=PlainDurations):
     is not a task call, `per` names fields of the payload. `delay_ms` is required. The job is due at
     most `max_wait_ms` after the first submit; without it, steady submits postpone the job
     indefinitely. Once a worker has the job, a submit starts another, which runs after it has ended.
+
+    A workflow's step cannot be debounced, and neither can a job with a delay or an expiry.
     """
 
     key: Annotated[str, Meta(max_length=255)] = ""

@@ -325,16 +325,17 @@ class Retry(Request, frozen=True, metaclass=PlainDurations):
     `max_attempts` includes the first attempt: 4 retries 3 times, and 1 never retries. `retry=None`
     means the default policy. The delay after the n-th failed attempt depends on `backoff`:
 
-    - `exponential`: `initial_ms` × (`multiplier_pct` / 100)^(n − 1)
-    - `linear`: n × `initial_ms`
-    - `fixed`: `initial_ms`
-    - `list`: the n-th item of `delays_ms`, or its last item
+    - `exponential`: `initial_delay` × (`multiplier_pct` / 100)^(n − 1)
+    - `linear`: n × `initial_delay`
+    - `fixed`: `initial_delay`
+    - `list`: the n-th item of `delays`, or its last item
 
-    `max_ms` caps the delay. `jitter_pct` percent of it is randomised per execution and attempt; 100
-    spreads retries over the whole delay. A failure whose error type equals one of
-    `non_retryable_errors` makes the execution a dead letter immediately. In Python these may be
-    classes, and a worker applies them to subclasses too. There, `initial_delay`, `max_delay` and
-    `delays` take the three durations as timedeltas.
+    `max_delay` caps the delay. `jitter_pct` percent of it is randomised per execution and attempt;
+    100 spreads retries over the whole delay. In Python these three durations are timedeltas. Over
+    HTTP they are milliseconds, named `initial_ms`, `delays_ms` and `max_ms`.
+
+    A failure whose error type equals one of `non_retryable_errors` makes the execution a dead
+    letter immediately. In Python these may be classes, and a worker applies them to subclasses too.
     """
 
     max_attempts: Annotated[int, Meta(ge=1, le=10_000)] = 5

@@ -2,6 +2,8 @@
 
 The body is the payload as JSON. Headers carry the execution's details, including the fencing token
 and an `Idempotency-Key` that is the same on every attempt. `http_status` interprets the response.
+
+Each request has a new connection, because a server may close an idle one just as it is reused.
 """
 
 from __future__ import annotations

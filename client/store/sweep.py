@@ -26,6 +26,8 @@ Nothing is deleted early, because each risk has a rule:
 Two assumptions remain. A client is not frozen for longer than `keep` between checking a copy and
 sending its request. And a value's only reference is not on its way from an expiring record to a new
 job at the moment of every sweep during `keep`.
+
+If the store is too full for a note, a running worker keeps it in memory, and still frees the space.
 """
 
 from __future__ import annotations

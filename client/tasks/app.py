@@ -278,9 +278,11 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         The function returns None, or a list with a result or an exception for each item. If it
         raises, it is called again with parts of the list, to tell bad items from an outage.
 
+        A batch is also full once its items have 1 MiB together, or 64 MiB in the object store.
+
         Args:
             size: The most items in one call, up to 1,000.
-            wait: How long the first item waits for others.
+            wait: How long the first item waits for others, from when it is due.
             per: The field, or the fields, in which the items of one call are equal.
             name: As for `task`.
             aliases: As for `task`.

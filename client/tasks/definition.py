@@ -321,7 +321,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
 
         Returns a `TaskJob`, or with a `SyncClient` a `SyncTaskJob`, which has a `result` method.
         A periodic task does not run now: without arguments, this returns its one recurring job,
-        and creates it if need be. To run it once, use `enqueue`.
+        and creates it if need be. With other arguments or options, it creates a separate job. To
+        run the task once, use `enqueue`.
 
         Raises:
             TypeError: The arguments do not match the function's signature.
@@ -370,6 +371,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         Each call is a dict of keyword arguments or a tuple of positional ones. All calls are
         validated before any is sent; an invalid one raises as in `submit`, with a note that gives
         its index. Otherwise this returns and raises like `Client.create_many`.
+
+        It refuses an `idempotency_key`, because all of its jobs would get the same one.
         """
         options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
         for unique in options.keys() & {"idempotency_key", "request_id"}:

@@ -66,6 +66,8 @@ class Ending:
     def result(self) -> Any:
         """Read the job's result from the cluster. It is None unless the job has succeeded.
 
+        The worker's API key needs the role `submit` or `read`.
+
         Raises:
             NotFound: The job is no longer retained.
         """

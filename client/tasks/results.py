@@ -359,6 +359,9 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
 
         A `Discard` among the items takes back those of an attempt or checkpoint that runs again.
 
+        With ``after="now"``, `Discard.keep` counts only this reader's items, so
+        ``del items[discard.keep :]`` stays correct.
+
         Args:
             name: The stream. The task need not have written to it yet.
             item_type: The annotation of an item. One that does not fit raises TypeError.

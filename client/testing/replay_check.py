@@ -38,7 +38,10 @@ _REPLAY_WARNINGS = tuple(
 
 
 class ReplayDiffers(AssertionError):
-    """With `check_replays=True`: the replay of a task has made other calls than the task itself."""
+    """With `check_replays=True`: the replay of a task has made other calls than the task itself.
+
+    If no call in the test has raised it, the cluster raises it when it closes.
+    """
 
 
 class ReplayChecks:

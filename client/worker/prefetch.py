@@ -5,6 +5,9 @@ By Little's law that is concurrency × round trip / handler time, and the round 
 headroom. So a slow commit or a distant cluster makes claims larger. The prefetch also follows
 recent throughput: it takes a few round trips of short handlers to build up, and an idle worker has
 none.
+
+A job with a named limit or a rate limit waits for a slot for at most 1 % of the period, or 50 ms if
+that is less. It is then released, and gives its cost back.
 """
 
 # Compiled with mypyc.

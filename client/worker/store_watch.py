@@ -1,4 +1,9 @@
-"""A worker's care for its object store: it verifies it, watches outages and cleans it up."""
+"""A worker's care for its object store: it verifies it, watches outages and cleans it up.
+
+During an outage of the store, a job that has not started is postponed by 1 to 60 s at a time. Once
+a worker holds more than 32 results and waiting tasks, it postpones further jobs of the same tasks.
+A failure is logged at once, and then every 30 s.
+"""
 
 from __future__ import annotations
 

@@ -131,6 +131,10 @@ class Step(Generic[T_co]):
 
         Pass it as a whole argument, or in a list that holds only outputs. It has the result's type
         for a type checker, but is not the value.
+
+        A step's worker holds all the outputs that the step takes in memory. If an output holds
+        values that JSON cannot express, and the parameter's annotation differs from the parent's
+        return type, that worker must import the parent's task too.
         """
         return cast("T_co", Output(self, self._decode))
 

@@ -10,6 +10,10 @@ Only its place identifies a receive (see `places`). `differences` judges two cas
 
 Another branch may lag, so each is compared only with its own calls. While a handler has no other,
 the order of the table is its own. That also covers the receives which have recorded no place.
+
+The check misses an added or removed receive that has no step of its own before it, unless a new
+effect then precedes a stored receive of that name. It may miss steps that run in other asyncio
+tasks than the receive, and it does not check the value of a `restart`.
 """
 
 from __future__ import annotations

@@ -63,6 +63,9 @@ class SoftTimeout(Exception):
     """Raised inside a task that has run for its `soft_timeout_ms`.
 
     The task may catch it, clean up and return. Uncaught, it fails the attempt like any other error.
+
+    At an `await` it is also a `CancelledError` and a `KeyboardInterrupt`, so that libraries clean
+    up. Inside psycopg it is a `KeyboardInterrupt` for the same reason.
     """
 
     def __init__(self, message: str = "") -> None:

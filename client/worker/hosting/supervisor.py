@@ -16,6 +16,8 @@ The process of the lowest remaining slot relays the outboxes.
 A process that retires is replaced while it finishes its jobs. When a process has ended, the
 supervisor reports the jobs that it abandoned. A worker that had no supervisor and must be replaced
 runs one itself, and then ends its stuck threads with `hand_over`.
+
+The supervisor kills a process in which no thread can run, 30 s after its leases have expired.
 """
 
 from __future__ import annotations
