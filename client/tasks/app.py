@@ -252,7 +252,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             sensitive: The names of arguments to mask in lists, logs and errors, besides the app's.
             name: The name stored in each job. Default: `MODULE.FUNCTION`.
             aliases: Earlier names of the task, whose jobs its workers also run.
-            **options: The rest of those of `task`, such as `limits`, `debounce` and `tags`.
+            **options: The rest of those of `task`, such as `on_end`, `limits` and `debounce`.
                 `pinned=True` keeps each run on the `version` that began it.
 
         Raises:

@@ -25,7 +25,7 @@ def _keys(fields: Iterable[str], *without: str) -> dict[str, str]:
     return {field.removesuffix("_ms"): field for field in fields if field not in without}
 
 
-JOB = _keys(messages.JobPut.__struct_fields__, "payload", "schedule", "retry", "steps")
+JOB = _keys(messages.JobPut.__struct_fields__, "payload", "schedule", "retry", "steps", "of_task")
 RECURRING = _keys(messages.Recurring.__struct_fields__, "exclude")
 RETRY = _keys(messages.Retry.__struct_fields__)
 """Each maps the keys that stand for one API field to that field."""

@@ -18,7 +18,7 @@ from support.workflows.state_driver import Driver
 from timeball.client import After, App, Debounce, Every, Idempotency, Limit, Retry
 from timeball.client.api.current import working_with
 from timeball.client.api.job_keywords import CreateKeywords
-from timeball.client.messages import Batch, NewJob, NewStep, TaskDeclarations
+from timeball.client.messages import Batch, NewJob, NewStep, Reaction, TaskDeclarations
 from timeball.client.tasks.declarations import task_declarations
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 from timeball.cluster.services.node import HOLD_S
@@ -47,6 +47,7 @@ OPTIONS = {
     "cleanup_timeout_ms": {"cleanup_timeout": SECOND},
     "hold_key": {"concurrency_key": "acme", "hold_key": True},
     "pin": {"pinned": True},
+    "on_end": {"on_end": Reaction("ended", "status", "shop", retry=Retry(initial=SECOND))},
     "deadline_ms": {"deadline": SECOND},
     "batch": {"batch": Batch(5, 100)},
     "limits": {
