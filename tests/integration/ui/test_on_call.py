@@ -287,6 +287,8 @@ async def test_an_admin_erases_the_matches_or_one_execution(admin, cluster, clie
     await expect(rows(admin)).to_have_count(2)
     left = client.search_executions(queue="exports", consistency="strong")
     assert [one.execution_id async for one in left] == [jobs[4].id]
+    # The erased execution's page may refresh once more before it is left.
+    admin.allow_failed_requests(f"404.*/{jobs[2].id.split('-')[0]}")
 
 
 async def test_a_running_action_survives_a_reload_and_can_be_stopped(admin, cluster, client):
