@@ -60,7 +60,7 @@ class AttemptView(Answer, frozen=True):
     suspended: bool = False
     """Whether it ended with a suspension. Its `outcome` is then "released"."""
     attempt: int = 0
-    """The attempt that it begins or resumes; 0 from a node of release 0.9 or earlier."""
+    """The attempt that it begins or resumes; 0 if the node does not report it."""
     resumption: int = 0
     """Which resumption of the execution it is; 0 if it begins an attempt."""
 

@@ -230,7 +230,7 @@ class JobExplained(Answer, frozen=True):
     description: str = ""
     """The schedule in English. The wording may change between releases."""
     health: ScheduleHealth | None = None
-    """None once the job has ended, and from nodes before release 0.7.0."""
+    """None once the job has ended, or if the node does not report it."""
     exact_schedule: Interval | UnsetType = UNSET
     """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
 

@@ -20,7 +20,11 @@ class LimitUse(Request, frozen=True, omit_defaults=True):
     """What each attempt of a job takes from the limit `name`.
 
     Each `key` has an allowance of its own, and jobs without one share the key "". The `cost` is
-    charged to the rate.
+    charged to the rate, and the costs of one name and key are added up. A cost above the key's
+    current `burst`, or without one its `executions`, is rejected.
+
+    A lease takes a place and the cost from all of a job's limits, or from none. A limit that does
+    not exist is accepted, and the job waits for it.
     """
 
     name: QueueName
@@ -90,9 +94,15 @@ class LimitList(Answer, frozen=True):
 class LimitWait(Answer, frozen=True):
     """A key of a limit that stops a due execution.
 
-    `reason` is "undeclared", "paused", "cost_too_high", "held", "max_concurrency", "rate_limit",
-    "too_many_keys" or "earlier_jobs". For a limit that the caller's API key was not given, only
-    `text` is set.
+    For a limit that the caller's API key was not given, only `text` is set. Otherwise `reason` is:
+
+    - `undeclared`: the limit does not exist
+    - `paused`, `held`: the key or the whole limit is paused, or held until `until_at`
+    - `cost_too_high`: the allowance was lowered, or declared later, below the execution's cost;
+      the execution delays no other
+    - `max_concurrency`, `rate_limit`: the key's allowance is used up
+    - `too_many_keys`: the key is new, and the limit has no memory for it
+    - `earlier_jobs`: other executions of the key come first; only the leader reports this
     """
 
     name: str

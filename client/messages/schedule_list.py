@@ -53,7 +53,7 @@ class ScheduleView(Answer, frozen=True):
     """The outcomes of the latest occurrences that have come due, newest first."""
     job: JobView
     health: ScheduleHealth | None = None
-    """None from nodes before release 0.7.0."""
+    """None if the node does not report it."""
 
 
 class ScheduleList(Answer, frozen=True):

@@ -325,14 +325,17 @@ class Retry(Request, frozen=True, metaclass=PlainDurations):
     `max_attempts` includes the first attempt: 4 retries 3 times, and 1 never retries. `retry=None`
     means the default policy. The delay after the n-th failed attempt depends on `backoff`:
 
-    - `exponential`: `initial_delay` × (`multiplier_pct` / 100)^(n − 1)
+    - `exponential`: `initial_delay` × (`multiplier_pct` / 100)^(n − 1), with n at most 1,000
     - `linear`: n × `initial_delay`
     - `fixed`: `initial_delay`
-    - `list`: the n-th item of `delays`, or its last item
+    - `list`: the n-th item of `delays`, or its last item; no other backoff takes `delays`
 
-    `max_delay` caps the delay. `jitter_pct` percent of it is randomised per execution and attempt;
-    100 spreads retries over the whole delay. In Python these three durations are timedeltas. Over
-    HTTP they are milliseconds, named `initial_ms`, `delays_ms` and `max_ms`.
+    `max_delay` caps the delay, and a policy that starts with a longer one is rejected. In Python
+    these three durations are timedeltas. Over HTTP they are milliseconds, named `initial_ms`,
+    `delays_ms` and `max_ms`.
+
+    `jitter_pct` percent of the delay is randomised per execution and attempt; 100 spreads retries
+    over the whole delay. Failed batch jobs with the same task and key get the same delay.
 
     A failure whose error type equals one of `non_retryable_errors` makes the execution a dead
     letter immediately. In Python these may be classes, and a worker applies them to subclasses too.

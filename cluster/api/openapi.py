@@ -6,6 +6,7 @@ The document is built once per process, and is the same on every node of a relea
 from __future__ import annotations
 
 import functools
+import inspect
 import re
 from collections.abc import Iterable, Sequence
 from http import HTTPStatus
@@ -36,7 +37,7 @@ query parameters are rejected, and integers must be written without a fraction.
 Every response with status 400 or above is a problem document (RFC 9457) with a stable `type`.
 Values that a schema cannot check (cron expressions, time zones, timestamps, sizes) are rejected
 with 400 or 413, naming the field. HEAD works wherever GET does; any other method gets 405 with
-`Allow`. The full reference is docs/reference/protocol.md."""
+`Allow`. docs/reference/protocol.md has the rules that span several requests."""
 
 _HEADERS: dict[str, dict[str, Any]] = {
     "Timeball-Applied-Index": {
@@ -152,11 +153,13 @@ def _types() -> list[Any]:
 
 
 def _operation(endpoint: Endpoint, schemas: _Schemas, responses: dict[str, Any]) -> dict[str, Any]:
+    access, security = _security(endpoint.permission)
     described: dict[str, Any] = {
         "tags": [endpoint.tag],
         "operationId": endpoint.id,
         "summary": endpoint.summary,
-        **_security(endpoint.permission),
+        "description": f"{inspect.cleandoc(endpoint.description).strip()}\n\n{access}".lstrip(),
+        "security": security,
     }
     if parameters := endpoint.all_parameters():
         described["parameters"] = [_parameter(each, schemas) for each in parameters]
@@ -176,16 +179,14 @@ def _operation(endpoint: Endpoint, schemas: _Schemas, responses: dict[str, Any])
     return described
 
 
-def _security(permission: Permission) -> dict[str, Any]:
-    """Describe a permission. Each role is one alternative, and so is no key at all."""
+def _security(permission: Permission) -> tuple[str, list[dict[str, list[str]]]]:
+    """Return a permission in words, and its alternatives: each role, and no key at all."""
     if permission is PUBLIC:
-        return {"description": "Needs no API key.", "security": []}
+        return "Needs no API key.", []
     queues = " that is not limited to queues" if permission.cluster_wide else ""
     roles = " or ".join(f"`{role}`" for role in permission.roles)
-    return {
-        "description": f"With `[auth]` enabled, needs an API key{queues} with the role {roles}.",
-        "security": [*({_SCHEME: [role]} for role in permission.roles), {}],
-    }
+    text = f"With `[auth]` enabled, needs an API key{queues} with the role {roles}."
+    return text, [*({_SCHEME: [role]} for role in permission.roles), {}]
 
 
 def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:

@@ -106,7 +106,7 @@ def bases(cls: Definition) -> list[Definition]:
 def own_members(cls: Definition) -> dict[str, Definition]:
     """Return what a class's body defines, and what its constructor assigns to `self`."""
     members = {each.name: each for each in _definitions(cls.node.body, cls.module)}
-    if constructor := members.get("__init__"):
+    if (constructor := members.get("__init__")) and constructor.is_function:
         for each in _definitions(constructor.node.body, cls.module):
             owner, _, name = each.name.partition(".")
             if owner == "self" and name.isidentifier():

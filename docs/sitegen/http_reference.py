@@ -6,7 +6,9 @@ import json
 import re
 from typing import Any
 
+from sitegen import definitions
 from sitegen.markdown import table
+from timeball.client import messages
 from timeball.cluster.api.calls.spec import Endpoint, Reply
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
@@ -42,8 +44,8 @@ class Reference:
             for title, endpoints in self._resources.items()
         }
         schemas = sorted(self._document["components"]["schemas"].items())
-        messages = [_message(name, schema) for name, schema in schemas]
-        return pages | {MESSAGES: "\n\n".join(["# Messages", *messages])}
+        sections = [_message(name, schema) for name, schema in schemas]
+        return pages | {MESSAGES: "\n\n".join(["# Messages", *sections])}
 
     def index(self, directory: str) -> str:
         """Return a table of each resource's endpoints, which links to the pages in `directory`."""
@@ -68,7 +70,7 @@ class Reference:
         parts = [
             f"## {endpoint.summary} {{#{endpoint.id}}}",
             f"`{endpoint.name}`",
-            operation["description"],
+            _escape(operation["description"]),
             f"{body}: {_link(endpoint.body.__name__)}." if endpoint.body else "",
             table(("parameter", "in", "type", "default", "meaning"), parameters),
             table(("status", "response", "headers", "meaning"), replies),
@@ -91,13 +93,30 @@ def _reply(status: int, reply: Reply) -> tuple[str, ...]:
 
 
 def _message(name: str, schema: Schema) -> str:
+    meanings = _field_docstrings(name)
     rows = [
-        (f"`{key}`", _type(field), "required" if key in schema["required"] else _default(field))
+        (
+            f"`{key}`",
+            _type(field),
+            "required" if key in schema["required"] else _default(field),
+            _escape(meanings.get(key, "")),
+        )
         for key, field in schema["properties"].items()
     ]
-    # Docstrings may have angle brackets outside code, which Markdown would take for HTML.
-    text = re.sub(r"(`[^`]*`)|<", lambda match: match[1] or "&lt;", schema["description"])
-    return f"## `{name}`\n\n{text}\n\n{table(('field', 'type', 'default'), rows)}"
+    fields = table(("field", "type", "default", "meaning"), rows)
+    return f"## `{name}`\n\n{_escape(schema['description'])}\n\n{fields}"
+
+
+def _field_docstrings(message: str) -> dict[str, str]:
+    """Return the docstrings of a message's fields, which its schema lacks."""
+    definition = definitions.find(messages.__name__, message)
+    members = definitions.all_members(definition) if definition else {}
+    return {name: member.doc for name, member in members.items()}
+
+
+def _escape(text: str) -> str:
+    """Escape the angle brackets outside code, which Markdown would take for HTML."""
+    return re.sub(r"(`[^`]*`)|<", lambda match: match[1] or "&lt;", text)
 
 
 def _type(schema: Schema) -> str:

@@ -116,6 +116,13 @@ def test_the_http_reference_gives_types_ranges_and_defaults():
     assert "| `rate_limit` | [`RateLimit`](messages.md#ratelimit) or null |" in pages["messages.md"]
 
 
+def test_the_http_reference_has_the_rules_of_endpoints_and_the_meanings_of_fields():
+    pages = http_reference.Reference().pages()
+    assert "`GET /v1/history/names`\n\nThe names are those of stored jobs" in pages["history.md"]
+    assert "\n\n- `connecting`: for the node to connect" in pages["cluster.md"]
+    assert "| Set if the execution is a step of a workflow. |" in pages["messages.md"]
+
+
 def test_warnings_become_boxes_and_other_quotes_stay():
     page = "> **Warning:** One\n> two.\n>\n>     code\n\n> A quote.\n"
     boxed = "!!! warning\n\n    One\n    two.\n    \n        code\n\n> A quote.\n"

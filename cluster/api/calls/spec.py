@@ -129,6 +129,9 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The OpenAPI `operationId`. Generated clients use it, so it never changes. The default is the
     handler's name in camel case."""
     summary: str
+    description: str = ""
+    """The rules of this endpoint alone, in Markdown. Those that span several requests belong in
+    docs/reference/protocol.md and its pages."""
     tag: str
     """The OpenAPI tag that groups it with related endpoints."""
     kind: Kind

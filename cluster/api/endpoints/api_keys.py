@@ -31,6 +31,16 @@ endpoints = Endpoints("apikeys")
 @endpoints.post(
     "/v1/apikeys",
     summary="Create an API key",
+    description="""
+    A key is `tb_` followed by 256 random bits, and the cluster stores only its SHA-256 hash. The
+    endpoints for keys also work without `[auth]`, so you can give clients their keys before you
+    require them.
+
+    A repeat creates no second key, but has a null `key`, because no node has kept the secret. To be
+    safe from a lost response, generate the secret yourself and send its `sha256`.
+
+    The request gets 409 if an active key has the name, or another key has the hash.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     idempotent=True,
     body=messages.NewApiKey,
@@ -77,6 +87,11 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
 @endpoints.get(
     "/v1/apikeys",
     summary="List API keys by name, without their secrets",
+    description="""
+    The list includes the keys in the responding node's configuration file. A revoked or expired key
+    stays listed until a new key takes its name, or until 10,000 keys are stored and its place is
+    needed.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.ApiKeyList, "One page of keys.")},
@@ -98,6 +113,12 @@ async def list_api_keys(call: ApiCall) -> messages.ApiKeyList:
 @endpoints.get(
     "/v1/identity",
     summary="Get the name, roles and queues of the caller",
+    description="""
+    Without `[auth]`, `key_name` is null and the role is `admin`.
+
+    After single sign-on, `is_person` is true, `key_name` is the person's name, and `grants` lists
+    each role with its queues. `roles` then has only those that hold in all of `queues`.
+    """,
     kind="local",
     permission=permissions.ANY_KEY,
     replies={200: Reply(messages.Identity, "What the caller may do.")},
@@ -119,6 +140,7 @@ async def get_identity(call: ApiCall) -> messages.Identity:
 @endpoints.post(
     "/v1/apikeys/{name}/revoke",
     summary="Revoke an API key permanently",
+    description="A key from a configuration file gets 409.",
     permission=permissions.ADMIN_CLUSTER,
     idempotent=True,
     replies={200: Reply(messages.ApiKeyView, "The key is revoked.")},

@@ -65,6 +65,10 @@ _PROBLEM_TITLES = {
 @endpoints.get(
     "/v1/attention",
     summary="List what needs attention in the cluster, its queues, schedules and dead letters",
+    description="""
+    The leader responds if there is one. A limited key gets findings about its queues, and about the
+    cluster as the responding node sees it. docs/reference/protocol/cluster.md lists the checks.
+    """,
     permission=permissions.READ,
     prefers_leader=True,
     parameters=(Parameter("subject", Literal["cluster"], "Check only the cluster and its nodes."),),

@@ -92,6 +92,43 @@ def _reaches(entry: AuditEntry, queue: str) -> bool:
 @endpoints.get(
     "/v1/audit",
     summary="Search the audit log, newest first",
+    description="""
+    To export the log, follow `cursor` until it is null. An entry has these fields:
+
+    - `entry_id` increases with the log, and `at` is the time of the commit.
+    - `actor` is the name of a `key` or a `person`. Without `[auth]` it is empty, and `actor_kind`
+      is `anonymous`.
+    - `action` is the endpoint's operation id, such as `cancelJob`, or `revealArguments`,
+      `restoreBackup` or `startAfterRestore`.
+    - `target` is the id or name that the request gave. It is empty for a request with a list or a
+      filter of jobs.
+    - `detail` has the fields of the request, such as `payload priority=3`, cut at 1,000 characters.
+      A field that may hold a secret has no value. A declared schedule, queue or limit has the
+      settings that differ from the defaults, or `removed=true`.
+    - `queues` and `job_ids` are what the action affected. A named limit is `limit:NAME`.
+
+    A request that takes several operations, such as a retry of many dead letters, has an entry for
+    each that changes something. The entry for a workflow names the workflow, not its steps.
+
+    A bulk action has one entry, with its filter and without `job_ids`. The `job` filter finds that
+    entry for a waiting job that it cancelled, while the job is in memory. If the action's filter
+    names no queue, the `queue` filter finds it under each queue that its caller could use.
+
+    A restore adds two entries without an actor. `restoreBackup` has the time of the backup's last
+    change, and `startAfterRestore` the time at which the new cluster started. The old cluster's
+    actions in between are lost.
+
+    A full log drops the oldest entry of the actor and action that take the most room. It chooses
+    among the routine entries until they take only an eighth of the log. Entries about particular
+    jobs, workflows, outbox rows and holds of limits are routine, except `revealArguments`.
+
+    Each page has a summary in `dropped` for each action whose dropped entries may have matched the
+    search; the `target` filter excludes none. If some of them may be outside the caller's queues,
+    `count` is null, `actors` is empty, and the times are widened to whole days in UTC. `actors` is
+    also empty if there were more than eight. Entries that expire after `keep_audit_ms` are not
+    counted, and a summary expires when its newest entry would have. Each summary takes 1 kB of the
+    memory budget, in addition to the log's limit.
+    """,
     permission=permissions.READ,
     parameters=(_ACTOR, _ACTION, _TARGET, QUEUE, JOB, *_TIMES, LIMIT, CURSOR),
     replies={200: Reply(messages.AuditPage, "One page of entries.")},

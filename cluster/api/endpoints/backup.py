@@ -43,6 +43,11 @@ PAUSE_FACTOR = 3
 @endpoints.post(
     "/v1/cluster/backup",
     summary="Download a backup that contains every acknowledged write",
+    description="""
+    The file is cut off if the node fails. The request gets 503 without a quorum, while the node
+    lags or serves another backup or a digest, and while a requested archive may lack dead letters.
+    `archive=true` gets 409 if the archive is off.
+    """,
     kind="plain",
     permission=permissions.BACKUP,
     audit="always",
@@ -73,6 +78,7 @@ async def take_backup(call: ApiCall) -> Response:
 @endpoints.post(
     "/v1/cluster/backup/confirm",
     summary="Record that a whole backup has just been stored",
+    description="A download alone does not count as a backup.",
     permission=permissions.BACKUP,
     idempotent=True,
     replies={200: Reply(BackupConfirmed, "The age of the last backup counts from now.")},

@@ -80,6 +80,10 @@ _WAIT = number_parameter("wait_ms", range(5_001), "Wait up to this long for the 
 @endpoints.post(
     "/v1/bulk/preview",
     summary="Count what a bulk action would change, one part per request",
+    description="""
+    While the response has a `cursor`, send it back and add up the counts. A preview does not
+    predict the reasons `no_room` and `key_taken`.
+    """,
     permission=permissions.READ,
     kind="leader",
     body=messages.PreviewBulk,
@@ -132,6 +136,29 @@ def _require_open(call: ApiCall, queue: str) -> None:
 @endpoints.post(
     "/v1/bulk",
     summary="Start to cancel, run, retry or move the executions that match a filter",
+    description="""
+    The cluster carries the action out in steps, so it continues without the client and across a
+    failover. It starts even in a full cluster. Running actions take turns, and together change at
+    most 10,000 executions a second.
+
+    - `cancel`: a waiting execution is cancelled with the reason `bulk:ID`, and the worker of a
+      running one is asked to stop. `force` skips clean-ups.
+    - `empty`: the same for the waiting executions of `queue`. It takes no other condition.
+    - `run_now`: a waiting execution becomes due. A delayed job is rescheduled as by an update, so
+      its execution gets a new id.
+    - `move`: waiting jobs move to `to_queue`, oldest first, with their ids, due times and attempts.
+    - `retry`: dead letters are retried, newest first, also from the archive. The action waits while
+      the leader's archive may lack some.
+
+    Only what existed when the action started can match, and each execution is tested once. No
+    action ends or pauses a recurring job: `cancel` and `empty` cancel its runs that are due or wait
+    for a retry. A cancelled step affects its workflow like one that is cancelled by its id. A key
+    that is limited to queues matches only in those, and can move jobs only to those.
+
+    The filter's `state` may be `leased` or `running` only for `cancel`, and `finished_…` times are
+    only for `retry`. A filter without another condition than `unfinished` is refused, and so is a
+    blank `q`, `arg` or `text`.
+    """,
     permission=permissions.OPERATE,
     idempotent=True,
     body=messages.StartBulk,
@@ -163,6 +190,10 @@ async def start_bulk(call: ApiCall) -> HandlerResult:
 @endpoints.get(
     "/v1/bulk",
     summary="List the running and the latest bulk actions, newest first",
+    description="""
+    The cluster remembers the last 100 actions, or fewer with a small memory budget. A limited key
+    sees those that name only its queues, and those of keys with the same queues.
+    """,
     permission=permissions.READ,
     replies={200: Reply(messages.BulkActionList, "All actions that the cluster remembers.")},
 )
@@ -175,6 +206,29 @@ async def list_bulk(call: ApiCall) -> messages.BulkActionList:
 @endpoints.get(
     "/v1/bulk/{bulk_id}",
     summary="Get a bulk action's progress",
+    description="""
+    `matched` is `changed` plus the counts in `left_alone`. `asked_to_stop` is the part of `changed`
+    that was running, and may still succeed. An execution is left alone for one of these reasons:
+
+    - `running`: it is leased or running.
+    - `schedule`: it is the next run of a recurring job or, in a move, any of its runs.
+    - `workflow_step`: it is a step, which cannot be moved or retried alone, or a run whose workflow
+      must be retried.
+    - `already_done`: it is already due, in the target queue, or asked to stop.
+    - `state_changed`: it ended or changed after the match.
+    - `suspended`: it waits for a sleep, a message or a child, so it cannot run now. A snooze can.
+    - `queue_key`: it cannot move, because it is debounced, has `hold_key` in a queue that limits
+      keys, or holds a `job_ends` key with queue scope.
+    - `paused`: it is paused, so it cannot run now.
+    - `cleaning_up`: it is already cancelled, and cleans up.
+    - `handled_by_parent`: it is a dead child whose parent has handled its failure.
+    - `reaction`: it is the `on_end` of another job, and the cancel names neither its task nor its
+      job.
+    - `foreign_limit`: it has a named limit that the caller was not given.
+    - `key_taken`, `job_cancelled` or `expired`: it cannot be retried for that reason.
+    - `no_room`: it did not fit a quota or limit, or the target began to drain. Start the action
+      again later.
+    """,
     permission=permissions.READ,
     parameters=(_WAIT,),
     replies={200: _ACTION},
@@ -192,6 +246,9 @@ async def get_bulk(call: ApiCall) -> messages.BulkAction:
 @endpoints.post(
     "/v1/bulk/{bulk_id}/stop",
     summary="Stop a bulk action; what it has done stays done",
+    description="""
+    This is the only way to stop an action. Revoking the key that started it does not.
+    """,
     permission=permissions.OPERATE,
     idempotent=True,
     replies={200: _ACTION},

@@ -42,6 +42,30 @@ MAX_QUEUES_SHOWN = 1_000
 @endpoints.get(
     "/v1/cluster",
     summary="Get the cluster's status as this node sees it",
+    description="""
+    These are the less obvious fields:
+
+    - `obstacle`: why the node cannot vote or the cluster has no leader, or that log time is ahead.
+    - `members_index`: the log index of the latest change of members, or 0.
+    - `membership_warnings`: an even number of members, or loopback addresses beside others.
+    - `config_warning`: how the node's configuration file, which it reads again when it changes,
+      differs from the stored members.
+    - `memory_warning`: the state takes 60 % of its budget. `memory_problem`: the budget is full, or
+      a queue's executions wait for room.
+    - `clock_warning`: the nodes whose clocks are off by more than 500 ms.
+    - `security_warning`: the nodes that listen beyond loopback without API keys.
+    - `archive.complete_since_at`: set if older history has holes.
+    - `last_backup_age_ms`: the time since a backup was last confirmed, or null if none was.
+    - `disk_state`: `plenty`; `low`, so the node does not lead; or `full`, so its journal has
+      stopped.
+
+    Each of `nodes` has its member status as `standing`, and the highest feature level of its
+    release as `supported_level`, which only the leader knows of others. It `uses_old_addresses` if
+    it was moved and has not been restarted since.
+
+    A key that is limited to queues gets no sizes and no problems. With `digest=true`, the request
+    gets 503 if a snapshot is installed meanwhile.
+    """,
     permission=permissions.ANY_BUT_BACKUP,
     parameters=(
         boolean(
@@ -217,6 +241,10 @@ def _queue_views(call: ApiCall) -> list[messages.QueueView]:
 @endpoints.get(
     "/v1/cluster/nodes",
     summary="Get every node's own status: its version, disk and view of the cluster",
+    description="""
+    The responding node asks every node with the caller's key, and waits up to 2 s. It needs no
+    leader.
+    """,
     permission=permissions.READ_CLUSTER,
     kind="local",
     replies={200: Reply(messages.NodeStatusList, "Every node, whether it responded or not.")},
@@ -306,6 +334,11 @@ def is_live_voter(services: Services, peer: PeerStatus) -> bool:
 @endpoints.post(
     "/v1/cluster/snapshot",
     summary="Start a snapshot on the node that receives the request",
+    description="""
+    The node writes it in the background, unless its newest one is current. The metric
+    `timeball_raft_snapshot_index` shows when it is durable. The request gets 409 while a snapshot
+    is in progress.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     audit="always",
     kind="local",
@@ -342,6 +375,10 @@ async def compact(call: ApiCall) -> HandlerResult:
 @endpoints.post(
     "/v1/cluster/repair-time",
     summary="Set log time back to the present, if wrong clocks have moved it ahead",
+    description="""
+    Log time is set back only if it is more than a second ahead. The request gets 409 if no majority
+    agrees with the leader's clock.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     replies={200: Reply(messages.TimeRepaired, "Log time is no longer ahead.")},
     problems=(Conflict,),

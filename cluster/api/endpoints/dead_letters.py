@@ -104,6 +104,19 @@ def parse_dead_filter(call: ApiCall) -> DeadFilter:
 @endpoints.get(
     "/v1/dead",
     summary="List dead letters, most recent first",
+    description="""
+    A dead letter is an execution that has failed and gets no further attempt. Beyond `keep_dead` or
+    `keep_dead_bytes`, the oldest leave memory but stay in the archive, and every endpoint for dead
+    letters includes them. Each has a `reason`:
+
+    - `attempts_exhausted:failed`: the worker reported the last attempt as failed.
+    - `attempts_exhausted:lease_expired`: the lease of the last attempt expired.
+    - `attempts_exhausted:timed_out`: the last attempt exceeded `timeout_ms`.
+    - `non_retryable`: the worker reported the failure as not retryable.
+    - `non_retryable_error`: the retry policy lists the error type as not retryable.
+
+    As a filter, `attempts_exhausted` selects all three with that prefix.
+    """,
     permission=permissions.READ,
     parameters=(*DEAD_FILTERS, LIMIT, CURSOR),
     replies={200: Reply(messages.ExecutionList, "One page of dead executions.")},
@@ -131,6 +144,26 @@ async def list_dead(call: ApiCall) -> messages.ExecutionList:
 @endpoints.post(
     "/v1/dead/replay",
     summary="Replay dead letters by id, with a fresh set of attempts",
+    description="""
+    Each execution is due immediately. Of several requests for one dead letter, only one retries it.
+    The result is `not_dead` also if the job was cancelled. It then has a `refusal` if the execution
+    lacks the checkpoint `from_checkpoint`, or is a step, whose workflow must be retried instead.
+
+    A letter that has left memory gets 429 if the cluster is at `max_pending` or at its limit of
+    queues, and 503 while the leader's archive is not complete.
+
+    A durable task keeps its checkpoints and resumes. Only the calls that failed and the receives
+    that timed out after its last new checkpoint are tried again. `from_checkpoint` also returns the
+    messages that the discarded checkpoints had received, and increases the generation.
+
+    A dead child is retried with its parent, also from the archive, up to 16 MiB in all (409 beyond
+    that). One that has succeeded since gives its result. One that is no longer stored is created
+    again, and `warnings` names up to ten of those.
+
+    A parent has *handled* the failure of a child unless it died of it, with no new checkpoint in
+    between, and no ancestor has handled that in turn. Such a child is retried only by its id, with
+    a warning, and the attention list does not count it.
+    """,
     permission=permissions.OPERATE,
     idempotent=True,
     body=messages.Replay,
@@ -149,6 +182,11 @@ async def replay_dead(call: ApiCall) -> messages.ReplayAnswers:
 @endpoints.post(
     "/v1/dead/purge",
     summary="Delete dead letters by id",
+    description="""
+    They are deleted for good, also from every node's archive. A job that has ended goes with its
+    last execution. A letter that has left memory gets 503 while the leader's archive is not
+    complete.
+    """,
     permission=permissions.ADMIN,
     idempotent=True,
     body=messages.Purge,
@@ -164,6 +202,18 @@ async def purge_dead(call: ApiCall) -> messages.PurgeAnswers:
 @endpoints.post(
     "/v1/dead/replay-matching",
     summary="Replay the dead letters that match a filter, one page per request",
+    description="""
+    A request processes up to `limit` matches, newest first, and at most 100 from the archive. `{}`
+    selects all. Continue with `cursor`; executions that die meanwhile are not included. Give each
+    page its own request id, or a repeat processes the next page. A bulk action does the same
+    without a connection, and can select by arguments.
+
+    `warnings` says if matches stay dead as `expired` or `key_taken`. While the leader's archive is
+    not complete, letters that have left memory are left alone, and `history` says so.
+
+    The newest payload of a debounce key should run last. So send `Prefer: debounced=deferred`, and
+    after the last page retry the ids in `deferred` in reverse order.
+    """,
     permission=permissions.OPERATE,
     idempotent=True,
     parameters=(PREFER_DEFERRING,),
@@ -178,6 +228,7 @@ async def replay_matching_dead(call: ApiCall) -> messages.DeadMoved:
 @endpoints.post(
     "/v1/dead/purge-matching",
     summary="Delete the dead letters that match a filter, one page per request",
+    description="Its pages are those of `POST /v1/dead/replay-matching`.",
     permission=permissions.ADMIN,
     idempotent=True,
     body=messages.DeadSelection,

@@ -29,6 +29,12 @@ _CURSOR: Final = "erase"
 @endpoints.post(
     "/v1/erasures/preview",
     summary="Find the finished jobs to erase, and their copies, one part per request",
+    description="""
+    While the response has a `cursor`, send it back. `ids` lists what to erase, including the copies
+    of the matches. `unfinished` names what keeps its values. `incomplete` says why the leader's
+    archive may lack matches. `stored_values` has the hashes of their values in the object store,
+    which the nodes do not delete.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     kind="leader",
     body=messages.PreviewErase,
@@ -59,6 +65,14 @@ async def preview_erase(call: ApiCall) -> messages.ErasePage:
 @endpoints.post(
     "/v1/erasures",
     summary="Erase the executions, workflows and ended schedules that a preview has found",
+    description="""
+    An erase is not stored as a bulk action: the client carries it out. Send up to 250 of a
+    preview's `ids` at a time, in their order, so that a new preview finds the rest after an
+    interruption. A repeat has the same effect.
+
+    The response lists in `kept` those that are unfinished, or that an unfinished parent or workflow
+    needs.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     idempotent=True,
     body=messages.EraseRecords,

@@ -58,6 +58,14 @@ endpoints: Final = Endpoints("executions")
 @endpoints.get(
     "/v1/executions",
     summary="List executions, those of the newest jobs first",
+    description="""
+    Without `job`, the list covers only the executions in memory. `state=paused` selects the paused
+    executions that have no lease.
+
+    Each has a `summary` of its arguments, in at most 120 characters. `origin` says what created an
+    occurrence: its `timetable`, a `trigger` or a `backfill`. `due` is judged by the responding
+    node's clock. The due time of a finished execution is that of its latest attempt.
+    """,
     permission=permissions.READ,
     parameters=(
         QUEUE,
@@ -177,6 +185,25 @@ def render_page(
 @endpoints.get(
     "/v1/executions/{execution_id}",
     summary="Get an execution and its attempts",
+    description="""
+    With `Prefer: wait`, the response is delayed until the execution has ended or was removed, the
+    node stops, or the time is up. So check `state` to see whether it has ended. The node responds
+    at once, without the header `Preference-Applied`, if the preference is malformed or 4,096
+    requests are waiting.
+
+    If a change of the job's schedule has withdrawn the execution, the 404 has `replaced_by`: the id
+    of the job's next execution, or of its last. So has the 404 for a one-time job's id.
+
+    `attempts` has the latest 25 leases, which are kept when a dead letter is retried. A lease that
+    suspended has the outcome `released` with `suspended: true`, and the next one resumes its
+    attempt. `attempt` numbers the attempts, and `resumption` the resumptions. `number` counts both,
+    as does the `attempt` of an event and of a worker's running execution. `started_at` is the time
+    of the lease's `start` or first heartbeat, until a report gives an earlier `started_ms`.
+
+    A suspended execution has the state `scheduled`, and lists select it with `state=suspended`. Its
+    `waiting_for` has up to 20 waits, the earliest deadline first. `due_at` is that deadline, or the
+    end of the year 9999.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     parameters=(
         prefer("`wait=SECONDS` (at most 60): respond when the execution ends, or after that long."),
@@ -202,6 +229,10 @@ async def get_execution(call: ApiCall) -> HandlerResult:
 @endpoints.get(
     "/v1/executions/{execution_id}/wait-reason",
     summary="Get what holds up an execution, or a job that it waits for",
+    description="""
+    The leader responds. It follows only jobs that the caller may see. docs/reference/stuck-jobs.md
+    lists the causes.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     prefers_leader=True,
     replies={200: Reply(messages.ExecutionWait, "The cause and its remedy.")},

@@ -80,6 +80,20 @@ class _Part(NamedTuple):
 @endpoints.get(
     "/v1/history/executions",
     summary="Search executions in any state, by content or by filters",
+    description="""
+    `q` has up to 2,000 characters and 32 terms; docs/guides/history.md has its syntax. In `text`,
+    `name=value` also matches these words in an error. Partition and concurrency keys match in any
+    case, and count as a search by content. A range of `finished_…` times leaves out unfinished
+    executions.
+
+    Unfinished executions come first, by job from the newest. Finished ones follow, most recently
+    finished first. One that finishes between two pages may be listed twice. A cursor works on any
+    node. Until it is null, `progress` says how far the search has got, and whether the archive is
+    still being indexed.
+
+    An empty page has a `suggestion` if `q` looks like another query, such as `order=1042` for
+    `order 1042`. Sensitive arguments are `***`.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     parameters=(
         *search_text.PARAMETERS,
@@ -229,6 +243,7 @@ def _found_view(call: ApiCall, execution: Execution, now_ms: int) -> messages.Fo
 @endpoints.get(
     "/v1/history/names",
     summary="Complete the name of a task or queue",
+    description="The names are those of stored jobs and of recent history.",
     permission=permissions.READ,
     parameters=(
         _TEXT,

@@ -122,6 +122,20 @@ class PendingCreate(Deferred):
 @endpoints.post(
     "/v1/jobs",
     summary="Create a job",
+    description="""
+    If the header `Idempotency-Key` and the field `idempotency_key` are both present, they must
+    match. docs/reference/protocol/jobs.md has the rules of keys, debouncing and the optional
+    settings.
+
+    The response's `queue_lacks` says why the job may not run as intended, so that a client can
+    warn:
+
+    - `worker`: no worker has ever served the queue.
+    - `task NAME` or `tags TAG,…`: none of the queue's workers has that.
+    - `limit NAME`: nothing has declared this named limit, so the job waits.
+    - `key_limit`: the job has a `concurrency_key`, but the queue has no `max_concurrency_per_key`.
+    - `key`: the job has `hold_key`, but no `concurrency_key`.
+    """,
     permission=permissions.SUBMIT,
     audit="people",
     body=messages.NewJob,
@@ -165,6 +179,10 @@ def _propose_job(call: ApiCall) -> PendingCreate:
 @endpoints.post(
     "/v1/jobs/batch",
     summary="Create up to 1,000 jobs",
+    description="""
+    One malformed job rejects the whole batch with 400. Otherwise each job is `created`, `duplicate`
+    or `refused` on its own, because a batch is not a transaction.
+    """,
     permission=permissions.SUBMIT,
     audit="people",
     body=messages.NewJobs,
@@ -338,6 +356,15 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
 @endpoints.get(
     "/v1/jobs",
     summary="List jobs, newest first",
+    description="""
+    The list covers only the jobs in memory. Each has its planned time and a `summary` of its
+    arguments.
+
+    An argument that a task's payload names under `sensitive` is `***`, and its value is also masked
+    in the job's keys, tags and headers. The routes of named limits mask nothing, so a create gets a
+    warning if a limit's key or cost has such a value. A create or an update whose sensitive
+    argument is `***` is refused.
+    """,
     permission=permissions.READ,
     parameters=(
         QUEUE,
@@ -406,6 +433,15 @@ PREFER_MASKING = prefer(
 @endpoints.get(
     "/v1/jobs/{job_id}",
     summary="Get a job",
+    description="""
+    The job has up to five `next_fires`, or none if it is paused, parked or finished. Its
+    `execution_counts` cover only the executions in memory.
+
+    The response includes sensitive arguments, so a `revealArguments` entry is first added to the
+    audit log. A follower forwards such a request, and it fails if the entry cannot be committed. A
+    caller that polls a job adds about one entry an hour. With `Prefer: sensitive=masked`, or
+    without `[auth]`, nothing is recorded.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     parameters=(PREFER_MASKING,),
     replies={200: Reply(messages.JobView, "The job. The ETag holds its version.", ("ETag",))},
@@ -424,6 +460,7 @@ async def get_job(call: ApiCall) -> HandlerResult:
 @endpoints.get(
     "/v1/jobs/by-name/{name}",
     summary="Get a recurring job by its name",
+    description="The response and its audit entry are those of `GET /v1/jobs/{job_id}`.",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(PREFER_MASKING,),
     replies={

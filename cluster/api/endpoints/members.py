@@ -45,6 +45,15 @@ MAX_LAG = 1_000
 @endpoints.get(
     "/v1/cluster/members",
     summary="List the members, with the progress of those that are catching up",
+    description="""
+    Until a new member votes, it has a `progress`, whose `stage` says what the leader waits for:
+
+    - `connecting`: for the node to connect, and for every live voter to reach it. `obstacle` says
+      which one cannot, and why.
+    - `snapshot`, then `log`: for it to receive the state, and then the recent entries.
+    - `history`: for it to copy the archive, unless that is off or has been degraded for 60 s.
+    - `upgrade`: for it to run a release that supports the cluster's feature level.
+    """,
     permission=permissions.READ_CLUSTER,
     kind="leader",
     replies={200: Reply(messages.Membership, "The members, as the leader has them.")},
@@ -56,6 +65,11 @@ async def list_members(call: ApiCall) -> messages.Membership:
 @endpoints.post(
     "/v1/cluster/members",
     summary="Add a node, which gets its vote once it has caught up",
+    description="""
+    The leader makes one change of members at a time, and responds once it is committed. Each is
+    safe to repeat, which finishes one that was interrupted. A change gets 409 if a name or address
+    is in use, or if the quorum would be lost.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     body=messages.NewMember,
     replies={200: Reply(messages.Membership, "The node is a member.")},
@@ -76,6 +90,9 @@ async def add_member(call: ApiCall) -> messages.Membership:
 @endpoints.patch(
     "/v1/cluster/members/{name}",
     summary="Change a node's addresses",
+    description="""
+    The rules of `POST /v1/cluster/members` apply. A leader that is moved first hands over.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     body=messages.MemberMove,
     replies={200: Reply(messages.Membership, "The other nodes use the new addresses.")},
@@ -106,6 +123,13 @@ async def move_member(call: ApiCall) -> messages.Membership | Response:
 @endpoints.delete(
     "/v1/cluster/members/{name}",
     summary="Remove a node, whether it is running, dead or the leader",
+    description="""
+    The rules of `POST /v1/cluster/members` apply. A leader that is removed first hands over.
+
+    Without `lose_history`, a voter that keeps an archive is removed only if a voter that stays has
+    a complete archive, with no hole that the leaving one covers. If the leaving node does not
+    respond, and the others' archives have holes or are all off, the response has a warning instead.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     parameters=(
         boolean(
@@ -135,6 +159,10 @@ async def remove_member(call: ApiCall) -> messages.Membership | Response:
 @endpoints.post(
     "/v1/cluster/transfer",
     summary="Make a node the leader",
+    description="""
+    The request is safe to repeat. It gets 409 if the node has no vote, cannot be reached or does
+    not take over in time.
+    """,
     permission=permissions.ADMIN_CLUSTER,
     body=messages.LeadershipTransfer,
     replies={200: Reply(messages.Membership, "The node is the leader.")},

@@ -44,6 +44,7 @@ _CHANGED = {200: Reply(LimitView, "The limit or the key after the change.")}
 @endpoints.get(
     "/v1/limits",
     summary="List named limits by name",
+    description="The list includes the undeclared names that executions wait for.",
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(LimitList, "One page of limits.")},
     **_READS,
@@ -62,6 +63,14 @@ async def list_limits(call: ApiCall) -> LimitList:
 @endpoints.get(
     "/v1/limits/{name}",
     summary="Get the allowance and the use of a limit, or of one key",
+    description="""
+    `max_concurrency` and `rate_limit` mean the same as for a queue, but apply to each key. The rate
+    counts costs, and can be up to 1,000,000,000.
+
+    Only the leader knows `waiting`, which counts a due execution for one key that stops it. If the
+    limit is declared as `sensitive`, all routes of limits refuse a `key` that is neither a SHA-256
+    digest nor in use.
+    """,
     parameters=(_KEY,),
     replies={200: Reply(LimitView, "The limit or the key.")},
     **_READS,
@@ -76,6 +85,10 @@ async def get_limit(call: ApiCall) -> LimitView:
 @endpoints.get(
     "/v1/limits/{name}/keys",
     summary="List the busiest keys of a limit, or those with their own settings",
+    description="""
+    The busiest keys are ordered by `waiting`, then `running`, then `used`. Idle keys are not
+    stored, and so not listed.
+    """,
     parameters=(_OVERRIDDEN, LIMIT, _KEY_CURSOR),
     replies={200: Reply(LimitList, "The busiest keys, or one page of the overridden ones.")},
     **_READS,
@@ -115,6 +128,14 @@ async def _busiest(services: Services, name: str, waiting: dict[str, int], count
 @endpoints.patch(
     "/v1/limits/{name}",
     summary="Change, clear, pause or resume a limit or one key",
+    description="""
+    A change of the whole limit creates it, if it gives an allowance. Its `warnings` name the keys
+    that keep a value of their own. A key inherits each value that is not set for it. The pauses and
+    holds of a key and of its limit are separate.
+
+    While any lease uses the limit, a pause responds after 150 ms, when the earlier leases have
+    started or will not.
+    """,
     permission=permissions.ADMIN,
     idempotent=True,
     body=messages.LimitUpdate,
@@ -153,6 +174,10 @@ async def update_limit(call: ApiCall) -> LimitView:
 @endpoints.post(
     "/v1/limits/{name}/hold",
     summary="Hold a limit or one key until a time",
+    description="""
+    A hold never shortens another, so it is safe to repeat. While any lease uses the limit, the
+    response comes after 150 ms, when the earlier leases have started or will not.
+    """,
     permission=permissions.WORK_OR_SUBMIT,
     audit="operators",
     body=messages.LimitHold,
@@ -183,6 +208,9 @@ async def _outlast_unstarted_leases(services: Services) -> None:
 @endpoints.delete(
     "/v1/limits/{name}",
     summary="Delete a limit with all that was set for its keys",
+    description="""
+    The cluster also forgets what the keys have used. Executions that name the limit then wait.
+    """,
     permission=permissions.ADMIN,
     idempotent=True,
     replies=_CHANGED,

@@ -73,6 +73,20 @@ class _MailArguments(msgspec.Struct, forbid_unknown_fields=True):
 @endpoints.put(
     "/v1/notification-rules/{name}",
     summary="Create or replace a notification rule",
+    description="""
+    docs/reference/protocol/notifications.md has the conditions.
+
+    The job's `args` take up to 4 KiB. By default it has the queue `notifications`, priority 9, a
+    timeout of 15 minutes, and 20 attempts in about two hours, whose delays `retry_after_ms` cannot
+    shorten. `include_output` adds the last 2,000 bytes of each dead job's output.
+
+    A replaced rule keeps its counts, unless its `kind` changes. If its `job` changes, an
+    undelivered notification is cancelled, and reported again through the new job.
+
+    A key that is limited to queues may name only those, in the filter and for the job. It sees only
+    such rules, and they report nothing about other queues. It cannot use `cluster_near_limit`, or
+    the name of a hidden rule (409). A rule outlives the key that put it.
+    """,
     permission=permissions.ADMIN,
     idempotent=True,
     body=messages.NotificationRulePut,
@@ -110,6 +124,10 @@ async def put_notification_rule(call: ApiCall) -> HandlerResult:
     "/v1/notification-rules",
     id="listNotificationRules",
     summary="List notification rules, with their state and their last notification",
+    description="""
+    Each rule has its first 100 affected subjects. Its last notification has a `problem` if it is
+    dead, is being retried, or has waited for 30 s.
+    """,
     permission=permissions.READ,
     replies={200: Reply(messages.NotificationRuleList, "All rules, by name.")},
 )
@@ -141,6 +159,7 @@ async def delete_notification_rule(call: ApiCall) -> messages.NotificationRuleCh
     "/v1/notification-rules/{name}/test",
     id="testNotificationRule",
     summary="Create a rule's job with a test notification",
+    description="The notification has the status `test`. An earlier test is cancelled.",
     permission=permissions.ADMIN,
     idempotent=True,
     replies={201: Reply(messages.NotificationTestSent, "The job was created.")},

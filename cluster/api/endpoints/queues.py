@@ -64,6 +64,9 @@ _CONFIGURES: dict[str, Any] = {
 @endpoints.get(
     "/v1/queues",
     summary="List queues by name",
+    description="""
+    The list has every queue that holds jobs, has settings or is named in the configuration.
+    """,
     permission=permissions.READ,
     prefers_leader=True,
     parameters=(LIMIT, CURSOR),
@@ -87,6 +90,23 @@ async def list_queues(call: ApiCall) -> messages.QueueList:
 @endpoints.get(
     "/v1/queues/{queue}",
     summary="Get a queue's settings and counts",
+    description="""
+    `dead` counts only the dead letters in memory, and `scheduled` includes `suspended`.
+
+    Only the leader knows `ready`, `oldest_due_ms`, `waiting_claims` and these fields, so they are
+    null or 0 if the node cannot forward the request:
+
+    - `waiting_for_worker`: the due executions of each task that no listed worker takes, for the
+      first 100 such tasks by name.
+    - `declined`: the executions that every listed worker of their task has declined, by message.
+    - `draining_versions`: the draining versions among its workers.
+    - `waiting_for_room` and `waiting_for_limits`: the due executions that wait for memory, and for
+      named limits.
+    - `usable_slots`: as in `GET /v1/queues/{queue}/slots`.
+    - `held_back_by`: the settings that are delaying due executions.
+    - `wait_reasons`: up to ten reasons why jobs wait, the most serious first. `wait_reason` is the
+      first of them, if it is stuck or executions are due.
+    """,
     permission=permissions.READ,
     prefers_leader=True,
     replies={
@@ -106,6 +126,33 @@ async def get_queue(call: ApiCall) -> HandlerResult:
 @endpoints.get(
     "/v1/queues/{queue}/slots",
     summary="Count the slots that a queue can use now, for an autoscaler",
+    description="""
+    Without a leader, the response is 503 rather than a number.
+
+    - `running` counts the slots in use. A batch takes one, and a lease whose task only waits takes
+      none.
+    - `usable_slots` adds the slots of the due executions that the queue's settings, concurrency
+      keys and named limits allow now.
+    - `is_empty`, with `worker`, says that nothing runs, and that no due execution that this worker
+      takes waits only for a claim, a rate limit or its batch. For a worker of a draining version,
+      it ignores what other versions run.
+    - `left`, with `worker`, counts the executions that are `waiting` (suspended or idle), due
+      `later` or paused, and `due`.
+
+    A due execution counts if a current worker can take it. While the queue has no active worker, it
+    counts if the last one could, unless it needs a particular version. If none counts, the
+    executions still ask for one slot in two cases. Either they came due after the last worker had
+    stopped, so new code may have been deployed. Or a kind of worker that has scaled to zero could
+    take them, and they have been due for less than ten minutes.
+
+    With `version`, both numbers are those of that version's workers, whether or not one is running.
+    A version that has never had a worker in the queue is taken to have every task.
+
+    The number is an estimate in three cases. A count examines 2,000 concurrency keys or
+    combinations of limit keys, and all further ones add one slot. Jobs that use the same limit keys
+    are taken to cost as much as the first. The concurrency keys of batch jobs count only once a
+    claim has met them.
+    """,
     permission=permissions.WORK_OR_READ,
     kind="leader",
     parameters=(_VERSION, _WORKER),
@@ -141,6 +188,28 @@ async def get_queue_slots(call: ApiCall) -> messages.QueueSlots:
 @endpoints.put(
     "/v1/queues/{queue}",
     summary="Replace a queue's settings; omitted ones get their defaults",
+    description="""
+    A queue can have settings before its first job, and they outlive its jobs. `{}` restores the
+    defaults. A change applies to every lease that is granted after its log entry, and existing
+    leases continue. A limit that is set this way overrides the one that code declares.
+
+    - `state`: a paused queue delivers nothing, and its claims wait. A draining queue rejects new
+      jobs, but repeats of known creates still succeed, recurring jobs continue, and its own jobs
+      may add children and follow-ups.
+    - `max_concurrency`: the most executions that are leased or running.
+    - `max_concurrency_per_key`: the same for each `concurrency_key`. It does not limit jobs without
+      a key.
+    - `rate_limit`: at most `executions` starts in any `per_ms` of log time. With `burst` it is a
+      token bucket: that rate on average, and up to `burst` at once. A limit of more than 128
+      executions rounds starts up to 1/128 of the period. A changed limit counts the starts that the
+      previous one remembers, and a queue without a limit remembers none.
+    - `archive_keep_ms` and `archive_max_bytes`: how long its finished executions stay in each
+      archive, and the most space that they take.
+    - `max_pending` and `max_bytes`: its quotas. Null means a share of the cluster's limit.
+
+    The `ETag` is the version of the settings. A version is never reused, except `"0"`, which means
+    the defaults.
+    """,
     permission=permissions.ADMIN,
     body=messages.QueueSettings,
     **_CONFIGURES,
@@ -165,6 +234,10 @@ async def put_queue(call: ApiCall) -> HandlerResult:
 @endpoints.patch(
     "/v1/queues/{queue}",
     summary="Change some of a queue's settings",
+    description="""
+    `PUT /v1/queues/{queue}` describes the settings. `"reset": true` first restores the declared
+    limits, and removes the other concurrency and rate limits.
+    """,
     permission=permissions.ADMIN,
     body=messages.QueueUpdate,
     **_CONFIGURES,

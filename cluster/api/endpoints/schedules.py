@@ -63,6 +63,23 @@ _OUTCOMES = number_parameter("outcomes", _COUNTS, "Number of outcomes in each `r
 @endpoints.get(
     "/v1/jobs/{job_id}/explain",
     summary="Explain a recurring job's past and upcoming runs",
+    description="""
+    Each past time has a `fate`:
+
+    - `planned`: it is the next occurrence.
+    - `fired`: it got its own execution.
+    - `coalesced`: it was merged into one catch-up run.
+    - `skipped`: its `reason` is `overlap`, `superseded`, `queue_full`, `paused` or `expired`.
+    - `missed`: it passed during an outage, and was not caught up.
+    - `triggered` or `backfilled`: it was requested that way.
+
+    An execution shows its outcome while it is in memory or in the archive. For other times, the job
+    keeps permanent totals and the latest 100 records, each of which may cover many times. Among the
+    totals, `runs` counts the runs that have started, and `fired` also the planned one.
+
+    The upcoming times include the first three of each run of `excluded` times. The leader responds
+    if there is one, because only it knows the workers that `health` depends on.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     prefers_leader=True,
     parameters=(
@@ -125,6 +142,10 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
 @endpoints.post(
     "/v1/schedules/preview",
     summary="Preview a schedule without creating a job",
+    description="""
+    The `description` is in English, and its wording may change. The request gets 400 if a create
+    would, or if the schedule has no time later than `after`.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     kind="local",
     body=messages.SchedulePreview,
@@ -183,6 +204,10 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
 @endpoints.get(
     "/v1/schedules",
     summary="List the recurring jobs that have not ended, by name",
+    description="""
+    Unnamed jobs come last. The leader responds if there is one, because only it knows the workers
+    that `health` depends on.
+    """,
     permission=permissions.READ,
     prefers_leader=True,
     parameters=(

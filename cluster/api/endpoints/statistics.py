@@ -43,6 +43,21 @@ _SERIES = number_parameter("limit", range(1, 101), "Maximum number of series.", 
 @endpoints.get(
     "/v1/history/statistics",
     summary="Get counts by outcome, fire lag, duration and backlog over time",
+    description="""
+    Each series has one bucket per step, and a `total`. A step is whole seconds, up to 10 days, and
+    is aligned to the epoch, so days are UTC days. A series has at most 2,000 buckets, and a
+    response at most 20,000. There is no series if the archive cannot be read.
+    docs/reference/archive.md says how far back each step reaches.
+
+    A bucket counts the executions that ended in it, and their `failed_attempts`. A dead letter that
+    is `replayed` counts once more when it ends, so subtract that number from the outcomes to get
+    the number of executions. `fire_lag_ms` and `duration_ms` are percentiles, within 4 %, of each
+    execution's last attempt or resumption.
+
+    `scheduled` and `leased` are the highest numbers of such executions, and `suspended` and
+    `backlog` those of the scheduled ones that are and are not suspended. They are null without a
+    sample, and for a task.
+    """,
     permission=permissions.READ,
     parameters=(
         Parameter("after", messages.Instant, "The range's start. Default: an hour before its end."),

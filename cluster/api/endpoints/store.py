@@ -37,6 +37,10 @@ _MAX_LISTED_IDS = 16
 @endpoints.get(
     "/v1/store",
     summary="Get the cluster's id and time, by which clients name objects in their store",
+    description="""
+    `cluster` is the id in the names of this cluster's objects, and `ids` are those of the workers'
+    stores. A development cluster also returns its default store as `directory`.
+    """,
     kind="local",
     prefers_leader=True,  # only the leader knows whether a member's release is too old
     permission=permissions.ANY_BUT_BACKUP,
@@ -111,6 +115,10 @@ def _cluster_id(services: Services) -> str:
 @endpoints.post(
     "/v1/store/unused",
     summary="Find the stored values to which no job and no node's history refers",
+    description="""
+    Each node reads its whole state and archive, so the response may take minutes. It is 503 while a
+    member is unreachable or its archive is incomplete.
+    """,
     kind="local",
     permission=permissions.WORK,
     parameters=(boolean("local", "Search only this node.", "false"),),

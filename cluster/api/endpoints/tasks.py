@@ -54,6 +54,12 @@ _CURSOR = text_filter("cursor", 1, messages.MAX_TASK_NAME + 65, CURSOR.descripti
 @endpoints.get(
     "/v1/tasks",
     summary="List the tasks that workers have declared",
+    description="""
+    Each task has a `definition`, with its `description`, `options`, `limits`, `sensitive` names,
+    and the `schema` of `args` (JSON Schema 2020-12). The schema has the defaults that are numbers,
+    booleans, enums or null, and those that a limit, a debounce or a batch needs. An alias is listed
+    as a task with `alias_of`.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     parameters=(QUEUE, TASK, LIMIT, _CURSOR),
     replies={200: Reply(messages.TaskList, "One page of tasks.")},
@@ -83,6 +89,21 @@ async def list_tasks(call: ApiCall) -> messages.TaskList:
 @endpoints.post(
     "/v1/tasks/{task}/jobs",
     summary="Create a job of a declared task, with the task's options",
+    description="""
+    Creates the job that the task's `enqueue` would, whether or not a worker runs. A periodic task
+    runs once. Repeats and responses are those of `POST /v1/jobs`.
+
+    `queue` is required if several of the API key's queues have a task of this name. `schedule` must
+    be `at` or `after`. The node hashes the key of a limit that the task declares as sensitive. If
+    the task has `before_enqueue` hooks or create middleware, they do not run, and `warnings` says
+    so.
+
+    - 400: `args` do not fit the schema. `errors` then has up to 10 places, and repeats no value. A
+      call also gets 400 if it omits a `computed` limit, or if its patterns take more than 0.1
+      seconds of CPU time.
+    - 404: no such task is declared in the API key's queues.
+    - 409: the declaration has a `refusal`, or an invalid schema.
+    """,
     permission=permissions.SUBMIT,
     audit="people",
     body=messages.NewTaskJob,

@@ -91,6 +91,14 @@ _OWN_TAGS = (OWNER_TAG, RESULT_TAG)
 @endpoints.post(
     "/v1/jobs/{job_id}/trigger",
     summary="Run a recurring job now",
+    description="""
+    Adds an execution whose nominal time is now, even to a paused job. A job that is one-time or has
+    ended gets 409.
+
+    If the schedule has a time in the same millisecond, the two share one execution. If retention
+    has removed the triggered one from memory before that, the schedule runs too: a search then
+    lists both under one id, and a read returns the later.
+    """,
     permission=permissions.SUBMIT,
     body=messages.TriggerRequest,
     body_required=False,
@@ -147,6 +155,23 @@ def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> 
 @endpoints.post(
     "/v1/jobs/{job_id}/backfill",
     summary="Run a recurring job's occurrences in a past time range",
+    description="""
+    Adds an execution for each time of the current schedule from `start` to `until` that has had
+    none. They are due at once, run one at a time unless `overlap` is `allow`, and do not count
+    toward `max_runs`. What happens to each time depends on its past:
+
+    - It has an execution in memory or in the leader's archive: it is listed as `existing`, with a
+      warning if that execution was skipped and never ran.
+    - It was skipped, coalesced or missed, and has no execution: it runs.
+    - It ran on schedule, and its execution has been deleted: it is listed as `existing` if the
+      job's latest 100 records show that it ran. If they cannot tell, as after an edit of the
+      schedule, it runs, with a warning.
+    - It ran in a backfill, and its execution has been deleted: it runs again.
+
+    For more than 1,000 times, a 400 says where the first 1,000 end. A job that is one-time or has
+    ended gets 409. The response is 503 if the leader's archive cannot be read, or the job keeps
+    changing meanwhile.
+    """,
     permission=permissions.SUBMIT,
     idempotent=True,
     body=messages.BackfillRequest,
@@ -265,6 +290,17 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
 @endpoints.post(
     "/v1/jobs/{job_id}/rerun",
     summary="Submit a copy of a finished or recurring job, optionally with other arguments",
+    description="""
+    The copy runs once, now. It has the job's queue, options and headers, but no idempotency key,
+    debounce or `expires_at`.
+
+    `args` and `remove` edit the `args` of a task's call, or else the keys of the payload. Bytes and
+    timestamps that an edit repeats as JSON keep their types, and a type hint stays while its value
+    has the same JSON type. An edit of over 64 KiB is stored as given. Named limits and the batch
+    key are derived again, as in an update.
+
+    A job that has not finished, runs a workflow or takes the results of other steps gets 409.
+    """,
     permission=permissions.SUBMIT,
     tag="jobs",
     body=messages.RerunRequest,

@@ -69,6 +69,11 @@ async def decline_executions(call: ApiCall) -> messages.Reports:
 @endpoints.get(
     "/v1/versions",
     summary="List the versions of apps that are in charge, or have workers or pinned runs",
+    description="""
+    The list covers only the API key's queues. `runs` counts the unfinished executions that need a
+    version's workers. `unpinned` is the part of those that is not pinned but that no active version
+    can take, and may be a second old per 10,000 pending jobs.
+    """,
     permission=permissions.READ,
     kind="leader",
     replies={200: Reply(messages.VersionList, "The versions.")},
@@ -83,6 +88,7 @@ async def list_versions(call: ApiCall) -> messages.VersionList:
 @endpoints.post(
     "/v1/versions/move",
     summary="Pin the runs of a version, or one run with its children, to another version",
+    description="The request moves only executions in the API key's queues.",
     permission=permissions.ADMIN,
     body=messages.RunsMove,
     replies={200: Reply(messages.RunsMoved, "They are moved. A repeat moves what is left.")},

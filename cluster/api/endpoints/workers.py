@@ -73,6 +73,13 @@ _WAIT = number_parameter("wait_ms", range(60_001), "How long to wait.", 0)
 @endpoints.get(
     "/v1/workers",
     summary="List workers by name",
+    description="""
+    A worker is listed from its first claim until 30 s after its last long poll or extended lease
+    would end, and while it holds a lease. The list shows its ten oldest leases.
+
+    A new leader lists the holders of leases at once, and other workers with their next request. A
+    limited key sees and changes only the part of a worker that belongs to its queues.
+    """,
     permission=permissions.READ,
     kind="leader",
     parameters=(
@@ -115,6 +122,7 @@ async def list_workers(call: ApiCall) -> messages.WorkerList:
 @endpoints.get(
     "/v1/workers/{worker}/executions",
     summary="List the executions that a worker holds, in the order of their claims",
+    description="The list includes prefetched executions.",
     permission=permissions.READ,
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.ExecutionList, "One page of executions. Any name is accepted.")},

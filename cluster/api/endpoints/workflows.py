@@ -83,6 +83,13 @@ _PARENTS = number_parameter(
 @endpoints.post(
     "/v1/workflows",
     summary="Create a workflow: all its steps, or none",
+    description="""
+    A duplicate name, an unknown parent or a cycle gets 400, which names the step. A step's name has
+    1 to 128 letters, digits, `_`, `.`, `:` or `-`.
+
+    The `idempotency_key` is held for the cluster's `idempotency_window_ms`. It is separate from the
+    keys of jobs, and a limited API key shares it only with keys that have the same limits.
+    """,
     permission=permissions.SUBMIT,
     audit="people",
     idempotent=True,
@@ -182,6 +189,9 @@ async def list_workflows(call: ApiCall) -> messages.WorkflowList:
 @endpoints.get(
     "/v1/workflows/{workflow_id}",
     summary="Get a workflow and its steps",
+    description="""
+    A page has about 1 MiB of steps. A `waiting` step has `waiting_for`, and no job yet.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     parameters=(
         Parameter("state", messages.StepState, "Only the steps in this state."),
@@ -241,6 +251,11 @@ def _named_step(call: ApiCall, workflow: Workflow, wanted: int | None) -> list[v
 @endpoints.get(
     "/v1/workflows/{workflow_id}/graph",
     summary="Get a workflow's shape and the states of all its steps, compactly",
+    description="""
+    The digits 0 to 6 in `states` stand for `waiting`, `scheduled`, `running`, `succeeded`, `dead`,
+    `cancelled` and `skipped`. A response describes the shape of up to 5,000 steps. If `layout` has
+    changed, read again from position 0.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     parameters=(_START,),
     replies={200: Reply(messages.WorkflowGraph, "All states, and the shape of some steps.")},
@@ -261,6 +276,13 @@ async def get_workflow_graph(call: ApiCall) -> messages.WorkflowGraph:
 @endpoints.post(
     "/v1/workflows/{workflow_id}/cancel",
     summary="Cancel a workflow",
+    description="""
+    Scheduled steps are cancelled, and the workers of running steps are asked to stop. A waiting
+    step is cancelled when its parents have ended. `failure` and `always` steps are left to run,
+    unless `force` is set.
+
+    A large workflow takes a few log entries to cancel, and a step may start in between.
+    """,
     permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     body=messages.WorkflowCancel,
@@ -283,6 +305,17 @@ async def cancel_workflow(call: ApiCall) -> messages.WorkflowChanged:
 @endpoints.post(
     "/v1/workflows/{workflow_id}/retry",
     summary="Run a failed or cancelled workflow again, from its failed steps",
+    description="""
+    The failed steps and all their descendants run again, including clean-up steps. Every other step
+    keeps its result. A step that runs again loses the steps that it has added.
+
+    A dead step whose dead letter is in memory keeps its execution id and earlier attempts. So does
+    a durable step in the archive, which resumes. Any other gets a new job with the step's original
+    definition, and `warnings` names up to ten of those.
+
+    A retry gets 409 if the workflow is still running or has left memory, or if its durable steps in
+    the archive exceed 16 MiB.
+    """,
     permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     replies={200: _CHANGED},

@@ -17,6 +17,11 @@ endpoints = Endpoints("tasks")
 @endpoints.post(
     "/v1/declarations/check",
     summary="Find out what a program's declarations would change",
+    description="""
+    Takes the bodies of the three requests that declare, each optional, and changes nothing. It
+    returns the results that an admin of the key's queues would get. Tasks need no `definition`. The
+    costs of `schedules` are compared with the limits in `queues`.
+    """,
     permission=permissions.READ,
     kind="leader",
     body=messages.DeclarationsCheck,

@@ -18,6 +18,10 @@ endpoints = Endpoints("timetables")
 @endpoints.post(
     "/v1/schedules/check",
     summary="Find out what putting up to 1,000 named jobs would do",
+    description="""
+    The check includes the cluster's limits. To put only what was checked, pass a result's `version`
+    as `If-Match`.
+    """,
     permission=permissions.SUBMIT,
     kind="read",
     body=messages.ScheduleCheck,

@@ -50,6 +50,15 @@ _MAX_READS: Final = 3
 @endpoints.post(
     "/v1/executions/{execution_id}/continue",
     summary="Submit a new job that has the checkpoints of an ended execution",
+    description="""
+    The new job is a copy of the execution's job, with its checkpoints, streams and unread messages.
+    `from_checkpoint` leaves out that checkpoint and all later ones.
+    docs/reference/edge-cases/history.md says what becomes of waits and children.
+
+    The request gets 409 if the execution has not ended, has no such checkpoint, runs a workflow or
+    takes the results of other steps. It gets 403 if the new job would repeat a call in a queue that
+    the key may not use.
+    """,
     permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     body=messages.ContinueRequest,

@@ -27,6 +27,10 @@ endpoints = Endpoints("durable tasks")
 @endpoints.get(
     "/v1/executions/{execution_id}/delivery",
     summary="Get an execution as a worker would, without a lease",
+    description="""
+    This serves dry replays. The response is 403 if the execution has called or awaited a job that
+    the API key may not see.
+    """,
     permission=permissions.READ,
     parameters=(PREFER_MASKING,),
     replies={200: Reply(messages.Delivery, "The delivery. Its `token` and `lease_ms` are 0.")},

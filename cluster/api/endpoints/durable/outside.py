@@ -68,6 +68,15 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
 @endpoints.post(
     "/v1/messages",
     summary="Send a message to an execution",
+    description="""
+    The request gets 409 if the execution has ended, has too many unread messages or is an
+    occurrence that is not due yet, or if the key is that of a recurring job or is ambiguous. For a
+    full inbox the problem has the `reason` `inbox_full`, unless the recipient waits for the `asker`
+    and so would never make room.
+
+    It gets 413 if the message is too large, or the execution's checkpoints have no room for it. No
+    message may be named `$deadline`, `$close` or `$reply/…`.
+    """,
     permission=permissions.SUBMIT,
     audit="operators",
     body=messages.NewMessage,
@@ -242,6 +251,7 @@ async def _latest_with(call: ApiCall, key: str, queue: str | None) -> Execution 
 @endpoints.post(
     "/v1/executions/{execution_id}/end-sleep",
     summary="End an execution's sleep or snooze now",
+    description="The request gets 409 if the execution has no such sleep.",
     permission=permissions.OPERATE,
     idempotent=True,
     body=messages.EndSleep,
@@ -283,6 +293,7 @@ def _ended(execution: Execution, consequence: str) -> Conflict:
 @endpoints.get(
     "/v1/executions/{execution_id}/checkpoints",
     summary="List an execution's checkpoints",
+    description="A checkpoint has a `title` for display, unless only a replay needs it.",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(_ORDER, _SHOW, _CONTAINS, LIMIT, CURSOR),
     replies={200: Reply(messages.CheckpointList, "One page of checkpoints.")},
@@ -312,6 +323,9 @@ async def list_checkpoints(call: ApiCall) -> messages.CheckpointList:
 @endpoints.get(
     "/v1/executions/{execution_id}/messages",
     summary="List an execution's unread messages, oldest first",
+    description="""
+    A page may skip messages if the execution has received some since the previous page.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.MessageList, "One page of messages.")},

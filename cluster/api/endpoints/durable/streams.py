@@ -78,6 +78,26 @@ class StreamPosition(NamedTuple):
 @endpoints.get(
     "/v1/executions/{execution_id}/streams/{stream}",
     summary="Read a stream of an execution as Server-Sent Events",
+    description="""
+    Any node serves a stream, also from its archive. One that was not written yet is empty, and the
+    field `streams` of an execution lists the others. There are three kinds of frame:
+
+    - Without `event`, `data` is an item.
+    - `event: discard` has data such as `{"keep": 2}`: drop all but the first two items.
+    - `event: end` has data such as `{"state": "succeeded"}`: the execution has ended. It also has
+      `"truncated": true` if items were dropped, and `other_streams` if the execution has written
+      only those.
+
+    Items and discards have an `id`, after which a reader can go on, on any node. A position that
+    the stream never had gets 404. The last frame has the id `end`.
+
+    With `after=now`, the first frame is a discard with `keep` 0, which gives the reader a position,
+    and every `keep` counts from there. With `Prefer: applied-index`, frames have the field `index`
+    whenever it changes. Pass it as `min_index`, and a later read on another node is no older.
+
+    An idle stream sends a comment every 5 s. A node that has lost the majority cuts its readers
+    off.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     kind="plain",
     parameters=(
