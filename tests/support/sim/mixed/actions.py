@@ -35,6 +35,7 @@ from timeball.cluster.state.schema.definitions import OVERLAPS
 if TYPE_CHECKING:
     from support.sim.mixed.workload import MixedWorkload
 
+AFTER_END_SHARE = 0.3
 _LOWER_RATE = replace(RATE, executions=2)
 _EDITABLE = [name for name in messages.JobUpdate.__struct_fields__ if name != "payload"]
 
@@ -81,7 +82,7 @@ class Operator:
         if rng.random() < 0.2:
             job = {"steps": self._steps("expires_at"), "queue": task.queue}
         schedule = messages.Every(2_001, anchor=self._workload.around.true_ms() - 9_900, **rules)
-        if rng.random() < 0.3:
+        if rng.random() < AFTER_END_SHARE:
             rules |= {"overlap": "skip", "immediately": rng.random() < 0.5}
             schedule = messages.Every(1_001, after_end=True, **rules)
         name, definition = f"mixed-{rng.choice(KEYS)}", messages.JobPut(schedule=schedule, **job)

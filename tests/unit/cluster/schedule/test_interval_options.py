@@ -129,6 +129,16 @@ async def test_edit_of_a_past_start_moves_the_day(cluster):
         assert changed.next_fires[0] == f"2027-01-{day}T08:00:00.000Z"
 
 
+@pytest.mark.parametrize(("rule", "days"), [("all", [1, 2, 3]), ("one", [3]), ("none", [])])
+async def test_days_that_were_missed_are_caught_up(cluster, sync, rule, days):
+    job = await put(cluster, Every(DAY, time_zone=BERLIN, catch_up=rule))
+    await cluster.api.pause_job(job.job_id)
+    await cluster.advance(days=3, minutes=1)
+    await cluster.api.resume_job(job.job_id, missed="catch_up")
+    await cluster.advance(seconds=1)
+    assert sync.times == [day * 86_400 for day in days]
+
+
 async def test_backfill_runs_each_month_in_the_schedules_zone(cluster, sync):
     job = await put(cluster, Every(months=1, start=JANUARY_31.replace(year=2026)))
     filled = await cluster.api.backfill_job(
