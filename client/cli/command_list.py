@@ -22,7 +22,7 @@ SECTIONS = {
     "Work with jobs": {
         "job": Listed("Create, inspect, update and cancel jobs.", "commands.jobs"),
         "execution": Listed("Search the runs of jobs, and read their logs.", "commands.executions"),
-        "schedule": Listed("List, preview, apply and import schedules.", "commands.schedules"),
+        "schedule": Listed("List, preview, pause and apply schedules.", "commands.schedules"),
         "workflow": Listed("Create, inspect and retry graphs of jobs.", "commands.workflows"),
         "dead": Listed("List, replay and purge failed executions.", "commands.dead_letters"),
         "bulk": Listed("Follow and stop actions on many jobs.", "commands.bulk"),

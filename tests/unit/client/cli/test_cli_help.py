@@ -34,7 +34,7 @@ def test_no_summary_is_cut_off():
         ("job logs 7", "execution logs"),
         ("job log 7", "execution logs"),
         ("execution cancel 7-1", "job cancel"),
-        ("schedule pause nightly", "job pause"),
+        ("schedule backfill nightly", "job backfill"),
         ("schedule delete nightly", "job cancel"),
         ("dead get 7", "execution get"),
         ("job show 7", "job get"),

@@ -307,6 +307,15 @@ def test_job_commands_accept_a_job_name(kit, words, fresh) -> None:
     assert then.path.startswith("/v1/jobs/7")
 
 
+@pytest.mark.parametrize("verb", ["pause", "resume", "trigger"])
+@pytest.mark.parametrize("selector", ["nightly", "--name nightly", "7"])
+def test_schedule_commands_accept_a_name_or_an_id(kit, verb, selector) -> None:
+    with kit.serving() as peer:
+        peer.then("/v1/jobs/by-name/nightly", kit.Answer(200, JOB))
+        call("schedule", verb, *selector.split(), url=peer.url)
+    assert (peer.seen[-1].method, peer.seen[-1].path) == ("POST", f"/v1/jobs/7/{verb}")
+
+
 def test_job_is_selected_by_id_or_name_but_not_both() -> None:
     for words in ([], ["7", "--name", "nightly"]):
         result = call("job", "pause", *words)
