@@ -78,7 +78,7 @@ OWN_RULES = (
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
     *("workflow", "debounce", "filter", "to_queue", "force", "args", "remove", "q", "arg", "text"),
-    *("raft", "http", "at_after", "at_before", "versions", "forward_ids"),
+    *("raft", "http", "at_after", "at_before", "versions", "forward_ids", "ids"),
     *("execution_id", "value", r"limits\.state"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
