@@ -115,7 +115,7 @@ class RecordingClient(Client):
             raise JobRefused(refusal)
         return results
 
-    async def cancel(self, job_id: str, **options: bool) -> messages.JobCancelled:
+    async def cancel(self, job_id: str, **options: Any) -> messages.JobCancelled:
         """Cancel a job and record the response."""
         sent_us = self.recorder.clock_us()
         answer = await super().cancel(job_id, **options)

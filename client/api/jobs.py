@@ -111,17 +111,19 @@ class JobCalls(ExecutionCalls, QueueWarnings):
 
     @facts.changes(of_handle=True)
     async def cancel(
-        self, job_id: str, *, force: bool = False, children: bool = False
+        self, job_id: str, *, force: bool = False, children: bool = False, caller: str = ""
     ) -> messages.JobCancelled:
         """Cancel a job. Raises `NotFound`, or `Conflict` for the id of one run of a recurring job.
 
         `force` skips or ends the clean-up of a durable task and of its children. `children` also
-        cancels the children of one that has already succeeded or died.
+        cancels the children of one that has already succeeded or died. `caller` is the id of the
+        calling execution: the run of a schedule that it is, or is a child or step of, goes on.
 
         If the first response was lost, the retry may return "finished" for a job that it cancelled.
         """
         path = f"/v1/jobs/{segment(await self._job_id_to_change(job_id))}/cancel"
-        body = encode_request(messages.JobCancel(force, children)) if force or children else None
+        request = messages.JobCancel(force, children, caller)
+        body = encode_request(request) if force or children or caller else None
         return await self._call(HttpCall("POST", path, messages.JobCancelled, body))
 
     @facts.changes(logged=False)

@@ -319,11 +319,14 @@ class JobCancel(Request, frozen=True, omit_defaults=True):
     """The optional body of a cancel.
 
     `force` skips or ends the clean-ups of the job and its children. `children` also cancels the
-    unfinished children of executions that have already succeeded or died.
+    unfinished children of executions that have already succeeded or died. `caller` is the id of the
+    execution that makes this request. If that is a run of this schedule, or a child or a step of
+    one, the run goes on, and the job completes with it.
     """
 
     force: bool = False
     children: bool = False
+    caller: Annotated[str, Meta(max_length=64)] = ""
 
 
 class JobCancelled(Answer, frozen=True, omit_defaults=True):

@@ -38,6 +38,8 @@ class ScheduleChange(Request, frozen=True, omit_defaults=True):
     seen_version: Annotated[int, Meta(ge=0, le=MAX_INDEX)] = 0
     of_task: OfTask | None = None
     """If set, the row changes the job that has this schedule when it is sent, under any name."""
+    caller: Annotated[str, Meta(max_length=64)] = ""
+    """For a cancel; see `JobCancel`."""
 
 
 class OutboxRow(Request, frozen=True, omit_defaults=True):

@@ -58,6 +58,8 @@ class SchedulePlace(Answer, frozen=True):
     owner: str = ""
     is_taken: bool = False
     """Whether that job is not a schedule of the task."""
+    ended_job_id: str = ""
+    """The task's job that had the name until its last time. A delete cancels it."""
 
 
 class TaskSchedules(Answer, frozen=True):

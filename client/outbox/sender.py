@@ -193,7 +193,7 @@ def _without_of_task(rows: Sequence[NewRow], error: errors.TimeballError) -> lis
         return []
 
     def older(row: NewRow) -> NewRow:
-        fields = {name: each for name, each in fields_of(row.body).items() if name != "of_task"}
+        fields = {k: v for k, v in fields_of(row.body).items() if k not in ("of_task", "caller")}
         return row._replace(body=msgspec.msgpack.encode(fields))
 
     return [older(row) if row.kind == "schedule" else row for row in rows]

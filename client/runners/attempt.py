@@ -29,6 +29,9 @@ FIELDS = (
 )
 """The fields of a `Delivery` that are passed on, in this order."""
 
+RUN_FIELDS = ("previous_success_ms",)
+"""Passed on for a run of a schedule, or its step, once an earlier run has succeeded."""
+
 STEP_FIELDS = ("workflow_id", "step", "workflow_nominal_ms")
 """Passed on for a workflow's step. The last is missing unless an execution started the workflow."""
 
@@ -76,7 +79,7 @@ class TaskWatch:
 
 
 def _values(delivery: Delivery) -> dict[str, str]:
-    values = {name: getattr(delivery, name) for name in FIELDS}
+    values = {name: getattr(delivery, name) for name in FIELDS + RUN_FIELDS}
     if (step := delivery.step) is not None:
         values |= zip(STEP_FIELDS, (step.workflow_id, step.name, step.nominal_ms), strict=True)
     return {name: str(value) for name, value in values.items() if value is not None}
@@ -126,7 +129,7 @@ def payload_json(payload: object) -> bytes:
 def reserved_headers() -> Mapping[str, str]:
     """Return the headers that the runner sets itself, keyed by lower-case name."""
     own = ("Content-Type", "Content-Length", "Transfer-Encoding", "Accept-Encoding", "Host")
-    return {name.lower(): name for name in (*own, *map(header_name, FIELDS))}
+    return {name.lower(): name for name in (*own, *map(header_name, FIELDS + RUN_FIELDS))}
 
 
 class Timeouts(NamedTuple):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, cast
 
 from timeball.client.api import facts
@@ -13,7 +14,14 @@ from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.headers import APP_HEADER
 from timeball.client.definitions.job_names import schedule_job_name, task_owner
 from timeball.client.definitions.times import spelling_hint
-from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
+from timeball.client.errors import (
+    Conflict,
+    NotCaughtUp,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+    from_problem,
+)
 from timeball.client.handlers.context import CURRENT
 from timeball.client.hooks.enqueue import OutgoingCall, inherit_sensitive
 from timeball.client.messages import (
@@ -42,6 +50,8 @@ P = ParamSpec("P")
 _NoneInTransaction: TypeAlias = Any
 """In place of None, so that only a caller inside a transaction has to check for it."""
 
+_ENDED = "ended:"
+"""Marks the id of a schedule that has had its last time, also in a durable task's log."""
 _CHECK_MS = 2_000
 """How long a transaction waits for the cluster to check a change that goes through an outbox."""
 
@@ -107,7 +117,8 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
     ) -> JobChanged | _NoneInTransaction:
         """Create or update the schedule `name`, which calls the task with these arguments.
 
-        It uses the current client, and stays until `delete_schedule`. A repeat changes nothing.
+        It uses the current client, and stays until `delete_schedule`. A repeat changes nothing,
+        even after `until` or `max_runs` has ended the schedule; a changed put starts it again.
         It follows the task through deploys, except for the options that `with_options` has set.
         Inside Django's `atomic()`, it returns None, and the change is made if and only if the
         transaction commits: through the outbox, or without one just after the commit.
@@ -160,6 +171,8 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
 
     def delete_schedule(self, name: str) -> bool:
         """Cancel a schedule of `put_schedule` and its unfinished runs. Return whether it existed.
+
+        A run may delete its own schedule: that run goes on, with its retries.
 
         Inside Django's `atomic()`, it follows the transaction as a put does, and returns True if
         the cluster cannot be reached. Raises `Conflict` if another task, or a declaration, uses
@@ -268,6 +281,7 @@ async def _write(
         seen_job_id=None if seen is None else seen.place.job_id,
         seen_version=0 if seen is None else seen.place.version,
         of_task=lookups.of_task(task, name) if seen is None or seen.follows_tasks else None,
+        caller=_caller() if job is None and (seen is None or seen.follows_tasks) else "",
     )
     writer = schedule_changes.ScheduleWriter(connection, change).client()
     await (writer.cancel(change.name) if job is None else writer.put_job(change.name, **job))
@@ -333,8 +347,14 @@ async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> 
 
 
 async def _delete(client: Client, task: Any, name: str) -> bool:
+    caller = ""
+
     async def find() -> str:
+        nonlocal caller
         found = await _find(client, task, name)
+        caller = _caller() if found.follows_tasks else ""
+        if found.place.ended_job_id:
+            return _ENDED + found.place.ended_job_id
         if not found.place.job_id and "queue" not in task._given_options:
             for other in found.schedules[:1]:
                 warn_of_mistake(
@@ -344,11 +364,20 @@ async def _delete(client: Client, task: Any, name: str) -> bool:
         return found.place.job_id
 
     async def cancel(job_id: str) -> bool:
+        if job_id.startswith(_ENDED):  # so that the same put starts it again
+            with suppress(NotFound):
+                await client.cancel(job_id.removeprefix(_ENDED), caller=caller)
+            return False
         if job_id:
-            await client.cancel(job_id)
+            await client.cancel(job_id, caller=caller)
         return bool(job_id)
 
     return await facts.change_found(("schedule", _job_name(task, name)), find, cancel)
+
+
+def _caller() -> str:
+    running = CURRENT.get(None)
+    return "" if running is None else running.execution_id
 
 
 async def _find(

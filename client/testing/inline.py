@@ -14,7 +14,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.handlers.context import WorkerAccess
-from timeball.client.messages import Recurring
+from timeball.client.messages import Timetable
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks import Task
 from timeball.client.testing import enqueued as calls
@@ -277,7 +277,7 @@ class RecordingCluster:
         node = self._parts()[0]
         for task in tasks if node.cluster.now_ms > node.started_ms else ():
             for options in (task.declared_options, *(x.options for x in task.declared_schedules)):
-                if isinstance(schedule := options.get("schedule"), Recurring) and node.step(
+                if isinstance(schedule := options.get("schedule"), Timetable) and node.step(
                     node.has_come_due(schedule)
                 ):
                     warn_of_mistake(

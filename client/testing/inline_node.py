@@ -201,7 +201,7 @@ class InlineNode:
         schedule = normalized(schedule)
         if isinstance(schedule, Interval) and (schedule.immediately or schedule.after_end):
             passed_ms = self.cluster.now_ms - self.started_ms
-            return schedule.immediately or passed_ms >= schedule.interval_ms
+            return bool(schedule.immediately or passed_ms >= schedule.interval_ms)
         if isinstance(schedule, Every) and schedule.anchor is None and schedule.start is None:
             schedule = replace(schedule, anchor=self.started_ms)
         with contextlib.suppress(InvalidRequest):

@@ -195,6 +195,8 @@ class Declarer:
             if in_effect:
                 about = f"job {result.job_id}, {result.status}"
                 log.info("schedule %r (%s): %s", name, about, result.description)
+            elif result.status == "ended" and not result.detail:
+                log.info("schedule %r has ended: %s", name, result.description)
             if result.detail:
                 advice = "; ".join(filter(None, (result.detail, remedy)))
                 what = "may not be what you meant" if in_effect else f"is {result.status}"

@@ -125,7 +125,7 @@ class EmbeddedNode(Node):
         self.rule_checks = RuleChecks(
             self.group.services, self.scheduled, self.liveness.next_lapse_s
         )
-        self.group._notifier.wait_for_check = self.rule_checks.wait
+        self.group.notifier.wait_for_check = self.rule_checks.wait
         self._delayed: dict[Execution, tuple[int, int]] = {}
         """The delays that a switch into the past found: their tokens, and ends in loop time."""
 

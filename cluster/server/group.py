@@ -325,6 +325,11 @@ class RaftGroup(StateObserver):
             await self.archive.stop()
 
     @property
+    def notifier(self) -> Notifier:
+        """What checks the notification rules while this member leads."""
+        return self._notifier
+
+    @property
     def ready(self) -> bool:
         """Whether this member can serve clients (see `GET /readyz`)."""
         if self.stopping or self.halt_reason is not None or not self.consensus.quorum_seen:

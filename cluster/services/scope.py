@@ -164,6 +164,10 @@ class ScopedCall:
         """Return the job with a name, or None if there is none or it is hidden from the caller."""
         return self._unless_hidden(self.services.state.named(name))
 
+    def ended_schedule(self, name: str) -> Job | None:
+        """Like `named_job`, for what is remembered of a schedule that has had its last time."""
+        return self._unless_hidden(self.services.state.ended_schedules.by_name.get(name))
+
     def _unless_hidden(self, job: Job | None) -> Job | None:
         return job if job is not None and self.may_see(job) else None
 

@@ -168,6 +168,7 @@ class StateReader:
         self.bulk_actions = store.bulk_actions
         """The running bulk actions, and the latest that have ended."""
         self.notification_rules = store.notification_rules
+        self.ended_schedules = store.ended_schedules
         """The notification rules, by name."""
 
     @property

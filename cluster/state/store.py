@@ -24,6 +24,7 @@ from timeball.cluster.state.indexes.dedup import (
     RememberedRequest,
 )
 from timeball.cluster.state.indexes.durable import DurableIndex
+from timeball.cluster.state.indexes.ended_schedules import EndedSchedules
 from timeball.cluster.state.indexes.erasures import Erasures
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
@@ -163,6 +164,7 @@ class Store:
         """The log time at which a backup was last confirmed; 0 if none was."""
         self.erasures = Erasures()
         self.declarations = Declarations()
+        self.ended_schedules = EndedSchedules()
         self.outbox = RowReceipts()
         self.bulk_actions = BulkActions()
         self.notification_rules: dict[str, NotificationRule] = {}
@@ -257,6 +259,7 @@ class Store:
             self.recurring.add(job)
             if recurrence.name:
                 self.names[recurrence.name] = job
+                self.ended_schedules.forget(recurrence.name)
 
     def plan(self, job: Job) -> None:
         """Index a job's timetable by the time of its next advance."""
@@ -323,6 +326,7 @@ class Store:
             + _SERVED_QUEUE_BYTES * (len(self.served) + len(self.draining_versions))
             + _STORE_USE_BYTES * len(self.store_uses)
             + self.worker_profiles.size
+            + self.ended_schedules.size
             + self.outbox.size
             + self.owed_bytes
             + self.api_keys.size

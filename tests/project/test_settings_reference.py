@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from timeball.client.runners.attempt import FIELDS, STEP_FIELDS
+from timeball.client.runners.attempt import FIELDS, RUN_FIELDS, STEP_FIELDS
 from timeball.cluster.config.schema import ConfigFile
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -69,6 +69,6 @@ def test_settings_reference_lists_every_environment_variable():
     sources += [path for layer in ("client", "cluster") for path in (ROOT / layer).rglob("*.py")]
     code = "".join(path.read_text("utf-8") for path in sources)
     used = set(re.findall(r'"(TIMEBALL_[A-Z_]*[A-Z])"', code))
-    used |= {f"TIMEBALL_{name.upper()}" for name in FIELDS + STEP_FIELDS}
+    used |= {f"TIMEBALL_{name.upper()}" for name in FIELDS + RUN_FIELDS + STEP_FIELDS}
     django_settings = {"TIMEBALL_OUTBOX_DATABASES", "TIMEBALL_OUTBOX_KEEP_SENT"}
     assert rows("Environment variables").keys() == used - django_settings

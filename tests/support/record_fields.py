@@ -34,6 +34,8 @@ from timeball.cluster.state.schema.definitions import (
 from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
+    Advance,
+    AdvanceTimetables,
     Audited,
     CancelJobs,
     Change,
@@ -216,6 +218,10 @@ def sample_states():
     busy.apply(DeclareTask(TaskDeclaration("bill", "r", "shop", "1", lineage=lineage), "r", ""))
     busy.apply(RecordVersion("shop@1", [Variant(("task", "pay", "r"), "1", b"\x80")]))
     busy.apply(ConfirmBackup())
+    once, owned = Timetable((Every(1_000, 0),), max_runs=1), Options(tags=("managed-by:file",))
+    busy.apply(PutJob("once", NewJob("r", b"\xc0", busy.now_ms, timetable=once, options=owned)))
+    last = Advance(busy.machine.named("once").id, 1, busy.now_ms, (), busy.now_ms, ended=True)
+    busy.apply(AdvanceTimetables([last]))
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
     for action, admins_only in (("takeBackup", True), ("pauseQueue", False)):  # both are dropped
         too_large = AuditNote(AuditRetention(60_000, 1), job=1, admins_only=admins_only)

@@ -66,6 +66,7 @@ from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.views.jobs import marked_call, render_next_fires
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.api.writes.scheduled_workflows import check_update, parse_put, parse_steps
+from timeball.cluster.api.writes.task_schedules.callers import calling_run
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.children import unfinished_children
 from timeball.cluster.history.lookups import find_job, with_archived
@@ -273,8 +274,10 @@ async def cancel_job(call: ApiCall) -> messages.JobCancelled:
         call.body() if call.request.method == "POST" else messages.JobCancel()
     )
     force = body.force and call.services.state.level >= feature_levels.CLEANUP
+    ended = call.services.state.ended_schedules.by_id.get(job_id)
+    known_id = job_id if ended is not None and call.may_see(ended) else call.accessible_id(job_id)
     (status,) = await Write(call, list[CancelStatus]).propose(
-        operations.CancelJobs([call.accessible_id(job_id)], force)
+        operations.CancelJobs([known_id], force, calling_run(call, known_id, body.caller))
     )
     may_have_orphans = body.children or status is not CancelStatus.CANCELLED
     executions = await _executions_of(call, job_id, archived=may_have_orphans)

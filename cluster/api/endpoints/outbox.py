@@ -37,6 +37,7 @@ from timeball.cluster.api.writes.keyed_messages import (
     start_error,
 )
 from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_steps
+from timeball.cluster.api.writes.task_schedules.callers import calling_run
 from timeball.cluster.api.writes.task_schedules.lookups import CallersTask, require_reachable
 from timeball.cluster.history.lookups import may_see_workflow
 from timeball.cluster.runtime.inline_future import InlineFuture
@@ -219,7 +220,10 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
         raise InvalidRequest(error.detail) from error
     job_id = change.seen_job_id
     seen = None if job_id is None else (int(job_id or 0), change.seen_version)
-    return NamedChange(name, change.queue if job is None or task is None else job.queue, seen), new
+    deleted = None if put is not None else job or call.ended_schedule(name)
+    spared_ms = None if deleted is None else calling_run(call, deleted.id, change.caller)
+    queue = change.queue if job is None or task is None else job.queue
+    return NamedChange(name, queue, seen, spared_ms), new
 
 
 def _render(

@@ -55,7 +55,9 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
     if (job := call.named_job(name)) is None:
         if (hidden := call.services.state.named(name)) is not None and task.owns(hidden):
             require_reachable(call, hidden)
-        return messages.SchedulePlace(name), None
+        ended = call.ended_schedule(name)
+        ended_id = str(ended.id) if ended is not None and task.owns(ended) else ""
+        return messages.SchedulePlace(name, ended_job_id=ended_id), None
     owner, is_own = messages.owner_of(job.options.tags), task.owns(job)
     place = messages.SchedulePlace(name, str(job.id), job.version, owner, not is_own)
     return place, job if is_own else None

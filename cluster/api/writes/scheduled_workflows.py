@@ -17,8 +17,11 @@ from timeball.cluster.api.errors.rejections import conflict_at, require_workflow
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.views.jobs import marked_call, masked_call, render_policy, render_settings
 from timeball.cluster.api.writes.task_schedules.following import Following
+from timeball.cluster.api.writes.task_schedules.lookups import CallersTask
 from timeball.cluster.api.writes.workflow_graphs import parse_graph
 from timeball.cluster.http.messages import Format
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.indexes.ended_schedules import is_repeat
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -92,6 +95,34 @@ def parse_put(
     if job is not None and (workflow is None) != (job.options.workflow is None):
         detail = "a job cannot gain or lose its steps: cancel it and create it again"
         raise conflict_at("steps", detail)
+    ended = parser.call.ended_schedule(name) if job is None and body.of_task else None
+    if ended is not None and (repeat := parse_repeat(parser.call, name, body, workflow, ended)):
+        return repeat
+    return _parse_definition(parser, name, body, workflow, job)
+
+
+def parse_repeat(
+    call: ScopedCall, name: str, body: messages.JobPut, workflow: StoredWorkflow | None, ended: Job
+) -> ParsedJob | None:
+    """Convert a put that repeats a schedule which has ended; None if it defines another."""
+    # With a request id, a schedule without future times is no error.
+    parsed = _parse_definition(JobParser(call, request_id="repeat"), name, body, workflow, ended)
+    new = parsed.job
+    if body.of_task is None:
+        is_own = messages.owner_of(body.tags) == messages.owner_of(ended.options.tags)
+    elif is_own := CallersTask(call, body.of_task).owns(ended):  # perhaps under a former name
+        new = replace(new, options=replace(new.options or NO_OPTIONS, task=ended.options.task))
+    is_same = is_own and is_repeat(ended, new)
+    return ParsedJob(new, parsed.weight, parsed.recurs, None, None) if is_same else None
+
+
+def _parse_definition(
+    parser: JobParser,
+    name: str,
+    body: messages.JobPut,
+    workflow: StoredWorkflow | None,
+    job: Job | None,
+) -> ParsedJob:
     fields = asdict(body)
     del fields["steps"], fields["of_task"]
     parsed = parser.build(messages.NewJob(**fields), "", None if job is None else job.timetable)

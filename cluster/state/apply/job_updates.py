@@ -22,6 +22,7 @@ from timeball.cluster.state.apply.timetables import (
     reset_to_present,
     skip_expired_of,
 )
+from timeball.cluster.state.indexes.ended_schedules import is_repeat
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
@@ -71,6 +72,10 @@ def put_job(store: Store, operation: PutJob) -> Changed:
         return Changed(ChangeStatus.INVALID)
     named = store.names.get(name)
     if named is None:
+        ended = store.ended_schedules.by_name.get(name)
+        is_for_task = new.options is not None and new.options.put is not None
+        if ended is not None and is_for_task and not operation.only_new and is_repeat(ended, new):
+            return Changed(ChangeStatus.UNCHANGED, ended.id, ended.version)
         return _create(store, new, name)
     job = store.job_to_change(named.id)
     if job is None:

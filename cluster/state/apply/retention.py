@@ -42,6 +42,7 @@ RETENTION: Final = "retention"
 _FINISHED_PART: Final = 16
 _REQUESTS_PART: Final = 16
 _CLAIMS_PART: Final = 32
+_ENDED_SCHEDULES_PART: Final = 32
 _RECEIPTS_PART: Final = 32
 _KEYS_PART: Final = 8
 _DEAD_PART: Final = 8
@@ -119,6 +120,9 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     allowed = allowed_bytes(store, store.keys.size, _KEYS_PART)
     store.counters.keys_forgotten += store.keys.shrink(allowed, steps)
     store.count_other_bytes()
+    if (ended := store.ended_schedules).size:
+        ended.shrink(allowed_bytes(store, ended.size, _ENDED_SCHEDULES_PART), steps)
+        store.count_other_bytes()
 
 
 def _trim_finished(store: Store, steps: int) -> None:

@@ -103,6 +103,7 @@ def _reopen(store: Store, job: Job, recurrence: Recurrence) -> bool:
     store.recurring.add(job)
     if recurrence.name:
         store.names[recurrence.name] = job
+        store.ended_schedules.forget(recurrence.name)
     store.plan(job)
     return True
 

@@ -122,6 +122,8 @@ def _advance(store: Store, item: Advance) -> AdvanceResult:
     store.touched.append(job)
     if item.ended:
         store.end_timetable(job)
+        if store.level >= feature_levels.ENDED_SCHEDULES:
+            store.ended_schedules.remember(job)
         complete_if_idle(store, job)
     return AdvanceResult.MOVED
 

@@ -88,6 +88,8 @@ def _is_in_use(store: Store, item: ErasedItem) -> bool:
 def _delete(store: Store, items: list[ErasedItem]) -> None:
     """An ended schedule that has executions leaves memory with the last of them."""
     schedules = {item.job for item in items if item.nominal_ms == WHOLE}
+    for job_id in schedules:
+        store.ended_schedules.forget_job(job_id)
     finished: dict[Execution | EndedJob, None] = {}
     for item in items:
         execution = _execution_of(store, item)

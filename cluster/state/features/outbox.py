@@ -113,6 +113,8 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
     """
     named, key = store.names.get(change.name), change.name.ljust(MAX_KEY_CHARS + 1)
     if named is None and job is None:
+        if (ended := store.ended_schedules.by_name.get(change.name)) is not None:
+            jobs.delete_job(store, ended.id, False, change.spared_ms)
         return ChangeStatus.UNCHANGED
     if named is not None and named.queue != change.queue and named.options.put is None:
         return ChangeStatus.FIXED
@@ -120,7 +122,7 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
     if not _may_replace(present, change.seen, store.outbox.find(key)):
         return ChangeStatus.OTHER_VERSION
     if job is None:
-        jobs.cancel_job(store, present[0])
+        jobs.delete_job(store, present[0], False, change.spared_ms)
         changed = Changed(ChangeStatus.CHANGED, present[0], 0)
     else:
         changed = put_job(store, PutJob(change.name, job))

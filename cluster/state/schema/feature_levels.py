@@ -169,6 +169,8 @@ COMPACTION: Final = 18  # and a queue's retention in memory
 
 BACKUP_ROLE: Final = 18  # an API key may have it
 CONFIRMED_BACKUPS: Final = 18  # the state has the time of the last one
+ENDED_SCHEDULES: Final = 18  # a repeated put does not start one again
+SPARED_RUNS: Final = 18  # a run that deletes its own schedule goes on
 PREVIOUS_SUCCESS: Final = 18  # a run of a schedule knows it, as do the steps of a scheduled run
 REACTIONS: Final = 18  # the option `on_end`
 INTERVAL_OPTIONS: Final = 18  # by the calendar, from the end of a run, or with a run at once

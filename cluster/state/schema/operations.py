@@ -114,16 +114,20 @@ class CreateJobs(Operation, frozen=True, tag=1):
 class CancelJobs(AdminOperation, frozen=True, tag=2):
     """Cancel jobs by id. Result: one `CancelStatus` per job.
 
-    With `force` (level 10), neither their executions nor their children clean up.
+    With `force` (level 10), neither their executions nor their children clean up. With `spared_ms`
+    (level 18), a schedule's unfinished run of that nominal time goes on, as its last.
     """
 
     ITEMS = "jobs"
 
     jobs: Sequence[int]
     force: bool = False
+    spared_ms: int | None = None
 
     def required_level(self) -> int:
-        """Return the level of clean-ups, if they are skipped."""
+        """Return the level of the options that are set."""
+        if self.spared_ms is not None:
+            return feature_levels.SPARED_RUNS
         return feature_levels.CLEANUP if self.force else self.LEVEL
 
 
@@ -788,6 +792,8 @@ class SendRow(Operation, frozen=True, tag=43):
 
     def required_level(self) -> int:
         """Return the highest level that the row or its content needs."""
+        if self.schedule is not None and self.schedule.spared_ms is not None:
+            return feature_levels.SPARED_RUNS
         work = self.message or self.workflow or self.job
         level = self.LEVEL if self.schedule is None else feature_levels.OUTBOX_SCHEDULES
         return max(level, work.required_level() if work else 0)

@@ -20,6 +20,8 @@ class NamedChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     queue: str
     seen: tuple[int, int] | None = None
     """Its id and version when the row was written: (0, 0) if there was none, None if unknown."""
+    spared_ms: int | None = None
+    """As in `CancelJobs`."""
 
 
 class RowReceipt(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -436,6 +436,27 @@ class Recorder:
                 ]
             self.apply(self.entries[-1][0] + 1, chosen)
 
+    def record_ended_schedules(self) -> None:
+        """Append entries that end the schedules of a task, put them again, and delete them."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        options = Options(tags=("managed-by:task:e",), task="e", put=TaskPut("ends"))
+        for name in ("ends.kept", "ends.deleted", "ends.spared"):
+            first_ms, once = self.entries[-1][0], Timetable((Every(1_000, 0),), max_runs=1)
+            put = PutJob(name, NewJob("ends", b"\x80", first_ms, timetable=once, options=options))
+            append(put)
+            if (job := self.machine.named(name)) is None:
+                continue
+            if name == "ends.spared":
+                append(TriggerJob(job.id, ""), CancelJobs([job.id], spared_ms=first_ms))
+            else:
+                last = Advance(job.id, 1, first_ms, (), first_ms, ended=True)
+                append(AdvanceTimetables([last]), put)
+            if name == "ends.deleted":
+                append(CancelJobs([job.id]))
+
     def record_requests(self) -> None:
         """Append entries in which a job waits for a reply, and gets each kind of outcome."""
 
@@ -1289,6 +1310,7 @@ def main() -> None:
     recorder.record_declared_tasks(30)
     recorder.record_requests()
     recorder.record_task_schedules(30)
+    recorder.record_ended_schedules()
     recorder.record_early_claims(30)
     recorder.record_stalled_queues(12)
     recorder.record_audit_log(60)

@@ -114,3 +114,12 @@ def test_check_accepts_large_arguments_and_uploads_nothing(checkout, monkeypatch
     task.declare_schedule("large", Every(60_000), "x" * 1_100_000)
     assert "large created" in run("deploy check shop")
     assert not list(tmp_path.iterdir())
+
+
+def test_schedule_whose_end_has_passed_is_no_problem_for_a_new_cluster(cluster, checkout, jobs):
+    checkout(schedules=())
+    campaign = Every(interval_ms=1_000, until="2001-01-01T00:00Z")
+    sys.modules["shop"].app.task(name="campaign", schedule=campaign)(lambda: None)
+    for command in ("check", "apply"):
+        assert "default.campaign ended" in run(f"deploy {command} shop")
+    assert not jobs()

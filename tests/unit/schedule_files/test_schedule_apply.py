@@ -322,3 +322,11 @@ def test_a_cluster_without_schedule_files_is_named_as_the_cause(request, monkeyp
     monkeypatch.setattr(routes, "ENDPOINTS", older)
     schedule = request.getfixturevalue("schedule")
     assert "older release, upgrade it" in schedule("apply s.toml", FILE, code=1).stderr
+
+
+def test_schedule_that_has_used_up_its_runs_starts_again_only_if_changed(cluster, schedule, jobs):
+    once = HEAD + 'every = "1m"\nmax_runs = 1'
+    schedule("apply s.toml", once)
+    cluster.advance(minutes=2)
+    assert "skipped bad: it has no future run time" in schedule("apply s.toml", once).stdout
+    assert "created bad" in schedule("apply s.toml", once + "\npriority = 1").stdout

@@ -53,9 +53,11 @@ from timeball.cluster.state.schema.declarations import (
     Declaration,
     app_of_module,
 )
+from timeball.cluster.state.schema.definitions import At
 from timeball.cluster.state.schema.named_limits import Allowance
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.timestamps import parse_timestamp
 
 _OWNER = messages.OWNER_TAG + messages.CODE_OWNER
 
@@ -147,15 +149,17 @@ class CodeReconciler:
             return self._plan_put(declared, known, job, prefix)
         if known is not None and known.fingerprint == declared.fingerprint and not force:
             if job is None:
-                return Step(
-                    result_for(name, "ended", job, "its job was cancelled or has ended"),
-                    None,
-                    wanted,
-                )
+                is_over = self._call.ended_schedule(name) or self._is_past_until(declared)
+                detail = "" if is_over else "its job was cancelled or has ended"
+                return Step(_ended(name, detail), None, wanted)
             return Step(result_for(name, "unchanged", job), None, wanted)
         if rejection := self._rule.rejection(wanted, name):
             return _leave(name, rejection.status, job, rejection.detail)
         return self._plan_put(declared, known, job, prefix)
+
+    def _is_past_until(self, declared: DeclaredJob) -> bool:
+        until, now_ms = declared.job.schedule.until, self._call.services.now_ms()
+        return until is not None and parse_timestamp(until, "schedule.until") <= now_ms
 
     def _plan_put(
         self, declared: DeclaredJob, known: Declaration | None, job: Job | None, prefix: str
@@ -175,6 +179,9 @@ class CodeReconciler:
         new = parsed.job
         assert new.timetable is not None
         if parsed.over is not None:
+            has_end = new.timetable.until_ms or At in map(type, new.timetable.rules)
+            if job is None and has_end:  # or it could never run
+                return Step(_ended(name))
             return _leave(name, "refused", job, "the declared schedule has no future run time")
         description = describe_timetable(new.timetable)
         if job is None and (step := self._leave_submitted(name, description)):
@@ -391,6 +398,12 @@ def _with_stored_fingerprint(declared: DeclaredJob, known: Declaration) -> Decla
 
 def _leave(name: str, status: DeclarationStatus, job: Job | None, detail: str = "") -> Step:
     return Step(result_for(name, status, job, detail))
+
+
+def _ended(name: str, problem: str = "") -> DeclarationResult:
+    """Without a problem, the schedule has ended as it is declared."""
+    description = "" if problem else "it has had its last run time"
+    return DeclarationResult(name, "ended", description=description, detail=problem)
 
 
 def _operation(

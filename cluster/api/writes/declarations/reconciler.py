@@ -33,7 +33,7 @@ from timeball.cluster.api.parsing.job_changes import (
 )
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.views.schedules import describe_timetable
-from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_steps
+from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_repeat, parse_steps
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.counts import QueueCounts
@@ -107,6 +107,9 @@ class Reconciler:
             job = self._call.named_job(named.name)
             if job is None:
                 require_own_name(self._call, named.name, named.job.queue)
+                ended = self._call.ended_schedule(named.name)
+                if ended and parse_repeat(self._call, named.name, named.job, workflow, ended):
+                    return Put(CheckedJob("ended"))
             parsed = parse_put(self.parser, named.name, named.job, workflow, job)
             checked, new = self.compare(job, parsed), parsed.job
         except TimeballError as error:

@@ -61,7 +61,9 @@ def reports_unapplied(subjects_of: Callable[[Any], Subjects]) -> Callable[[_With
 
 def _note(call: ApiCall, subject: Subject, status: str, detail: str) -> None:
     (kind, name, _), known = subject, call.services.unapplied
-    if status in _SEVERITIES:
+    if status == "ended" and not detail:  # as it is declared
+        known.pop(subject, None)
+    elif status in _SEVERITIES:
         title = f"The declaration of {kind} {name} is not in effect"
         detail = clip(f"{detail[:1].upper()}{detail[1:]}.", 500)
         id_ = name if kind in ("queue", "limit") else None

@@ -159,6 +159,10 @@ class CallersTask:
             if is_reachable and (has_moved or queue in (job.queue, home_of(job))):
                 assert job.recurrence is not None
                 return job.recurrence.name
+        moved = (task.queue, *lineage_of(task).former_queues) if follows and task else ()
+        for name in (schedule_job_name(x, self._of_task.name) for x in (queue, *moved)):
+            if (ended := call.ended_schedule(name)) is not None and self.owns(ended):
+                return name
         if follows and task is not None and call.may_use(task.queue):
             queue = task.queue
         return schedule_job_name(queue, self._of_task.name)

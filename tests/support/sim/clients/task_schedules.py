@@ -3,6 +3,9 @@
 The client deploys versions at random, while code of any version puts, pauses and resumes the
 schedules. Once the faults have ended, each user must have one schedule, as the last version
 declares it except for what its puts gave, and each time that fired must have been run.
+
+Two schedules of another task are put again and again. `max_runs` ends one, which must stay ended.
+The runs of the other delete it.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from typing import Any
 from support.sim.clients.base import FOLLOWED_QUEUES, Environment
 from support.sim.clients.real_client import TEMPORARY, real_client
 from support.sim.loop import Process
-from timeball.client import App, Conflict, Every, Retry, messages
+from timeball.client import App, Conflict, Every, NotFound, Retry, messages
 from timeball.client.tasks import schedule_lookups, schedules
 from timeball.client.tasks.declarations import own_queues, task_declarations
 from timeball.client.tasks.schedule_handles import TaskSchedule
@@ -52,6 +55,8 @@ class ScheduleUsers:
         self._process = process = Process(around.loop, self.name)
         self._client = real_client(around, urls, self.name, process, self._rng, timeout_ms=3_000)
         self._tasks = [_task(options) for options in VERSIONS]
+        self._greet = _task({"name": "greet", "queue": FOLLOWED_QUEUES[0], "priority": 4})
+        self._welcome_ids: set[str] = set()
         self._timetables = {
             user: Every(1_500, catch_up="all", overlap=self._rng.choice(["allow", "buffer_one"]))
             for user in USERS
@@ -65,7 +70,7 @@ class ScheduleUsers:
         self._workers = [asyncio.create_task(self._work(queue)) for queue in FOLLOWED_QUEUES]
         jobs = await self._create()
         while jobs and around.true_ms() < around.ends_ms:
-            action = rng.choice([self._deploy, self._deploy, self._put, self._operate])
+            action = rng.choice([self._deploy, self._deploy, self._put, self._operate, self._end])
             with contextlib.suppress(*TEMPORARY):
                 await action(rng.choice(self._tasks), rng.choice(USERS))
             await asyncio.sleep(rng.expovariate(1))
@@ -99,6 +104,15 @@ class ScheduleUsers:
         job = schedules._job(task, self._timetables[user], (user,), {})
         return await schedules._put(self._client, task, user, job)
 
+    async def _end(self, *_: object) -> None:
+        for name, runs in (("welcome", 1), ("farewell", None)):
+            job = schedules._job(self._greet, Every(400, max_runs=runs), (name,), {})
+            put = await schedules._put(self._client, self._greet, name, job)
+            if runs:
+                self._welcome_ids.add(put.job_id)
+        if len(self._welcome_ids) > 1 and not self._around.limits.max_state_bytes:
+            self._around.violated(f"task schedules: repeats have created {self._welcome_ids}")
+
     async def _operate(self, task: Any, user: str) -> None:
         schedule = await schedule_lookups.get(TaskSchedule, self._client, task, user)
         if schedule is None:
@@ -116,6 +130,9 @@ class ScheduleUsers:
                     self._ran[run.job_id].add(run.execution_id)
                     if run.queue != queue:
                         self._around.violated(f"task schedules: {queue} got a run of {run.queue}")
+                    if run.payload["args"]["user"] == "farewell":
+                        with contextlib.suppress(NotFound):
+                            await client.cancel(run.job_id, caller=run.execution_id)
                 await asyncio.sleep(self._rng.choice([0, 0, 0.5]))
                 if held:
                     await client.complete([messages.Success(x.execution_id, x.token) for x in held])
@@ -156,9 +173,10 @@ class ScheduleUsers:
             await asyncio.sleep(0.5)
         for job_id in (jobs or {}).values():
             await _persistently(partial(self._client.cancel, job_id))
-        for user in USERS:
+        greetings = [(self._greet, name) for name in ("welcome", "farewell")]
+        for owner, name in [*((task, user) for user in USERS), *greetings]:
             with contextlib.suppress(Conflict):
-                await _persistently(partial(schedules._delete, self._client, task, user))
+                await _persistently(partial(schedules._delete, self._client, owner, name))
         await asyncio.sleep(2)
 
 

@@ -177,7 +177,7 @@ async def test_ended_periodic_job_is_not_restarted_by_a_declaration(cluster, cap
     await start(cluster, release(Every(1_000, max_runs=2), ran))
     await cluster.advance(minutes=3)
     assert len(ran) == 2
-    assert "is ended: its job was cancelled or has ended; to create it again" in caplog.text
+    assert "is ended" not in caplog.text
 
 
 async def test_declarations_leave_jobs_of_other_owners_alone(cluster):
@@ -405,3 +405,14 @@ async def test_submit_of_a_periodic_task_warns_that_it_does_not_run_now(cluster)
     once = await sync.with_options(schedule=None).submit(cluster.api, full=True)
     assert (once.warnings, await once.result(wait_ms=1_000)) == ([], True)
     assert (await sync.with_options(schedule=HOURLY).submit(cluster.api)).warnings == []
+
+
+@pytest.mark.parametrize("end", ["passed", "reached", "cancelled"])
+async def test_workers_warn_only_of_a_schedule_that_ended_before_its_time(cluster, caplog, end):
+    until = cluster.now + timedelta(seconds={"passed": -60, "reached": 2, "cancelled": 600}[end])
+    await start(cluster, release(Every(1_000, until=until), []))
+    if end == "cancelled":
+        await cluster.api.cancel((await cluster.api.job_by_name(NAME)).job_id)
+    await cluster.advance(seconds=20)
+    warnings = [each.message for each in caplog.records if each.levelname == "WARNING"]
+    assert ["--reset" in each for each in warnings] == [True] * (end == "cancelled")

@@ -155,3 +155,23 @@ def test_repeated_row_runs_an_immediate_schedule_once(shop):
         shop.outbox.relay()
     view = shop.client.job_by_name("mail.ann")
     assert (view.schedule.months, view.version, view.timetable.fired) == (1, 1, 2)
+
+
+def test_rows_do_not_start_an_ended_schedule_again_until_one_deletes_it(shop, monkeypatch):
+    monkeypatch.setitem(globals(), "HOURLY", Every(3_600_000, max_runs=1, immediately=True))
+    for number, created in ((1, 1), (1, 1), (None, 1), (1, 2)):
+        change(shop, number)
+        shop.outbox.relay()
+        assert len(list(shop.client.jobs(queue="mail"))) == created
+    assert set(shop.states()) <= {"sent", "done"}
+
+
+def test_row_of_a_run_deletes_its_schedule_and_lets_the_run_finish(shop, monkeypatch):
+    shop.client.trigger_job(job_id := shop.send.put_schedule("ann", HOURLY, 0).job_id)
+    (run,) = shop.client.claim(queue="mail", worker="w").executions
+    monkeypatch.setattr(schedules, "_caller", lambda: run.execution_id)
+    change(shop, None)
+    shop.outbox.relay()
+    assert argument(shop) is None
+    assert not shop.client.execution(run.execution_id).cancel_requested
+    assert shop.client.job(job_id).state == "active"

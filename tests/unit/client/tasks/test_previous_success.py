@@ -7,6 +7,7 @@ import pytest
 from support.virtual_handlers import hours_covered
 from timeball import App, Cron, NonRetryable, Retry, Workflow, current_execution, task
 from timeball.client import Worker
+from timeball.client.runners.attempt import environment, headers
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
@@ -22,8 +23,9 @@ def period() -> tuple[float | None, float]:
     return since and (since - START) / HOUR, (run.scheduled_at - START) / HOUR
 
 
-@pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running"])
-@pytest.mark.parametrize("catch_up", ["none", "all"])
+@pytest.mark.parametrize(
+    ("overlap", "catch_up"), [("skip", "one"), ("buffer_one", "all"), ("cancel_running", "none")]
+)
 async def test_hourly_sync_covers_each_minute_once(timeball_cluster, overlap, catch_up):
     cluster, app, minutes = timeball_cluster, App("shop"), []
 
@@ -89,6 +91,20 @@ def test_triggers_backfills_and_edits(timeball_recording):
 
 def test_job_that_is_no_run_of_a_schedule_has_none(timeball_immediate):
     assert task(period).enqueue().result() == (None, 0)
+
+
+def test_commands_and_webhooks_get_it(timeball_recording):
+    seen = []
+
+    @task
+    def sync() -> None:
+        delivery = current_execution().delivery
+        variable = environment(delivery).get("TIMEBALL_PREVIOUS_SUCCESS_MS")
+        seen.append((variable, headers(delivery).get("Timeball-Previous-Success-Ms")))
+
+    sync.put_schedule("sync", HOURLY)
+    timeball_recording.advance(hours=2)
+    assert seen == [(None, None), ("1767229200000", "1767229200000")]
 
 
 @pytest.mark.timeball(start=START, patience=timedelta(minutes=2))

@@ -67,6 +67,20 @@ def test_interval_counts_from_the_end_of_a_run(cluster):
     assert runs == [START + each * HOUR for each in (5, 11, 17)]
 
 
+def test_schedule_is_managed_through_its_task(cluster):
+    remind.put_schedule("ann", AT_NINE, "ann")
+    (schedule,) = remind.list_schedules()
+    assert (schedule.next_at, schedule.args) == (START + 9 * HOUR, {"to": "ann"})
+    schedule.pause()
+    cluster.advance(days=1)
+    assert remind.get_schedule("ann").paused
+    schedule.resume()
+    schedule.trigger()
+    cluster.advance(days=1)
+    assert runs == [START + DAY, START + DAY + 9 * HOUR]
+    assert remind.get_schedule("ann").next_at == START + 2 * DAY + 9 * HOUR
+
+
 def test_run_of_a_schedule_counts_as_enqueued_once_it_is_due(recording):
     remind.put_schedule("ann", AT_NINE, "ann")
     recording.advance(hours=8)
