@@ -4,9 +4,6 @@ It *watches* its waits, with one request about every second for all of them. If 
 done any work since the last request, the run becomes *idle*: it gives up its slot and its place in
 the queue's limits, and its timeout stops. It gets them back before it sees the outcome of a wait or
 runs the function of a checkpoint. Work outside checkpoints simply goes on.
-
-When a worker has no room for another idle run, it suspends those that have waited for a minute, and
-they are replayed a minute later.
 """
 
 from __future__ import annotations
