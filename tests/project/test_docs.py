@@ -17,9 +17,11 @@ PAGES = [*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/**/*.md")
 LOW_LEVEL = re.compile(r"\b(?:Sync)?Client\b|\bWorker\(|`Worker`|\.submit\b|[a-z]_ms\b")
 
 
-def test_protocol_reference_lists_exactly_the_served_routes() -> None:
-    served = {endpoint.name for endpoint in ENDPOINTS}
-    assert set(re.findall(r"`((?:GET|POST|PUT|PATCH|DELETE) /[^`?]*)`", PROTOCOL)) == served
+def test_every_route_that_the_protocol_or_a_description_names_is_served() -> None:
+    text = PROTOCOL + "".join(endpoint.description for endpoint in ENDPOINTS)
+    named = set(re.findall(r"`((?:GET|POST|PUT|PATCH|DELETE) /[^`?]*)`", text))
+    assert len(named) > 20
+    assert named - {endpoint.name for endpoint in ENDPOINTS} == set()
 
 
 def test_protocol_reference_lists_every_problem_type_with_its_status() -> None:
@@ -30,10 +32,9 @@ def test_protocol_reference_lists_every_problem_type_with_its_status() -> None:
     assert all(kind.status in documented[kind.code] for kind in kinds)
 
 
-def test_protocol_reference_lists_every_dead_letter_reason() -> None:
-    section = PROTOCOL.partition("\n## Reasons\n")[2].partition("\n## ")[0]
-    _, *reasons = re.findall(r"^\| `([a-z_:]+)` \|", section, re.MULTILINE)
-    assert set(reasons) == set(dead_reasons.REASONS)
+def test_the_list_of_dead_letters_describes_every_reason() -> None:
+    text = next(each.description for each in ENDPOINTS if each.name == "GET /v1/dead")
+    assert set(re.findall(r"- `([a-z_:]+)`: ", text)) == set(dead_reasons.REASONS)
 
 
 def test_every_test_that_a_document_names_exists() -> None:

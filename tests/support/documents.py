@@ -7,5 +7,5 @@ from pathlib import Path
 _REFERENCE = Path(__file__).resolve().parents[2] / "docs" / "reference"
 _PAGES = [_REFERENCE / "protocol.md", *sorted((_REFERENCE / "protocol").glob("*.md"))]
 
-PROTOCOL = "\n## \n".join(page.read_text("utf-8") for page in _PAGES)
-"""All pages of the protocol reference. An empty heading ends the last section of each."""
+PROTOCOL = "\n".join(page.read_text("utf-8") for page in _PAGES)
+"""All pages of the protocol reference."""

@@ -246,9 +246,7 @@ async def get_bulk(call: ApiCall) -> messages.BulkAction:
 @endpoints.post(
     "/v1/bulk/{bulk_id}/stop",
     summary="Stop a bulk action; what it has done stays done",
-    description="""
-    This is the only way to stop an action. Revoking the key that started it does not.
-    """,
+    description="Revoking the key that started an action does not stop it.",
     permission=permissions.OPERATE,
     idempotent=True,
     replies={200: _ACTION},

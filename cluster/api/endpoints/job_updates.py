@@ -93,6 +93,21 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
 @endpoints.put(
     "/v1/jobs/by-name/{name}",
     summary="Create or replace a named recurring job",
+    description="""
+    Of concurrent puts, the last in the log wins. The job keeps the name until its schedule ends or
+    it is cancelled. After that, a put creates a new job, whose versions start at 1. A paused job
+    stays paused.
+
+    A put gets 409 if the existing job has another queue, partition key or concurrency key, or would
+    gain or lose its `steps`.
+
+    With `of_task`, the job takes its task's name, and each option that is not in `given`, from the
+    task's declaration. It does so again whenever that declaration changes, and keeps its own name
+    and version. A field that an update changes counts as given from then on.
+
+    Once such a schedule has had its last time, a put that repeats it is `unchanged`, until its
+    `ended_job_id` is cancelled. `POST /v1/schedules/find` returns that id in `place`.
+    """,
     permission=permissions.SUBMIT,
     idempotent=True,
     body=messages.JobPut,
@@ -170,6 +185,26 @@ def _parse_name(request: Request) -> str:
 @endpoints.patch(
     "/v1/jobs/{job_id}",
     summary="Change some fields of a job",
+    description="""
+    The queue and the partition, concurrency and idempotency keys cannot change. An update gets 409
+    if the job has ended, would turn from one-time to recurring or the reverse, or is a one-time job
+    that has started and would be rescheduled.
+
+    - Each change increases `version` by one. An update that changes nothing returns `unchanged`. A
+      paused job stays paused.
+    - An unfinished execution that was leased before the change keeps its payload, named limits,
+      batch key, retry policy, priority and timeout, through all its retries.
+    - An execution that is past its new expiry is skipped at once, unless it is leased.
+    - A new schedule withdraws the occurrence that is not due yet, and plans the next. A nominal
+      time is never processed twice.
+    - The n-th `every` rule without an anchor keeps the anchor of the old n-th, so that frequent
+      edits do not postpone a long interval. With a `start` in the future, it counts from that.
+    - With other arguments, the job's named limits and batch key are derived again, as far as the
+      declared task yields the present ones from the old arguments. The others stay, and `warnings`
+      names them.
+    - If the job's task name came from its payload, a new payload changes it, also for executions
+      that wait for a retry.
+    """,
     permission=permissions.SUBMIT,
     idempotent=True,
     body=messages.JobUpdate,
@@ -260,6 +295,17 @@ def _parse_change(
 @endpoints.post(
     "/v1/jobs/{job_id}/cancel",
     summary="Cancel a job",
+    description="""
+    The response's `status` is one of these:
+
+    - `cancelled`: no execution is in progress, and none will start.
+    - `requested`: an execution is leased, and its worker is asked to stop. With `cleans_up`, it
+      cleans up first.
+    - `finished`: the job had already ended.
+
+    The children of a durable task that has succeeded or died go on, and the response counts them in
+    `children`. A cancel with the id of one run of a recurring job gets 409.
+    """,
     permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     body=messages.JobCancel,
@@ -326,6 +372,13 @@ async def _executions_of(call: ApiCall, job_id: int, *, archived: bool) -> list[
 @endpoints.post(
     "/v1/jobs/{job_id}/pause",
     summary="Pause a job",
+    description="""
+    A recurring job's occurrence that is not due yet is withdrawn, and its other executions
+    continue. A second pause keeps the time and the reason of the first. The job's version does not
+    change.
+
+    For a one-time job, this pauses its execution. A job that has ended gets 409.
+    """,
     permission=permissions.OPERATE_OR_SUBMIT,
     tag="timetables",
     idempotent=True,
@@ -344,6 +397,10 @@ async def pause_job(call: ApiCall) -> HandlerResult:
 @endpoints.post(
     "/v1/jobs/{job_id}/resume",
     summary="Resume a paused or parked job",
+    description="""
+    The job's version does not change. For a one-time job, this resumes its execution. A job that
+    has ended gets 409.
+    """,
     permission=permissions.OPERATE_OR_SUBMIT,
     tag="timetables",
     idempotent=True,
@@ -378,6 +435,14 @@ async def _pause_or_resume_job(
 @endpoints.post(
     "/v1/executions/{execution_id}/pause",
     summary="Pause an execution",
+    description="""
+    The execution gets no further lease until it is resumed. A lease that it has goes on, but its
+    worker is told: a durable task suspends, and a prefetched lease is released. A second pause
+    keeps the time and the reason of the first. A cancellation or the end of the execution ends the
+    pause.
+
+    A run of a schedule gets 409 if it is not due yet, or runs a workflow.
+    """,
     permission=permissions.OPERATE_OR_SUBMIT,
     tag="executions",
     idempotent=True,

@@ -29,6 +29,11 @@ _SCANNED_AT_ONCE = 50
 @endpoints.post(
     "/v1/schedules/find",
     summary="Find the schedules that were put for a task",
+    description="""
+    A schedule of a task is a named job that calls the task and has the tag `managed-by:task:NAME`.
+    This request lists them, or finds one by the name that its put gave. For a name, `place` has the
+    job's name, to use in a put or a cancel.
+    """,
     permission=permissions.READ_OR_SUBMIT,
     kind="read",
     body=messages.TaskScheduleQuery,

@@ -310,8 +310,8 @@ async def cancel_workflow(call: ApiCall) -> messages.WorkflowChanged:
     keeps its result. A step that runs again loses the steps that it has added.
 
     A dead step whose dead letter is in memory keeps its execution id and earlier attempts. So does
-    a durable step in the archive, which resumes. Any other gets a new job with the step's original
-    definition, and `warnings` names up to ten of those.
+    a durable step in the archive, which resumes. Any other gets a new job, and `warnings` names up
+    to ten of those.
 
     A retry gets 409 if the workflow is still running or has left memory, or if its durable steps in
     the archive exceed 16 MiB.

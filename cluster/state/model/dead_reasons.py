@@ -23,7 +23,7 @@ EXHAUSTED_BY: Final[dict[Outcome, str]] = {
 }
 
 REASONS: Final = (*EXHAUSTED_BY.values(), NON_RETRYABLE, NON_RETRYABLE_ERROR)
-"""The protocol reference describes each."""
+"""The description of `GET /v1/dead` explains each."""
 
 
 def matches_reason(reason: str, asked: str) -> bool:
