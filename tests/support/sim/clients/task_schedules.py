@@ -97,7 +97,8 @@ class ScheduleUsers:
     async def _deploy(self, task: Any, _: str = "") -> bool:
         declared = tuple(task_declarations([task]))
         request = messages.TaskDeclarations(declared, force=True, own_queues=own_queues([task]))
-        return all(x.status != "refused" for x in await self._client.declare_tasks(request))
+        results = await self._client._declare_tasks(request)  # one request, with one deadline
+        return all(each.status != "refused" for each in results)
 
     async def _put(self, task: Any, user: str) -> messages.JobChanged:
         task = task.with_options(priority=OWN_PRIORITY) if user == USERS[0] else task
