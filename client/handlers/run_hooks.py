@@ -49,6 +49,8 @@ log = logging.getLogger("timeball.worker")
 
 OBSERVED = {"_observed": True}
 """The `extra` of a log record about a failure, which observers learn of without the log."""
+STORED = {**OBSERVED, "_stored": True}
+"""The same for a failed attempt, whose traceback the cluster stores."""
 EnqueueHook = TypeVar("EnqueueHook", bound=Callable[[OutgoingJob], object])
 RunHook = TypeVar("RunHook", bound="Callable[[TaskRun], object]")
 
@@ -58,7 +60,7 @@ class TaskRun:
 
     Attributes:
         task: The `Task`.
-        context: The attempt's `ExecutionContext`, with its `execution_id` and `attempt`.
+        context: The attempt's `ExecutionContext`, which `current_execution()` returns.
         result: What the function returned, once it has succeeded; else None.
         error: What ended the attempt, unless it has succeeded or `context.suspending`; else None.
             In `around_run`, it is whatever the `yield` has raised.
@@ -69,6 +71,21 @@ class TaskRun:
         self.context = context
         self.result: Any = None
         self.error: BaseException | None = None
+
+    @property
+    def execution_id(self) -> str:
+        """The id of the job's execution."""
+        return self.context.execution_id
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt, starting at 1."""
+        return self.context.attempt
+
+    @property
+    def max_attempts(self) -> int:
+        """The number of attempts that the retry policy allows."""
+        return self.context.max_attempts
 
     @property
     def headers(self) -> Mapping[str, str]:

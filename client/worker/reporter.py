@@ -27,7 +27,7 @@ from timeball.client.durable.errors import CheckpointError
 from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, TimeballError
 from timeball.client.handlers.context import NonRetryable, masker_of
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed, is_last_attempt
-from timeball.client.handlers.run_hooks import OBSERVED
+from timeball.client.handlers.run_hooks import OBSERVED, STORED
 from timeball.client.messages import (
     MAX_BATCH,
     SMALL_VALUE_BYTES,
@@ -321,7 +321,7 @@ class Reporter:
             " and is not retried" if failure.non_retryable and has_attempts else "",
             f"{summary}\n{failure.backtrace.rstrip()}" if remote and failure.backtrace else summary,
             exc_info=None if remote or error.__traceback__ is None else error,
-            extra=OBSERVED,
+            extra=STORED,
         )
         self.notifier.notify(lease, error)
         report = Failure(

@@ -21,7 +21,7 @@ from timeball.client.api.client import Client
 from timeball.client.compatibility.older_servers import ReportFallback
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
-from timeball.client.handlers.run_hooks import OBSERVED, deadline_error
+from timeball.client.handlers.run_hooks import OBSERVED, STORED, deadline_error
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
 from timeball.client.transport.failover import Backoff
@@ -148,7 +148,7 @@ class StoppingHandlers:
     def _log_timeout(self, lease: Lease) -> None:
         if isinstance(error := lease.context.error, AttemptTimedOut):
             text = f"AttemptTimedOut: {error.why}\n{error.stack}".rstrip()
-            log.error("%s failed: %s", self._shared.describe(lease), text, extra=OBSERVED)
+            log.error("%s failed: %s", self._shared.describe(lease), text, extra=STORED)
 
     def _needs_notice(self, entry: _Interrupted) -> bool:
         timed_out = isinstance(entry.lease.context.error, AttemptTimedOut)

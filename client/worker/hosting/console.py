@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from timeball.client.handlers.log_capture import DefaultHandler, application_handlers, has_filters
+from timeball.client.handlers.run_hooks import STORED
 from timeball.client.messages.validation import suggestion
 from timeball.client.runtime.logs import (
     LogFormat,
@@ -82,7 +83,9 @@ def log_banner(
 
 
 def _without_traceback(record: logging.LogRecord) -> bool:
-    """Replace a traceback with the line that raised. The attempt stores the whole traceback."""
+    """Replace a traceback with the line that raised, if the attempt stores the whole traceback."""
+    if not STORED.keys() <= vars(record).keys():
+        return True
     message, _, remote = record.getMessage().partition(_TRACEBACK)
     if record.exc_info and record.exc_info[1] is not None:
         where = location_of_error(record.exc_info[1])

@@ -401,3 +401,16 @@ async def test_a_killed_process_with_a_checkpoint_leaves_on_failure_to_its_clean
         while await job.state() != "cancelled":  # noqa: ASYNC110
             await asyncio.sleep(0.5)
     assert file.read_text().count("on_failure") == 1
+
+
+def test_hook_reads_the_id_and_the_attempts_as_a_task_does():
+    seen = []
+
+    def note(run):
+        seen.append((run.execution_id, run.attempt, run.max_attempts))
+
+    one = make(lambda: note(current_execution()) or 1 / 0, is_async=False)
+    one.after_run(note)
+    with ImmediateCluster(retry=True, raise_errors=False):
+        job = one.enqueue()
+    assert seen == [(job.id, 1, 2)] * 2 + [(job.id, 2, 2)] * 2
