@@ -112,7 +112,13 @@ CONSTRUCTOR_KEYWORDS = {
 CONSTRUCTOR_KEYWORDS["Interval"] = CONSTRUCTOR_KEYWORDS["Every"]
 
 DELAY_KEYWORDS = _by_name(
-    {"countdown defer delay after seconds eta": "pass timedelta(seconds=...) as the first argument"}
+    {
+        "countdown defer delay after seconds eta": (
+            "pass timedelta(seconds=...) as the first argument"
+        ),
+        "exc": "write raise ... from error",
+        "max_retries": "give the task retry=Retry(max_attempts=...)",
+    }
 )
 
 HANDLE_KEYWORDS = _by_name(
@@ -150,6 +156,9 @@ TASK_ATTRIBUTES = _by_name(
         "map starmap chunks": "use enqueue_many(...), or a Workflow of steps",
         "apply call_local": "call the task like a function, or enqueue it in an ImmediateCluster",
         "retry": "raise RetryLater(timedelta(...)) in the task, or let the error propagate",
+        "max_retries MaxRetriesExceededError": (
+            "with run = current_execution(), the last attempt has run.attempt == run.max_attempts"
+        ),
         "request": "use current_execution()",
         "update_state": "use current_execution().progress(...)",
         "AsyncResult": "use job(id)",
