@@ -28,7 +28,7 @@ _REAL = "timeball_real_cluster"
 _FIXTURES = frozenset(
     {"timeball_cluster", "timeball_immediate", "timeball_recording", "timeball_sync_cluster"}
 )
-_ONLY_INLINE = ("retry", "raise_errors")
+_ONLY_INLINE = ("retry", "skip_delays", "raise_errors")
 _ONLY_VIRTUAL = ("patience", "patience_s")
 _LOOP_SCOPES = ("function", "class", "module", "package", "session")
 

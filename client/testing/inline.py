@@ -61,6 +61,8 @@ class RecordingCluster:
         tasks: An `App`, or a list of tasks and apps. Needed only for a job that was created by
             name, if no imported module or more than one has a task of that name.
         retry: Run the retries of a failed job at once, and count only its last error.
+        skip_delays: Make each new job due at once, whatever its `delay`, `run_at` or debounce. The
+            clock does not move, and `enqueued` still shows when the job was meant to run.
         raise_errors: Raise a task's exception from the call that ran it. If False, see `errors`.
         start: The initial time. Default: the real time, or the time that the test sets with
             freezegun or time-machine.
@@ -80,6 +82,7 @@ class RecordingCluster:
         tasks: Tasks = (),
         *,
         retry: bool = False,
+        skip_delays: bool = False,
         raise_errors: bool = True,
         start: Instant | None = None,
         queues: Sequence[str] | None = None,
@@ -91,6 +94,7 @@ class RecordingCluster:
         self._catalog = Catalog(tasks)
         self._rules = Rules(self._IMMEDIATE, retry, raise_errors, check_replays)
         self._start, self._queues, self._seed = start, queues, seed
+        self._skip_delays = skip_delays
         self._lifespan = Lifespan(on_startup, on_shutdown)
         self._stack = ExitStack()
         self._started: tuple[InlineNode, InlineWorker] | None = None
@@ -103,7 +107,7 @@ class RecordingCluster:
         self._opener = sys._getframe(1).f_globals
         cluster = OrderedCluster(start=self._start, queues=self._queues, seed=self._seed)
         with ExitStack() as stack:
-            node = InlineNode(cluster, self._catalog, self._start is None)
+            node = InlineNode(cluster, self._catalog, self._start is None, self._skip_delays)
             stack.callback(node.stop)
             worker = InlineWorker(node, self._catalog, self._rules, self._lifespan)
             redirect = _Redirect(
@@ -313,7 +317,7 @@ class ImmediateCluster(RecordingCluster):
     It has the arguments and methods of `RecordingCluster`. A task runs in the caller's thread, so
     it sees the test's mocks and database transaction, and its exception is raised from the enqueue.
     Jobs that a task enqueues run when it has returned. Delayed jobs wait for `advance`,
-    `run_until_idle` or their `result`.
+    `run_until_idle` or their `result`, unless `skip_delays` is set.
     """
 
     _IMMEDIATE = True

@@ -79,9 +79,12 @@ class InlineNode:
         cluster: The cluster to start.
         catalog: The tasks that can run.
         follows_real_time: Move the clock up to a job's timestamp if that has really passed.
+        skips_delays: Make each new one-time job due at once.
     """
 
-    def __init__(self, cluster: VirtualCluster, catalog: Catalog, follows_real_time: bool) -> None:
+    def __init__(
+        self, cluster: VirtualCluster, catalog: Catalog, follows_real_time: bool, skips_delays: bool
+    ) -> None:
         self.cluster = cluster
         self.recorded: dict[JobKey, InlineJob] = {}
         """In the order of creation. A run of a schedule counts from when it is due."""
@@ -89,6 +92,7 @@ class InlineNode:
         """By the token of a claimed delivery, the others of its batch."""
         self._catalog = catalog
         self._follows_real_time = follows_real_time
+        self._skips_delays = skips_delays
         self._loop = SteppedLoop()
         self._lock = threading.Lock()
         self._changed: dict[Execution, None] = {}
@@ -272,11 +276,20 @@ class InlineNode:
                 if self._follows_real_time and job.delay_ms == AT_INSTANT and due_ms <= wall_ms():
                     await self.cluster.advance_to(max(due_ms, self.cluster.now_ms))
                 await self._add((job.id, 0), due_ms)
+                if self._skips_delays:
+                    await self._skip_delay(execution)
         now_ms = self.cluster.now_ms if self._planned else 0
         for run in [each for each in self._planned if each.due_ms <= now_ms or each.token]:
             del self._planned[run]
             if run.token or run.state is ExecutionState.SCHEDULED:  # not skipped or withdrawn
                 await self._add((run.job.id, run.nominal_ms), min(run.due_ms, now_ms))
+
+    async def _skip_delay(self, execution: Execution) -> None:
+        if self.cluster.now_ms < execution.due_ms and not execution.is_paused:
+            await self._client.run_now(str(execution.job.id))
+            # The record keeps the time that the caller has asked for.
+            for moved in [x for x in self._changed if x.job.id == execution.job.id]:
+                del self._changed[moved]
 
     async def _add(self, key: JobKey, due_ms: int) -> None:
         with contextlib.suppress(NotFound):
