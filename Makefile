@@ -211,6 +211,7 @@ format: $(TOOLS) $(NODE_TOOLS)
 	$(NODE_BIN)/biome check --write
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+	PYTHONPATH=docs $(BIN)/python -m sitegen.reference_tables
 
 simulate: $(TOOLS) $(FAST_CORE)
 	$(SCRIPT) tests/simulation/simulate.py --seeds $(SEEDS) --first $(FIRST)

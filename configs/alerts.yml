@@ -1,4 +1,4 @@
-# Prometheus alerting rules, loaded by prometheus.yml and listed in docs/reference/metrics.md.
+# Prometheus alerting rules, loaded by prometheus.yml. `make format` lists them in docs/reference/metrics.md.
 # They expect one scrape job per cluster, with a name that starts with "timeball".
 groups:
   - name: timeball-cluster
@@ -51,7 +51,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Node {{ $labels.instance }} has too little disk space to be the leader."
+          summary: "Node {{ $labels.instance }} has less free disk space than process.min_free_mib, and cannot be the leader."
           description: "Free or add space now. If this affects all nodes, the cluster accepts no writes."
       - alert: TimeballMemoryBudgetLow
         expr: max by (job) (timeball_state_budget_used_ratio) >= 0.6
@@ -66,7 +66,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Node {{ $labels.instance }} failed to write a snapshot."
+          summary: "Node {{ $labels.instance }} failed to write a snapshot in the last 15 minutes."
           description: "The journal grows until a snapshot succeeds. The node's log gives the cause."
       - alert: TimeballArchiveDegraded
         expr: timeball_archive_degraded + timeball_archive_gaps > 0
@@ -81,9 +81,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The archive of node {{ $labels.instance }} deleted dead letters early."
+          summary: "The archive of node {{ $labels.instance }} deleted dead letters for space in the last 15 minutes."
           description: "Replay or purge dead letters, and raise archive.max_bytes or free disk space."
-      # For daily backups. A cluster that has never had one reports 0, and raises no alert.
       - alert: TimeballBackupOld
         expr: time() - max by (job) (timeball_last_backup_timestamp_seconds > 0) > 26 * 3600
         for: 10m
@@ -91,7 +90,7 @@ groups:
           severity: warning
         annotations:
           summary: "The last backup of {{ $labels.job }} is more than 26 hours old."
-          description: "Read the log of the timer or CronJob that runs timeball cluster backup."
+          description: "Read the log of the timer or CronJob that runs timeball cluster backup. This alert expects daily backups, and is silent until the first one."
   - name: timeball-tls
     rules:
       - alert: TimeballCertificateExpiring
@@ -117,14 +116,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} measures a wall clock that is {{ $value }} s from the cluster's time."
+          summary: "{{ $labels.instance }} measures a wall clock that is more than 0.5 s from the cluster's time: {{ $value }} s."
           description: "The clock is ignored, but a second wrong one can move log time. timeball cluster names the node; check time synchronisation there."
       - alert: TimeballClockStepped
         expr: increase(timeball_clock_step_seconds_count[10m]) > 0
         labels:
           severity: warning
         annotations:
-          summary: "The wall clock of {{ $labels.instance }} has stepped by half a second or more."
+          summary: "The wall clock of {{ $labels.instance }} has stepped by 0.5 s or more in the last 10 minutes."
           description: "The cluster follows a step only if a majority of its clocks make it. The node's log gives the size."
       - alert: TimeballDerivedViewFailed
         expr: increase(timeball_derived_view_failures_total[10m]) > 0
@@ -139,7 +138,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Log time is ahead of the clocks, as {{ $labels.instance }} sees them."
+          summary: "Log time is more than 2 s ahead of the clocks, as {{ $labels.instance }} sees them."
           description: "Recurring and delayed jobs do not come due. Check that the clocks are right, then run timeball cluster repair-time."
   - name: timeball-queues
     rules:
@@ -172,7 +171,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Jobs in queue {{ $labels.queue }} were cancelled at their deadline."
+          summary: "Jobs in queue {{ $labels.queue }} were cancelled at their deadline in the last 15 minutes."
           description: "List them with timeball execution search --state cancelled, and raise the deadline or add workers."
       - alert: TimeballQueuePaused
         expr: max by (job, queue) (timeball_paused_queue) > 0

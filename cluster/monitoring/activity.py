@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import islice
 
-from timeball.cluster.monitoring.families import BatchHistogram
+from timeball.cluster.monitoring.families import LEADER, BatchHistogram
 from timeball.cluster.monitoring.queue_metrics import LABELLED_QUEUES, OTHER_QUEUES
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import OVERDUE, EventKind, TaskTransitions, Transitions
@@ -46,18 +46,34 @@ _EXECUTIONS = "executions_total"
 _DURATION = "attempt_duration_seconds"
 _LAG = "fire_lag_seconds"
 _FAMILIES = {
-    _ATTEMPTS: ("counter", "Attempts that ended, by outcome"),
-    _EXECUTIONS: ("counter", "Executions that reached a final state, by outcome"),
-    _DURATION: ("histogram", "Duration of attempts that succeeded or failed, in seconds"),
-    _LAG: ("histogram", "Time from an execution's due time until its delivery, in seconds"),
+    _ATTEMPTS: (
+        "counter",
+        "Attempts that ended, by outcome: succeeded, failed, expired (lease or timeout) or "
+        "released (which includes suspensions)",
+    ),
+    _EXECUTIONS: (
+        "counter",
+        "Finished executions, by outcome: succeeded, dead, deadline_exceeded, cancelled or "
+        "skipped. Both dead and deadline_exceeded are failures",
+    ),
+    _DURATION: (
+        "histogram",
+        "Duration of attempts that succeeded or failed: from the start that the worker reported, "
+        "or else the claim, until the report entered the log",
+    ),
+    _LAG: (
+        "histogram",
+        "Time from an execution's due time until the claim response with its lease. It includes "
+        "waiting for a free worker",
+    ),
 }
 
 LABELLED_TASKS = 200
 _TASK_PREFIX = "timeball_task"
 _TASK_FAMILIES = {
     _ATTEMPTS: ("counter", "Attempts that ended, by task and outcome"),
-    _EXECUTIONS: ("counter", "Executions that reached a final state, by task and outcome"),
-    _DURATION: ("histogram", "Duration of attempts that succeeded or failed, by task, in seconds"),
+    _EXECUTIONS: ("counter", "Finished executions, by task and outcome"),
+    _DURATION: ("histogram", "Duration of attempts that succeeded or failed, by task"),
 }
 
 
@@ -185,7 +201,7 @@ async def _render(
     """The client library would block the event loop for tens of milliseconds on these samples."""
     lines: list[str] = []
     for family, (kind, text) in families.items():
-        lines.append(f"# HELP {prefix}_{family} {text} (counted by the leader; sum over nodes)\n")
+        lines.append(f"# HELP {prefix}_{family} {text}{LEADER}\n")
         lines.append(f"# TYPE {prefix}_{family} {kind}\n")
         lines += [line for each in series for line in each.lines(family)]
         await asyncio.sleep(0)

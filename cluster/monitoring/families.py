@@ -1,4 +1,7 @@
-"""Metric families: gauges and counters from values, and a cheap histogram for the hot path."""
+"""Metric families: gauges and counters from values, and a cheap histogram for the hot path.
+
+`make format` writes the help texts into docs/reference/metrics.md.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,10 @@ Samples = float | Mapping[Any, float]
 """One value, or values by their label. With several labels, each key is a tuple."""
 Labels = str | tuple[str, ...]
 
+# The end of a help text says how to combine nodes. Without one, a metric describes its own node.
+REPLICATED = " (replicated; max over nodes)"
+LEADER = " (measured by the leader; sum over nodes)"
+
 
 def gauge(name: str, text: str, samples: Samples, labels: Labels = ()) -> Metric:
     """Return the gauge `timeball_{name}`."""
@@ -30,6 +37,13 @@ def gauge(name: str, text: str, samples: Samples, labels: Labels = ()) -> Metric
 def counter(name: str, text: str, samples: Samples, labels: Labels = ()) -> Metric:
     """Return the counter `timeball_{name}_total`."""
     return _family(CounterMetricFamily, name, text, samples, labels)
+
+
+def replicated(families: Iterable[Metric]) -> Iterator[Metric]:
+    """Mark families as equal on all nodes."""
+    for family in families:
+        family.documentation += REPLICATED
+        yield family
 
 
 def _family(kind: Any, name: str, text: str, samples: Samples, labels: Labels) -> Metric:

@@ -9,7 +9,7 @@ from typing import Final
 from prometheus_client.core import Metric
 
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.monitoring.families import gauge
+from timeball.cluster.monitoring.families import LEADER, REPLICATED, gauge
 from timeball.cluster.state.machine import StateMachine
 
 LABELLED_LIMITS: Final = 100
@@ -31,8 +31,13 @@ def limit_families(
         stopped[label] += known.override.paused or known.held_until_ms > now_ms
     for name in waiting.keys() - limits.definitions.keys():
         blocked[UNDECLARED] += waiting[name]
-    yield gauge("limit_leased_executions", "Leased executions that use the limit", leased, "limit")
-    yield gauge("limit_stopped", "1 while the whole limit is paused or held", stopped, "limit")
+    text = f"Leased executions that use the limit{REPLICATED}"
+    yield gauge("limit_leased_executions", text, leased, "limit")
+    text = f"1 while the whole limit is paused or held{REPLICATED}"
+    yield gauge("limit_stopped", text, stopped, "limit")
     if dispatcher is not None:
-        text = "Due executions that wait for the limit (leader only)"
+        text = (
+            "Due executions that wait for the limit. "
+            f"Limits that do not exist are under {UNDECLARED}{LEADER}"
+        )
         yield gauge("limit_waiting_executions", text, blocked, "limit")

@@ -21,7 +21,13 @@ from prometheus_client.registry import Collector
 from timeball.cluster.derived.failures import HEALTH, METRICS, DerivedViews
 from timeball.cluster.dispatch.interfaces import Instruments, LeaseEvent
 from timeball.cluster.monitoring.activity import QueueActivity, TaskActivity
-from timeball.cluster.monitoring.families import BatchHistogram, Families, counter
+from timeball.cluster.monitoring.families import (
+    LEADER,
+    REPLICATED,
+    BatchHistogram,
+    Families,
+    counter,
+)
 from timeball.cluster.monitoring.limit_metrics import limit_families
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.monitoring.schedule_metrics import ScheduleMetrics
@@ -57,7 +63,8 @@ _TOTALS = {
         "Create requests rejected because their idempotency key was in use (on_duplicate=reject)"
     ),
     "keys_forgotten": (
-        "Idempotency keys evicted before their window ended because the key limit was reached"
+        "Idempotency keys evicted before their window ended because the key limit was reached. A "
+        "repeat can then create a second job, so raise idempotency_keys or use shorter windows"
     ),
     "claimed": "Leases granted",
     "succeeded": "Executions that succeeded",
@@ -188,25 +195,28 @@ class DispatchInstruments(Instruments):
         self.tasks = TaskActivity()
         self.fire_lag = BatchHistogram(
             "timeball_fire_lag_seconds",
-            "Time from an execution's due time until the claim response with its lease, in seconds",
+            f"The fire lag of all queues together, with finer buckets{LEADER}",
             LAG_BUCKETS_S,
         )
         self._wheel_lag = BatchHistogram(
             "timeball_wheel_lag_seconds",
-            "Time from an execution's due time until it is ready, or its lease-ahead response is "
-            "sent, in seconds",
+            "Time from an execution's due time until it is ready, or until the response with a "
+            f"lease that was granted ahead is sent{LEADER}",
             LAG_BUCKETS_S,
         )
         registry.register(self.fire_lag)
         registry.register(self._wheel_lag)
         counted = partial(Counter, namespace="timeball", registry=registry)
-        self._leases = {what: counted(*described) for what, described in _LEASE_COUNTERS.items()}
+        self._leases = {
+            what: counted(name, text + LEADER) for what, (name, text) in _LEASE_COUNTERS.items()
+        }
         self._parked = counted(
-            "timetables_parked", "Times a recurring job was parked after a scheduling error"
+            "timetables_parked",
+            f"Times a recurring job was parked after a scheduling error{LEADER}",
         )
         self._failed = counted(
             "dispatch_proposals_failed",
-            "Items in the leader's internal operations that failed to commit and are retried",
+            f"Items in internal operations that failed to commit and are retried, by kind{LEADER}",
             labelnames=("kind",),
         )
 
@@ -248,7 +258,7 @@ def _view_failures(views: DerivedViews) -> Iterator[Metric]:
     """Is not in the registry, so that it can report a failure of the registry."""
     yield counter(
         "derived_view_failures",
-        "Times that a bug made this node drop and rebuild something derived from its state",
+        "Times that a bug made this node drop and rebuild a view derived from its state, by view",
         {view: failures.count for view, failures in views.failures.items()},
         "view",
     )
@@ -284,4 +294,4 @@ class _TotalsCollector(Collector):
         if self._caught_up:
             totals = asdict(self._state.counters)
             for name, text in _TOTALS.items():
-                yield counter(name, text, totals[name])
+                yield counter(name, text + REPLICATED, totals[name])

@@ -11,7 +11,7 @@ from timeball.cluster.archive.service import ArchiveService
 from timeball.cluster.derived.event_log import EventLog
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.monitoring import build_info
-from timeball.cluster.monitoring.families import counter, gauge
+from timeball.cluster.monitoring.families import counter, gauge, replicated
 from timeball.cluster.monitoring.monitors import LoopLagMonitor
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
@@ -136,7 +136,7 @@ def time_metrics(
     )
     yield gauge(
         "peer_clock_skew_seconds",
-        "A peer's wall clock minus this node's time, in seconds",
+        "A peer's wall clock minus this node's time, by peer",
         {name: skew_ms / 1000 for name, skew_ms in skews_ms.items() if skew_ms is not None},
         "peer",
     )
@@ -151,7 +151,7 @@ def build_metrics(exposed: bool) -> Iterator[Metric]:
     """What this process runs, and whether it is `exposed` without API keys."""
     yield gauge(
         "zone_data_info",
-        "Always 1. The label is the version of this node's time zone data.",
+        "Always 1. The label version names this node's time zone data.",
         {data_version(): 1},
         "version",
     )
@@ -169,7 +169,12 @@ def build_metrics(exposed: bool) -> Iterator[Metric]:
 
 
 def state_metrics(state: StateMachine) -> Iterator[Metric]:
-    """The replicated state and its memory budget. Every node reports the same."""
+    """The replicated state. Every node reports the same."""
+    yield from replicated(_job_metrics(state))
+    yield from replicated(_workflow_metrics(state))
+
+
+def _job_metrics(state: StateMachine) -> Iterator[Metric]:
     memory = state.memory
     yield gauge("feature_level", "The cluster's active feature level", state.level)
     yield gauge(
@@ -184,7 +189,10 @@ def state_metrics(state: StateMachine) -> Iterator[Metric]:
     )
     held = {"window_ends": state.keys.windowed, "job_ends": state.keys.held}
     yield gauge(
-        "idempotency_keys", "Idempotency keys in memory, by when they are released", held, "until"
+        "idempotency_keys",
+        "Idempotency keys in memory. The label until says when they are released",
+        held,
+        "until",
     )
     yield gauge("paused_timetables", "Recurring jobs that are paused", state.paused_timetables)
     yield gauge(
@@ -208,8 +216,7 @@ def state_metrics(state: StateMachine) -> Iterator[Metric]:
     )
 
 
-def workflow_metrics(state: StateMachine) -> Iterator[Metric]:
-    """The workflows. Every node reports the same."""
+def _workflow_metrics(state: StateMachine) -> Iterator[Metric]:
     workflows = state.workflows
     totals = {one.name.lower(): workflows.totals[one] for one in WorkflowState}
     yield counter("workflows_created", "Workflows created", totals.pop("running"))
@@ -251,13 +258,16 @@ def http_metrics(server: HttpServer, sent: Mapping[tuple[str, str, int], int]) -
     )
     pools = {"requests": server.requests, "responses": server.responses}.items()
     held = {name: pool.held for name, pool in pools}
-    yield gauge("http_buffer_bytes", "Bytes held or reserved for clients", held, "pool")
+    yield gauge("http_buffer_bytes", "Bytes held or reserved for clients, by pool", held, "pool")
     limits = {name: pool.limit for name, pool in pools}
-    yield gauge("http_buffer_limit_bytes", "Limit on the bytes held", limits, "pool")
+    yield gauge(
+        "http_buffer_limit_bytes", "Limit on the bytes held for clients, by pool", limits, "pool"
+    )
     actions = ("delayed", "refused", "dropped")
     yield counter(
         "http_buffer_shortages",
-        "Requests and responses that were delayed, refused or dropped for lack of memory",
+        "Requests and responses that were delayed, refused or dropped for lack of memory, "
+        "by pool and action",
         {(name, action): getattr(pool, action) for name, pool in pools for action in actions},
         ("pool", "action"),
     )
@@ -267,7 +277,7 @@ def tls_metrics(tls: NodeTls) -> Iterator[Metric]:
     """The certificates in use, which may differ from the files on disk."""
     yield gauge(
         "tls_certificate_expiry_timestamp_seconds",
-        "When the node's certificate, or the CA that issued it, expires (Unix time).",
+        "Expiry of the node's certificate and of its CA (Unix time), by certificate.",
         tls.expiry_s,
         "certificate",
     )
@@ -284,7 +294,7 @@ def archive_metrics(archive: ArchiveService) -> Iterator[Metric]:
     degraded = status.state == "degraded"
     gaps = len(storage.summary.gaps) + (storage.summary.evicted is not None)
     yield gauge("archive_degraded", "1 while the archive is slow, full or failing.", degraded)
-    yield gauge("archive_gaps", "Gaps that are yet to be filled from a peer.", gaps)
+    yield gauge("archive_gaps", "Gaps in the archive that are yet to be filled from a peer.", gaps)
     yield gauge("archive_bytes", "Size of the archive's file.", status.bytes)
     yield gauge("archive_executions", "Executions in the archive.", status.executions)
     yield gauge("archive_buffered_bytes", "Records that wait in memory to be archived.", feed.bytes)
@@ -295,12 +305,12 @@ def archive_metrics(archive: ArchiveService) -> Iterator[Metric]:
     )
     yield counter(
         "archive_failures",
-        "Failed writes, damaged data, and overflows of the buffer.",
+        "The archive's failed writes, damaged data, and overflows of its buffer.",
         storage.failures + feed.overflows,
     )
     yield counter(
         "archive_dead_letters_dropped",
-        "Dead letters that the archive deleted for their age, its size or disk space.",
+        "Dead letters that the archive deleted for their age, its size or disk space, by cause.",
         storage.dropped,
         "cause",
     )

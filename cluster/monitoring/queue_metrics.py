@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 
 from timeball.cluster.dispatch.claims.queue_limits import HELD_BACK_BY
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.monitoring.families import gauge
+from timeball.cluster.monitoring.families import LEADER, REPLICATED, gauge
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema.settings import PAUSED, QUEUE_STATES
@@ -28,17 +28,25 @@ _SLICE: Final = 250
 
 _REPLICATED: Final = {
     "scheduled_executions": "Executions waiting for their due time or a worker",
-    "suspended_executions": "Scheduled executions that wait for a sleep, a message or a child",
+    "suspended_executions": (
+        "Scheduled executions that wait for a sleep, a message or a child. Subtract them from the "
+        "scheduled ones to get a backlog. One whose sleep is over also counts as ready"
+    ),
     "leased_executions": "Executions currently leased to workers",
     "dead_executions": "Dead letters",
     "queue_bytes": "Size of the queue's unfinished jobs, schedules and running workflow steps",
     "paused_queue": "1 while the queue is paused",
 }
 _LEADER_ONLY: Final = {
-    "ready_executions": "Due executions waiting for a worker (leader only)",
-    "unserved_executions": "Due executions that no current worker has the code for (leader only)",
-    "usable_slots": "Slots that the running jobs and those that could start need (leader only)",
-    "waiting_claims": "Long-polling claims waiting for work (leader only)",
+    "ready_executions": "Due executions waiting for a worker",
+    "unserved_executions": (
+        "Due executions of tasks that no current worker has, in their version and with their "
+        "arguments"
+    ),
+    "usable_slots": (
+        "Slots needed by the running jobs and by those that could start. Scale workers on this"
+    ),
+    "waiting_claims": "Long-polling claims waiting for work",
 }
 
 
@@ -50,7 +58,9 @@ class QueueMetrics(Collector):
         self._state = state
         self._dispatcher = dispatcher
         self._now_ms = now_ms
-        self._texts = _REPLICATED if dispatcher is None else _REPLICATED | _LEADER_ONLY
+        self._texts = {metric: text + REPLICATED for metric, text in _REPLICATED.items()}
+        if dispatcher is not None:
+            self._texts |= {metric: text + LEADER for metric, text in _LEADER_ONLY.items()}
         self._depths: dict[str, Counter[str]] = {metric: Counter() for metric in self._texts}
         self._oldest_ms: dict[str, int] = {}
         self._states = dict.fromkeys(QUEUE_STATES, 0)
@@ -108,14 +118,13 @@ class QueueMetrics(Collector):
                 yield gauge(metric, self._texts[metric], depths, "queue")
         yield gauge(
             "oldest_due_age_seconds",
-            "Age of the oldest due execution that is waiting for a worker, in seconds (leader "
-            "only)",
+            f"How long the oldest due execution has waited for a worker{LEADER}",
             {label: max(self._now_ms - due, 0) / 1000 for label, due in self._oldest_ms.items()},
             "queue",
         )
         yield gauge(
             "configured_queues",
-            "Queues that have custom settings, by state",
+            f"Queues that have custom settings, by state{REPLICATED}",
             self._states,
             "state",
         )
@@ -123,13 +132,14 @@ class QueueMetrics(Collector):
             stores = sorted(self._dispatcher.failing_stores().items())[:LABELLED_STORES]
             yield gauge(
                 "store_failing_workers",
-                "Workers that cannot use their object store, by store (leader only)",
+                "Workers that cannot use their object store, by store, "
+                f"for up to {LABELLED_STORES} stores{LEADER}",
                 {store: len({entry.worker for entry in entries}) for store, entries in stores},
                 "store",
             )
             yield gauge(
                 "held_back_queues",
-                "Queues whose due executions are held back by a setting, by reason (leader only)",
+                f"Queues whose due executions are held back by a setting, by reason{LEADER}",
                 self._held_back,
                 "reason",
             )

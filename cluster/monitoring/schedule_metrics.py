@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 from timeball.client.messages import HealthStatus, owner_of
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.health.schedule_health import UNHEALTHY, Health, ScheduleJudge
-from timeball.cluster.monitoring.families import gauge
+from timeball.cluster.monitoring.families import LEADER, gauge
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
@@ -79,17 +79,24 @@ class ScheduleMetrics(Collector):
         if not self._leading:
             return
         counts = {status: self._shown.counts[status] for status in get_args(HealthStatus)}
-        yield gauge("schedules", "Recurring jobs by health (leader only)", counts, "health")
+        yield gauge(
+            "schedules",
+            f"Recurring jobs, by health. A scrape checks up to {JUDGED_PER_SCRAPE:,}; with more, "
+            f"it gives the last full pass{LEADER}",
+            counts,
+            "health",
+        )
         first = f"each of the first {LABELLED_SCHEDULES}"
         yield gauge(
             "unhealthy_schedule",
-            f"1 for {first} late, failing or blocked schedules (leader only)",
+            f"1 for {first} late, failing or blocked schedules, by schedule and health{LEADER}",
             dict.fromkeys(self._shown.unhealthy.items(), 1),
             ("schedule", "health"),
         )
         yield gauge(
             "schedule_last_success_timestamp_seconds",
-            f"When {first} named schedules last succeeded, or 0 (leader only)",
+            f"When {first} named schedules last succeeded (Unix time), or 0, by schedule. "
+            f"Those of put_schedule are left out{LEADER}",
             {name: time_ms / 1_000 for name, time_ms in self._shown.succeeded_ms.items()},
             "schedule",
         )

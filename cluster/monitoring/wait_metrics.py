@@ -8,7 +8,7 @@ from collections import defaultdict
 from prometheus_client.core import Metric
 
 from timeball.cluster.health.wait_causes import STUCK_CAUSES
-from timeball.cluster.monitoring.families import gauge
+from timeball.cluster.monitoring.families import LEADER, gauge
 from timeball.cluster.monitoring.queue_metrics import LABELLED_QUEUES, OTHER_QUEUES
 from timeball.cluster.services.node import Services
 
@@ -37,20 +37,20 @@ async def wait_families(services: Services) -> list[Metric]:
     return [
         gauge(
             "stuck_age_seconds",
-            "Longest wait of the jobs that are stuck, by cause, in seconds (leader only)",
+            "Longest wait of the jobs that are stuck, by cause. "
+            f"A queue without any has no sample{LEADER}",
             stuck,
             ("queue", "cause"),
         ),
         gauge(
             "stuck_cause_info",
-            "1 for each way to be stuck, with its severity and remedy (leader only)",
+            f"1 for each cause of stuck jobs, with its severity and remedy as labels{LEADER}",
             {(cause.label, cause.severity, cause.remedy): 1 for cause in STUCK_CAUSES},
             ("cause", "severity", "remedy"),
         ),
         gauge(
             "backlog_age_seconds",
-            "Longest wait of the jobs that are neither stuck nor held back on purpose, in seconds "
-            "(leader only)",
+            f"Longest wait of the due jobs that are neither stuck nor held back on purpose{LEADER}",
             backlog,
             "queue",
         ),

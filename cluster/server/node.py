@@ -195,7 +195,6 @@ class Node:
         add(node_metrics.time_metrics, group.services, self.guarded_clock, self.stalls)
         add(node_metrics.build_metrics, self._exposure is not None)
         add(node_metrics.state_metrics, group.state)
-        add(node_metrics.workflow_metrics, group.state)
         add(node_metrics.event_metrics, group.event_log)
         add(node_metrics.http_metrics, self.http, self.application.response_counts)
         if self.tls is not None:

@@ -75,7 +75,8 @@ def _source_of(module: str) -> Path:
 
 
 @functools.cache
-def _in_module(module: str) -> dict[str, Definition]:
+def in_module(module: str) -> dict[str, Definition]:
+    """Return what an imported module defines."""
     tree = ast.parse(_source_of(module).read_text("utf-8"))
     return {each.name: each for each in _definitions(tree.body, module)}
 
@@ -92,8 +93,8 @@ def find(module: str, name: str) -> Definition | None:
             if other.startswith("timeball.client.") and vars(loaded).get(name) is value
         ]
     for candidate in candidates:
-        if candidate.startswith("timeball.client") and name in _in_module(candidate):
-            return _in_module(candidate)[name]
+        if candidate.startswith("timeball.client") and name in in_module(candidate):
+            return in_module(candidate)[name]
     return None
 
 

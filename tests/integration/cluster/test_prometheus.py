@@ -27,7 +27,6 @@ ROOT = Path(__file__).resolve().parents[3]
 CONFIGS = ROOT / "configs"
 DASHBOARD = json.loads((CONFIGS / "grafana-dashboard.json").read_text())
 GUIDE = (ROOT / "docs" / "guides" / "monitoring.md").read_text()
-REFERENCE = (ROOT / "docs" / "reference" / "metrics.md").read_text()
 VARIABLES = {"$job": "timeball", "$queue": ".*", "$__rate_interval": "1m"}
 LIMIT_S = 60
 
@@ -165,7 +164,7 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
         await client.create(queue="reports")
         await client.pause_queue("reports")  # so that a job is held back
         failing, served = StoreProblem("/values", "down"), [ServedQueue(queue="stored")]
-        documents = (CONFIGS / "alerts.yml").read_text() + GUIDE + REFERENCE
+        documents = (CONFIGS / "alerts.yml").read_text() + GUIDE
         named = re.findall(r"\btimeball_\w+", documents)
         for name in sorted(set(named)):
             await client.describe_worker("failing", served, store_problem=failing)
