@@ -120,6 +120,8 @@ class Reference:
         )
         arguments = set()
         if has_public_constructor and (constructor := members.get("__init__")):
+            if not constructor.is_function:  # `__init__ = Base.__init__`
+                constructor = all_members(bases(cls)[0])["__init__"]
             parts += self._function(constructor, cls.name, cls.doc, cls)
             arguments = {x.arg for x in ast.walk(constructor.node.args) if isinstance(x, ast.arg)}
         else:
