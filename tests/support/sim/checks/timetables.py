@@ -25,6 +25,8 @@ from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 
 AHEAD_MS = 25
 """A lease may commit this long before the time at which its attempt counts as claimed."""
+_LONGER_THAN_A_RUN_MS = 3_600_000
+"""Of later times only the planned one is counted, which may be years ahead."""
 LEDGER_LINES = 100
 """How many history lines a job keeps for times without an execution."""
 ADVANCES = ("put", "create", "update")
@@ -133,10 +135,9 @@ def judge_named(seen: Timetables) -> Iterator[str]:
         views, schedules = seen.executions.get(job_id, []), seen.schedules(explained)
         if any(has_option(schedule, "after_end") for schedule in schedules):
             continue  # `checks.states` has its rules
-        if views:
-            nominals = [instant_ms(view.nominal_at) for view in views]
+        for time_ms in (instant_ms(view.nominal_at) for view in views):  # they may be years apart
             for schedule in schedules:
-                named.update(beats(schedule, min(nominals) - 1, max(nominals)))
+                named.update(beats(schedule, time_ms - 1, time_ms))
         if any(has_option(schedule, "immediately") for schedule in schedules):
             own = [instant_ms(view.nominal_at) for view in seen.of_origin(job_id, "timetable")]
             if own and min(own) <= explained.created_ms:
@@ -191,7 +192,9 @@ def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterato
     is_immediate = any(has_option(schedule, "immediately") for schedule in schedules)
     if len(schedules) > 1:
         # It is unknown which definition named a time, but no time may count twice.
-        named = {beat for one in schedules for beat in beats(one, asked_ms, planned_ms)}
+        until_ms = min(planned_ms, asked_ms + _LONGER_THAN_A_RUN_MS)
+        named = {beat for one in schedules for beat in beats(one, asked_ms, until_ms)}
+        named |= {beat for one in schedules for beat in beats(one, planned_ms - 1, planned_ms)}
         if total > len(named) + is_immediate:
             yield f"{job_id}: counts {total} times, of {len(named)} up to {planned_ms}: {timetable}"
         return
