@@ -1,6 +1,24 @@
 """Grows one node to three and five, and shrinks to three other ones, under a steady load.
 
 Nobody may notice: each node's history is compared with what clients and workers observed.
+
+Node `a` has TLS and API keys, and gets `b`, `c`, `d` and `e`. Then `f` replaces `a`, and `b` and
+`c` leave. The changes are 10 s apart, and at least one removes the leader. The leader takes a
+snapshot before each addition, so the later nodes cannot get the early jobs from its log. Memory
+keeps only the last 10 s of jobs, so their history must come from the archive.
+
+One process submits 50 batches of jobs and two workflows a second, without waiting for responses. A
+worker process runs them, and two periodic tasks. Both use the client's default timeouts and
+retries, and know the URLs of all six nodes from the start. The exit code is 1 if:
+
+- a call fails, the worker logs a warning, a node logs an error, or a removed node does not exit
+  with 5;
+- a job starts more than 2 s after its create was sent, or a step or periodic run that long after it
+  was due;
+- one of the rules `early`, `double_accepted`, `stale_accepted`, `tokens`, `undelivered` and
+  `replicas` is violated;
+- the history of `d`, `e` or `f` lacks a job, step, periodic run or accepted completion, has one
+  twice, or has a wrong result.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Orders arrive in waves, with one fault in the middle of each. The first order of a wave stays in its
 first checkpoint until the fault has happened, and a kill is aimed at the worker that holds it.
+
+Of the nine waves, four kill a worker and four the leader. One replaces the two workers by a release
+with one more checkpoint. Three of four sleeps suspend, and the others may stay in their worker.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Senders use send-or-start against tasks that end when idle, while workers and leaders are killed.
 
 Each job returns the messages that it has received, so the results show any that is lost or doubled.
+
+A task ends after 150 ms without a message. Every tenth message is sent twice, and a worker or the
+leader is killed once for each 500 messages.
 """
 
 from __future__ import annotations

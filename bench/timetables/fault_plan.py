@@ -3,6 +3,17 @@
 A fault is injected at each wall-clock multiple of the spacing, alternately 100 ms before it and
 exactly on it. Over several minutes both variants meet the full minute: at :59.9 the next occurrence
 is about to be due, and at :00.0 it is being granted while its schedule advances.
+
+The leader is:
+
+- killed, and restarted after 0.5 to 3 s;
+- paused for 20 s. That is longer than the spacing, so the next leader fails while this one is still
+  paused, and there is no majority until it resumes;
+- partitioned for 4 to 8 s, from its peers or also from clients.
+
+A fault is skipped if the cluster has not yet recovered from a healed one. A pause together with a
+partition silences the cluster for about 6 s, so nothing is coalesced unless the machine is very
+slow.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Every job fires on each full second or each full minute. That holds in any time zone, because all
 UTC offsets are whole minutes. Its nominal times are thus the multiples of its period, and no cron
 expression has to be parsed.
+
+A time between the create request and its response is expected only if it ran.
 """
 
 from __future__ import annotations

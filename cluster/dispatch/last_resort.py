@@ -10,6 +10,16 @@ They may be nearly done, so the holders that still wait for that do not delay th
 
 So are those whose follow-ups were refused. Each that is let through lengthens the interval until
 the queues of its follow-ups have room, or have shrunk to their earlier size.
+
+What being let through allows:
+
+- An execution may fill its table and store its result. It may also call one further child, or get
+  one message that it does not wait for yet.
+- One with refused follow-ups may exceed `max_bytes` and `max_pending` at its next run, by as much
+  as stays free in the cluster. Its group has the long intervals while the queues of the follow-ups
+  have other jobs.
+- A third holder of a task needs room in the cluster: half of the budget is free, or the budget is
+  not full and all debts take less than a sixth of it.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ A server has one pool for requests and one for responses. Both follow the same r
 - While some wait, a large buffer whose client has stalled is dropped. The more that
   wait, the shorter the stall that is tolerated, so that the wait grows slowly with their number.
 - Above the limit, buffers are dropped at once.
+
+The group of a buffer is its client's address, and a connection that has already read a large
+response goes first. A client has stalled while its transfer does not advance by 64 KiB.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ the leader starts no job with a new key. The rest is for holds and for the windo
 
 That bound need not be exact. Each entry forgets a bounded number of keys, so the leader proposes
 entries while new keys wait.
+
+When a limit's room is used up, a known key counts two starts at the time of the later one. That
+takes no memory, and never allows more than the rate.
 """
 
 # Compiled with mypyc.

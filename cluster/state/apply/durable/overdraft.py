@@ -53,6 +53,20 @@ The argument has three limits. If many jobs of one task must all start before an
 resort takes days: no rule can both bound memory and finish such work. One chain of calls whose debt
 would exceed all this room waits until the budget is raised. And follow-ups can multiply without
 end, so they wait while their queue's excess would be more than the cluster has left.
+
+In all, a queue stores at most its limit, plus:
+
+- two margins for its durable tasks, and one for its steps and follow-ups;
+- what its two holders store, or three if they are steps, and those that the leader lets through. A
+  holder's chain of children counts with it, and waits once it is over the quota by `_chain_bytes`:
+  9 MiB, and more if one of its tables exceeds 4 MiB;
+- the items and values of the functions that are writing to streams when the queue fills;
+- the results of its oldest workflow, up to 4 MiB over the quota;
+- under 1 KiB for the last error or a small result of each job;
+- 2 KiB for each job that holds its key, or that snoozes and can expire;
+- the dead letters that an operator retries.
+
+Up to a sixth of the budget, this excess takes no room from the new work of other queues.
 """
 
 from __future__ import annotations

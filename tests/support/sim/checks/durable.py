@@ -2,6 +2,13 @@
 
 Only the open lease may write, so tokens put the observations of one execution in order, however
 late a response arrives. `_History` goes through them in that order and knows what must be stored.
+
+What must hold:
+
+- A stored checkpoint never changes, goes missing or runs again. A stale token stores nothing.
+- Messages are received once and in order, and each call has one child.
+- No wait ends early, or outlasts its condition.
+- No lease begins in a pause or after a deadline.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The evidence is each entry's records, as the first node applies it. The rules of retention are those
 of docs/reference/archive.md and memory.md. A search is compared with a scan of these records.
+
+Every finished execution must be readable on every node, unless retention has removed it, or unless
+outages and lost disks have left it in no archive and the node says so. A record that only a new or
+wiped node has must reach the others by the end of the run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Checks changes of members: what nodes commit, which node leads, and that removed nodes stop."""
+"""Checks changes of members: what nodes commit, which node leads, and that removed nodes stop.
+
+What must hold:
+
+- All nodes commit the same changes, each of one member.
+- A node is added without a vote, and gets one. Only voters lead.
+"""
 
 from __future__ import annotations
 

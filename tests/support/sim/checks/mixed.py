@@ -2,6 +2,15 @@
 
 The evidence is what the tasks report, and each execution's record as the first node applies an
 entry. No check calls a rule of the server.
+
+What must hold:
+
+- Every job ends, and then no key, place or byte is held.
+- The jobs of a key never overlap, and none begins while another holds its key.
+- Each job gets its whole deadline, and fails only of its program or an outage.
+- A step keeps its `checkpoint_key` through replays.
+- A batch call has at most `size` jobs, with one key and the same keys of limits. Each job gets its
+  own result.
 """
 
 from __future__ import annotations

@@ -2,6 +2,13 @@
 
 The ledger has each cost with the log time of its lease or acquisition. The order within an entry
 is not known, so what an entry gives back counts first, and a key that it configures is not judged.
+
+What must hold:
+
+- No window, bucket or concurrency is exceeded, and nothing is granted in a pause or a hold.
+- Unused shares return, and each run of a step is paid for once.
+- A run keeps the limits that it started with.
+- A paused key delays no other key, and an API key gets only its own limits.
 """
 
 from __future__ import annotations

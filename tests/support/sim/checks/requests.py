@@ -1,6 +1,8 @@
 """Checks that a request reaches one job and has one reply, which every asker gets.
 
 A request's value is unique, and is also its id.
+
+An inbox that has been closed must be empty.
 """
 
 from __future__ import annotations

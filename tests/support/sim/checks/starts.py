@@ -2,6 +2,8 @@
 
 The manual asks for a margin for the way from the cluster to the work. So a start is left out if the
 network or a stopped process has delayed it. The time that a job waits in its worker is no excuse.
+
+The other starts must obey rates and holds within 150 ms.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Checks real durable tasks: what their functions saw, against what the cluster has committed."""
+"""Checks real durable tasks: what their functions saw, against what the cluster has committed.
+
+What must hold:
+
+- Each result is what its program must compute.
+- A queue stays within its quota, its margins, its overdraft and the allowance of its streams.
+- A plain queue ends its jobs meanwhile, and takes new ones afterwards.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,12 @@
 The evidence is what clients submitted, and the events of ordinary jobs in log order. A job's
 payload says which step or follow-up it is, and a completion's result is its token. The rules are
 those of the protocol reference. A workflow's view is only ever the subject of a check.
+
+What must hold:
+
+- No step starts before its ancestors have ended, or before its delay has passed.
+- Each step runs once per try, with its parents' results, or is skipped by its rule.
+- Only an accepted completion has follow-ups.
 """
 
 from __future__ import annotations

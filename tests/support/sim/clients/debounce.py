@@ -1,6 +1,9 @@
 """A client that submits debounced jobs and runs them, and checks what it receives.
 
 It submits ascending numbers, one at a time, so the last submit that a job covers has the highest.
+
+Each submit must be covered by a run that has the last payload and is not early. Runs of one key
+must not overlap.
 """
 
 from __future__ import annotations

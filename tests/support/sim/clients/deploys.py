@@ -5,6 +5,13 @@ children, half of which restart, and an operator drains, resumes and moves versi
 have ended, each version has a worker and one is active. Every job must then end without having
 failed for its arguments. The client also calls the task by its name, which must follow one
 version's declaration as a whole.
+
+What must hold:
+
+- A pinned run and its children stay on their version, unless they are moved.
+- No job keeps returning to code that has declined it. A decline frees a run that has restarted.
+- A draining version declares nothing, and begins only runs that other code has declined.
+- No older worker undoes the declared version, and a resume restores it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Tasks call a `Client`, and threads call a `SyncClient`. Some jobs are invalid, and some callers are
 interrupted. Whatever happens to the request that it shares, each caller must learn the truth.
+
+A create makes the job that it returns. It makes none if it is refused, and at most one if its
+outcome is unknown.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A client that keeps a notification rule of each kind, and receives their notifications."""
+"""A client that keeps a notification rule of each kind, and receives their notifications.
+
+A rule must report each death once.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A trickle of mixed programs lasts for the whole run. One wave of large programs, more than there are
 slots, fills the quota or the budget if the run has one. A plain queue is probed throughout.
+
+The values have up to 60 kB, and the overdraft is scaled down to twice the run's largest table.
 """
 
 from __future__ import annotations
