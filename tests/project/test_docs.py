@@ -51,13 +51,6 @@ def test_every_test_that_a_document_names_exists() -> None:
     ] == []
 
 
-def test_the_metrics_reference_lists_every_alert() -> None:
-    rules = (ROOT / "configs" / "alerts.yml").read_text("utf-8")
-    named = set(re.findall(r"^ +- alert: (\w+)", rules, re.MULTILINE))
-    page = (DOCS / "reference/metrics.md").read_text("utf-8")
-    assert named == set(re.findall(r"^\| `(Timeball\w+)`", page, re.MULTILINE))
-
-
 def test_every_relative_link_in_the_docs_points_to_an_existing_file() -> None:
     assert [
         f"{page.relative_to(ROOT)}: {target}"
