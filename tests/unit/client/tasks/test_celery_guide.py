@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from datetime import timedelta
 from types import ModuleType
 from uuid import uuid4
 
@@ -9,7 +10,14 @@ import pytest
 
 from support import samples
 from support.building import ROOT
-from timeball.client import Retry, TaskFailed, Worker, current_execution
+from timeball.client import (
+    Retry,
+    RetryLater,
+    TaskFailed,
+    Worker,
+    current_execution,
+    current_sync_client,
+)
 from timeball.client.testing import VirtualCluster
 
 FILES = samples.files_of(ROOT / "docs/guides/coming-from-celery.md")
@@ -62,3 +70,23 @@ def test_a_job_is_found_by_an_id_of_ones_own(app, timeball_sync_cluster, monkeyp
         token, _ = exports.start(), exports.start()
         assert exports.find(token).result() == f"{token}.csv"
         assert exports.find(uuid4()) is None
+
+
+def test_the_eager_fixture_waits_for_no_delay_or_retry(app):
+    @app.task(retry=Retry(max_attempts=6))
+    def busy() -> int:
+        if (run := current_execution()).attempt < run.max_attempts:
+            raise RetryLater(timedelta(minutes=1))
+        return run.attempt
+
+    exec(FILES["conftest.py"].replace("@pytest.fixture(autouse=True)", ""), conftest := {})
+    for _ in conftest["eager"]():
+        job = busy.with_options(delay=timedelta(seconds=10)).enqueue()
+        assert (job.state(), job.result()) == ("succeeded", 6)
+
+
+def test_the_length_of_a_queue_counts_the_due_jobs(app, timeball_sync_cluster):
+    sys.modules["tasks"].send.enqueue("ann")
+    sys.modules["tasks"].send.with_options(delay=timedelta(hours=1)).enqueue("bob")
+    timeball_sync_cluster.advance(seconds=1)
+    assert current_sync_client().queue("mail").ready == 1
