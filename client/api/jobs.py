@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
 from msgspec import UNSET
 
 from timeball.client import messages
@@ -145,9 +146,14 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         fields = {"rows": list(rows), "seen_index": seen_index}
         body = encode_request({**fields, "watched": list(watched)} if watched else fields)
         path, safe = "/v1/outbox/send", Repeat.ALWAYS_SAFE
-        return await self._call(
-            HttpCall("POST", path, messages.RowsSent, body, repeat=safe), timeout_ms
-        )
+        call = HttpCall("POST", path, messages.RowsSent, body, repeat=safe)
+        sent = await self._call(call, timeout_ms)
+        for row, result in zip(rows, sent.results, strict=True):
+            if result.job is not None and result.job.queue_lacks:
+                job = msgspec.msgpack.decode(encode_request(row))["job"]  # it may be encoded
+                origin = f"task {job.get('task')!r} was enqueued through the outbox"
+                self._warn_of(job.get("queue", "default"), result.job.queue_lacks, origin)
+        return sent
 
     @facts.changes(logged=False)
     async def release_outbox_rows(self, keys: Sequence[str]) -> messages.RowsReleased:

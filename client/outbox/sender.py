@@ -158,9 +158,6 @@ class Sender:
         for row, result in zip(rows, results, strict=True):
             if result.status == "accepted":
                 accepted[row.key] = result
-                if result.job is not None and result.job.queue_lacks:
-                    origin = f"task {row.name!r} was enqueued through the outbox"
-                    self._client.stepped._warn_of(row.queue, result.job.queue_lacks, origin)
                 self._paused.pop(row.queue, None)
             elif result.problem is not None:
                 error = errors.from_problem(result.problem)

@@ -536,7 +536,8 @@ async def find_job(task: Any, given: str, blocking: bool) -> Any:
     """Return a handle; see `Task.job`. The error does not show whether another task has the id."""
     with suppress(NotFound):
         client = finding_client(given, task.app, blocking)
-        if await _is_job_of(task, client, given):
+        name, queue = await _owner(client, given)
+        if name in (task.name, *task.aliases) and queue == task.queue:
             created = JobCreated("created", job_id_of(given), given)
             return bind(client, partial(task._result, client), lambda: False, created)
     raise NotFound(
@@ -545,19 +546,16 @@ async def find_job(task: Any, given: str, blocking: bool) -> Any:
     )
 
 
-async def _is_job_of(task: Any, client: Client | SyncClient, given: str) -> bool:
-    """The read is strong: another process may have created the job."""
-    names = (task.name, *task.aliases)
+async def _owner(client: Client | SyncClient, given: str) -> tuple[object, str]:
+    """Return a job's task and queue. The read is strong: another process may have created it."""
     try:
         execution = await invoke(client, "execution", given, consistency="strong")
-    except Unsent as unsent:  # the outbox is the app's own
-        return unsent.row.name in names and (unsent.row.queue == task.queue or bool(task.app))
-    is_in_queue = execution.queue == task.queue
-    if execution.task and is_in_queue:
-        return execution.task in names
-    job = await invoke(client, "job", given)
-    name = execution.task or (isinstance(job.payload, dict) and job.payload.get("task"))
-    return name in names and (is_in_queue or (task.app is not None and job.app == task.app.name))
+    except Unsent as unsent:
+        return unsent.row.name, unsent.row.queue
+    if execution.task:
+        return execution.task, execution.queue
+    payload = (await invoke(client, "job", given)).payload  # a long name, or a job from before 0.4
+    return payload.get("task") if isinstance(payload, dict) else None, execution.queue
 
 
 def bind(

@@ -27,8 +27,10 @@ from timeball.cluster.monitoring.families import (
     BatchHistogram,
     Families,
     counter,
+    replicated,
 )
 from timeball.cluster.monitoring.limit_metrics import limit_families
+from timeball.cluster.monitoring.node_metrics import workflow_totals
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.monitoring.schedule_metrics import ScheduleMetrics
 from timeball.cluster.monitoring.wait_metrics import wait_families
@@ -295,3 +297,4 @@ class _TotalsCollector(Collector):
             totals = asdict(self._state.counters)
             for name, text in _TOTALS.items():
                 yield counter(name, text + REPLICATED, totals[name])
+            yield from replicated(workflow_totals(self._state))

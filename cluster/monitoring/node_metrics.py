@@ -216,7 +216,8 @@ def _job_metrics(state: StateMachine) -> Iterator[Metric]:
     )
 
 
-def _workflow_metrics(state: StateMachine) -> Iterator[Metric]:
+def workflow_totals(state: StateMachine) -> Iterator[Metric]:
+    """The counters of workflows."""
     workflows = state.workflows
     totals = {one.name.lower(): workflows.totals[one] for one in WorkflowState}
     yield counter("workflows_created", "Workflows created", totals.pop("running"))
@@ -226,6 +227,10 @@ def _workflow_metrics(state: StateMachine) -> Iterator[Metric]:
         totals,
         "state",
     )
+
+
+def _workflow_metrics(state: StateMachine) -> Iterator[Metric]:
+    workflows = state.workflows
     yield gauge("workflows_running", "Workflows that are running", workflows.running)
     yield gauge(
         "workflow_steps_held",

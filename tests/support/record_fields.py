@@ -32,6 +32,7 @@ from timeball.cluster.state.schema.definitions import (
     Timetable,
 )
 from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
+from timeball.cluster.state.schema.erasures import ErasedItem
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
     Advance,
@@ -47,6 +48,7 @@ from timeball.cluster.state.schema.operations import (
     DeclareQueue,
     DeclareTask,
     DrainVersion,
+    Erase,
     ExpectReply,
     HoldLimit,
     InstructWorker,
@@ -231,8 +233,21 @@ def sample_states():
         Audited("ops", "pauseQueue", "t", "t", ConfigureQueue("t", -1, QueueChange("paused")), note)
     )
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
-    others = [durable_state(), limited_state(), requests_state(), copies_state()]
+    others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
     return [*machines, driver.machine, busy.machine, *others]
+
+
+def erased_state():
+    """A child that had a message, and is erased."""
+    driver = DurableDriver()
+    parent = driver.submit()
+    child = driver.call(parent, "call")
+    driver.complete(child)
+    item = ErasedItem(
+        child.job.id, child.nominal_ms, (parent.job.id, parent.nominal_ms), 0, "", (7,)
+    )
+    driver.apply(Erase([item]))
+    return driver.machine
 
 
 def copies_state():

@@ -64,7 +64,7 @@ async def test_worker_runs_the_tasks_of_its_app_in_each_queue_that_it_serves(que
         job = await send.with_options(queue=queue).submit(client)
         assert await job.result() == queue
         with use_client(client):
-            assert await send.ajob(job.id) == job
+            assert await send.with_options(queue=queue).ajob(job.id) == job
             with pytest.raises(NotFound):
                 await App("other").task(name=send.name)(send.function).ajob(job.id)
         assert [x.queue async for x in client.tasks(task=send.name)] == []

@@ -106,7 +106,9 @@ class Dispatch(Dispatcher):
         return frozenset()
 
     def rosters(self):
-        return SimpleNamespace(set_profile=lambda *_: None, to_record=lambda _: None)
+        return SimpleNamespace(
+            set_profile=lambda *_: None, to_record=lambda _: None, known=lambda _: []
+        )
 
     def workers(self) -> WorkerRegistry:
         return WorkerRegistry(lambda: 0)
