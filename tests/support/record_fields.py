@@ -246,6 +246,7 @@ def erased_state():
     item = ErasedItem(
         child.job.id, child.nominal_ms, (parent.job.id, parent.nominal_ms), 0, "", (7,)
     )
+    driver.complete(parent)
     driver.apply(Erase([item]))
     return driver.machine
 
