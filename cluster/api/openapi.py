@@ -28,7 +28,7 @@ from timeball.cluster.wire.query import Parameter
 
 OPENAPI = "3.1.0"
 _SCHEMAS = "#/components/schemas/{name}"
-_DESCRIPTION = """Timeball is a replicated job scheduler. Any node accepts any request.
+_DESCRIPTION = """Timeball runs jobs, cron and durable workflows. Any node accepts any request.
 
 Bodies are JSON or MessagePack. `Content-Type` gives the format of the request, and `Accept` that
 of the response (default: the request's format, or JSON if it has no body). Unknown fields and
