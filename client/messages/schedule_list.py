@@ -18,7 +18,7 @@ from timeball.client.messages.base import (
     Request,
 )
 from timeball.client.messages.job_updates import FateView, HealthStatus, JobPut, ScheduleHealth
-from timeball.client.messages.jobs import JobCreated, JobView
+from timeball.client.messages.jobs import JobCreated, JobView, Unserved
 from timeball.client.messages.options import MAX_TAG
 
 OWNER_TAG = "managed-by:"
@@ -177,10 +177,12 @@ class DeclarationResult(Answer, frozen=True, omit_defaults=True):
     """In a worker's dry run: the fingerprint in effect, if any, and those that it superseded."""
 
 
-class SchedulesDeclared(Answer, frozen=True):
+class SchedulesDeclared(Answer, frozen=True, omit_defaults=True):
     """One result per declared job, in request order, then those that are no longer declared."""
 
     results: list[DeclarationResult]
+    unserved: tuple[Unserved, ...] = ()
+    """Only for tasks: the first few kinds of due job of the `watched` ones that no worker takes."""
 
 
 class Prune(Request, frozen=True):

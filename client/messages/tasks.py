@@ -16,10 +16,9 @@ from timeball.client.messages.base import (
     QueueName,
     Request,
 )
-from timeball.client.messages.jobs import Idempotency, NewJob, Unserved
+from timeball.client.messages.jobs import Idempotency, NewJob
 from timeball.client.messages.named_limits import MAX_JOB_LIMITS, LimitUse, LimitUses
 from timeball.client.messages.options import MAX_TASK_NAME, Tags, TaskName
-from timeball.client.messages.schedule_list import SchedulesDeclared
 from timeball.client.messages.schedules import After, At
 
 MAX_TASK_BYTES = 64 * 1024
@@ -89,14 +88,7 @@ class TaskDeclarations(Request, frozen=True):
     own_queues: dict[TaskName, QueueName] | UnsetType = UNSET
     former_queues: Annotated[tuple[QueueName, ...], Meta(max_length=MAX_BATCH)] | UnsetType = UNSET
     watched: Annotated[tuple[TaskName, ...], Meta(max_length=10 * MAX_BATCH)] | UnsetType = UNSET
-    """The tasks for `TasksDeclared.unserved`, which the program need not serve."""
-
-
-class TasksDeclared(SchedulesDeclared, frozen=True, omit_defaults=True):
-    """One result per task, in request order, then those that were pruned."""
-
-    unserved: tuple[Unserved, ...] = ()
-    """The first few kinds of due job of the `watched` tasks that no worker can take."""
+    """The tasks for `SchedulesDeclared.unserved`, which the program need not serve."""
 
 
 class TaskView(Answer, frozen=True):

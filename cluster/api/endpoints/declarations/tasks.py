@@ -19,13 +19,15 @@ endpoints = Endpoints("tasks")
     summary="Declare the tasks of a program's code",
     permission=permissions.WORK,
     body=messages.TaskDeclarations,
-    replies={200: Reply(messages.TasksDeclared, "One result per task, then those pruned.")},
+    replies={200: Reply(messages.SchedulesDeclared, "One result per task, then those pruned.")},
     problems=(Conflict,),
 )
 @reports_unapplied(lambda body: {x.name: ("task", x.name, x.queue) for x in body.tasks})
-async def declare_tasks(call: ApiCall, body: messages.TaskDeclarations) -> messages.TasksDeclared:
+async def declare_tasks(
+    call: ApiCall, body: messages.TaskDeclarations
+) -> messages.SchedulesDeclared:
     results = await reconcile_tasks(call, body)
     watched = set(body.watched or ())
     due = due_without_worker(call.services) if watched else ()
     kinds = (kind for kind in due if kind[1] in watched and call.may_use(kind[0]))
-    return messages.TasksDeclared(results, unserved_among(call.services, kinds))
+    return messages.SchedulesDeclared(results, unserved_among(call.services, kinds))
