@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
@@ -94,7 +95,8 @@ def _to_standard_output(cli: CliContext, archive: bool | None) -> None:
     try:
         info = _save(cli, sys.stdout.buffer, "standard output", False, archive)
     except click.ClickException:
-        sys.stdout = sys.stderr  # or Python would try to flush it again, and report that too
+        with suppress(OSError):
+            sys.stdout.close()  # or Python would try to flush it again, and report that too
         raise
     text = (
         f"wrote {info.jobs:,} jobs to standard output (verified), {_source(info)}\n"
