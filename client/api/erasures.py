@@ -56,6 +56,7 @@ class ErasureCalls(StoreCalls):
         selections = [_filter_for(one) for one in ids] or [cast("BulkFilterKeywords", filters)]
         erased: dict[str, None] = {}
         unfinished: dict[str, NotErased] = {}
+        uncertain: dict[str, NotErased] = {}
         values: set[str] = set()
         warnings: dict[str, None] = {}
         for selection in selections:
@@ -64,6 +65,7 @@ class ErasureCalls(StoreCalls):
                 erased |= dict.fromkeys([one for one in page.ids if one not in kept])
                 unfinished |= {one: _reopened(one) for one in kept}
                 unfinished |= {one.id: one for one in page.unfinished}
+                uncertain |= {one.id: one for one in page.uncertain}
                 values.update(page.stored_values)
                 if page.incomplete is not None:
                     warnings[f"the search was incomplete: {page.incomplete}"] = None
@@ -76,6 +78,7 @@ class ErasureCalls(StoreCalls):
         return Erasure(
             erased=list(erased),
             unfinished=[one for one in unfinished.values() if one.id not in erased],
+            uncertain=[one for one in uncertain.values() if one.id not in erased],
             stored_values=deleted,
             warnings=list(warnings),
         )

@@ -138,6 +138,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             enqueued_at=jobs.to_utc(timezone.now()),
             run_after=task.run_after and jobs.to_utc(task.run_after),
             result_id=uuid.uuid4().hex if outbox or waits_for else "",
+            names=jobs.positional_names(task.func, task.takes_context)[: len(args)],
         )
         call = call.map_arguments(jobs.to_stored)
         stored = msgspec.to_builtins(call)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import builtins
 import dataclasses
+import functools
+import inspect
 import json
 import re
 from bisect import bisect_right
@@ -62,11 +64,21 @@ class DjangoCall(msgspec.Struct, frozen=True, omit_defaults=True):
     run_after: datetime | None = None
     result_id: str = ""
     """Set if the result needed an id before its job existed. Otherwise that is the execution id."""
+    names: list[str] = []
+    """The parameters of the leading `args`, by which an erase finds the job."""
 
     def map_arguments(self, convert: Callable[[Any], Any]) -> DjangoCall:
         """Return a copy in which each argument is converted."""
         kwargs = {str.__str__(name): convert(value) for name, value in self.kwargs.items()}
         return msgspec.structs.replace(self, args=list(map(convert, self.args)), kwargs=kwargs)
+
+
+@functools.cache
+def positional_names(function: Callable[..., Any], takes_context: bool) -> list[str]:
+    """A decorator may supply or consume arguments, so its own signature decides."""
+    parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    names = [one.name for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
+    return names[1:] if takes_context else names
 
 
 def is_enqueued_call(args: dict[str, Any]) -> bool:

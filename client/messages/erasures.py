@@ -27,7 +27,7 @@ class PreviewErase(Request, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class NotErased(Answer, frozen=True, kw_only=True):
-    """Something that matches, or that needs a match, and has not finished or may be replayed."""
+    """Something that an erase leaves, although it has or may have the values."""
 
     id: str
     kind: Literal["job", "schedule", "workflow"]
@@ -42,6 +42,7 @@ class ErasePage(Answer, frozen=True, kw_only=True):
     ids: list[str]
     """Of executions, workflows and ended schedules. Erase them in this order."""
     unfinished: list[NotErased]
+    uncertain: list[NotErased]
     stored_values: list[str]
     """The SHA-256 of each value in an object store that they refer to."""
     incomplete: str | None
@@ -73,6 +74,9 @@ class Erasure(Answer, frozen=True, kw_only=True):
     unfinished: list[NotErased]
     """These keep their values, and those of their steps, parents and children. Erase again when
     they have ended."""
+    uncertain: list[NotErased]
+    """These stay, and may have the values: later steps of a workflow, and what has an argument that
+    the filter cannot read. Erase them by id."""
     stored_values: int
     """How many values were deleted from the object store."""
     warnings: list[str]

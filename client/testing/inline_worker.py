@@ -127,7 +127,8 @@ class InlineWorker:
         if send.headers.get("Prefer", "").startswith("wait="):
             return await self._wait(send, blocking)
         awaits_bulk = send.path.startswith("/v1/bulk/")  # which makes its changes meanwhile
-        if send.lane is Lane.POLLS and not awaits_bulk:
+        is_search = send.path.startswith(("/v1/erasures/", "/v1/store/"))  # which may be slow
+        if send.lane is Lane.POLLS and not (awaits_bulk or is_search):
             raise RuntimeError("a Worker cannot use an inline cluster: use a virtual cluster")
         claim = self._rules.immediate and (send.method != "GET" or awaits_bulk) and not _depth.get()
         reply, delivery = self._node.step(self._node.send(send, claim))

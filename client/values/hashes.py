@@ -127,6 +127,9 @@ def _arguments_of(payload: Any) -> list[Any]:
     if not is_call(payload):
         return [payload]
     args = payload.get("args", {})
+    call = args.get("call") if isinstance(args, dict) else None
+    if type(call) is dict and "enqueued_at" in call:  # an earlier release records no `names`
+        args = {**args, "call": {key: value for key, value in call.items() if key != "names"}}
     return sorted(args.items()) if isinstance(args, dict) else [args]
 
 

@@ -17,12 +17,15 @@ _MAX_ARGUMENTS: Final = 1_000
 """A large payload with more is not taken apart."""
 MASK: Final = "***"
 """Shown in place of a sensitive value."""
+UNNAMED: Final = "$positional"
+"""For an erase: the positional arguments of a Django call that do not have a name in it."""
 _CALL_KEYS: Final = frozenset({"task", "headers", "types", "sensitive"})
 _DJANGO_KEYS: Final = frozenset({"args", "kwargs", "backend", "enqueued_at"})
 _UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
 _decode_map: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+_decode_list: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 SensitiveNames = dict[str, dict[str, tuple[str, ...]]]
 """The arguments that code declares as sensitive, by task and queue."""
@@ -30,6 +33,10 @@ SensitiveNames = dict[str, dict[str, tuple[str, ...]]]
 
 class Hidden:
     """Takes the place of a sensitive value. It matches nothing."""
+
+
+class Unread:
+    """Takes the place of a value that is too large for an erase to read."""
 
 
 class _PlainCall(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -42,21 +49,26 @@ class _PlainCall(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 _HIDDEN: Final = Hidden()
+UNREAD: Final = Unread()
 _decode_usual: Final = msgspec.msgpack.Decoder(list[_PlainCall | str | int | None]).decode
 
 
 def arguments_of(packed: bytes, *, reveals: bool = False) -> Any:
-    """Decode the arguments of a stored payload. Sensitive ones are `Hidden`, large ones bytes."""
+    """Decode the arguments of a stored payload. Sensitive ones are `Hidden`, large ones bytes.
+
+    An erase `reveals`: it gets the sensitive ones, `UNREAD` for large ones, and a Django task's
+    positional ones by name too.
+    """
     arguments = _arguments(outline_of(packed), reveals)
     if len(packed) <= MAX_DECODED_BYTES:
         return arguments
     if type(arguments) is not dict or len(arguments) > _MAX_ARGUMENTS:
-        return None
+        return UNREAD if reveals else None
     parts = {name: _encode(value) for name, value in arguments.items() if value is not _HIDDEN}
     room = MAX_DECODED_BYTES
     for name, part in sorted(parts.items(), key=lambda item: len(item[1])):
         room -= len(part)
-        arguments[name] = outline_of(part) if room >= 0 else part
+        arguments[name] = outline_of(part) if room >= 0 else UNREAD if reveals else part
     return arguments
 
 
@@ -104,8 +116,21 @@ def _arguments(payload: Any, reveals: bool) -> Any:
         return payload
     args = payload.get("args")
     if call := django_call(args):
-        return {"args": call["args"], **call["kwargs"]} if call["args"] else call["kwargs"]
+        named = _by_name(call) | call["kwargs"] if reveals else call["kwargs"]
+        return {"args": call["args"], **named} if call["args"] else named
     return args
+
+
+def _by_name(call: dict[str, Any]) -> dict[Any, Any]:
+    """Return the positional arguments of a Django call by the `names` that it has recorded."""
+    values, names = call["args"], call.get("names", [])
+    with suppress(*_UNDECODABLE):  # those of a large payload are still encoded
+        values = _decode_list(values) if type(values) is msgspec.Raw else values
+        names = _decode(names) if type(names) is msgspec.Raw else names
+    if type(values) is not list or type(names) is not list:
+        return {}
+    named = dict(zip(map(str, names), values, strict=False))
+    return named | {UNNAMED: values[len(names) :]}
 
 
 def _is_call(payload: dict[str, Any]) -> bool:

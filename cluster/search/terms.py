@@ -10,17 +10,19 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any, Final, Literal
 
 import msgspec
 
-from timeball.cluster.search.arguments import SensitiveNames, arguments_of, marked
+from timeball.cluster.search.arguments import UNNAMED, UNREAD, SensitiveNames, arguments_of, marked
 
 Place = Literal["anywhere", "argument", "key", "partition_key", "concurrency_key"]
 _WORD: Final = re.compile(r"\w+")
 _NUMBER: Final = re.compile(r"-?[0-9]{1,309}(\.[0-9]+)?(e[-+][0-9]+)?")
 _NOT_STORED_AS_TEXT: Final = re.compile(r"true|false|null|[0-9-]{10}t[0-9:.]+z")
+_STORED_KEY: Final = "$stored"
+"""Marks a reference to the object store. The archive's process does not import the client."""
 
 
 class Term(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,11 +94,13 @@ class Matcher:
     """Tests executions against a query."""
 
     def __init__(self, query: Query, sensitive: SensitiveNames, *, reveals: bool = False) -> None:
-        """With `reveals`, sensitive arguments match like any other."""
+        """With `reveals`, sensitive arguments match too, and so does what `decide` leaves open."""
         self._reveals = reveals
         self._query = query
         self._sensitive = sensitive
         self._needles = {term: _needles(term) for terms in query for term in terms}
+        for needles in filter(None, self._needles.values()) if reveals else ():
+            needles.add(_STORED_KEY.encode())
 
     def narrow(self, jobs: Sequence[int], records: Sequence[Any]) -> set[int]:
         """Return the places of the executions that may match, without decoding any.
@@ -123,9 +127,18 @@ class Matcher:
 
     def matches(self, content: Content) -> bool:
         """Return whether an execution matches."""
-        return any(all(self._holds(term, content) for term in terms) for terms in self._query)
+        return self._matches(content, in_doubt=self._reveals)
 
-    def _holds(self, term: Term, content: Content) -> bool:
+    def decide(self, content: Content) -> bool | None:
+        """Like `matches`, but return None if that depends on a large or an unnamed argument."""
+        return self.matches(content) and (self._matches(content, in_doubt=False) or None)
+
+    def _matches(self, content: Content, *, in_doubt: bool) -> bool:
+        return any(
+            all(self._holds(term, content, in_doubt) for term in terms) for terms in self._query
+        )
+
+    def _holds(self, term: Term, content: Content, in_doubt: bool) -> bool:
         if term.job == content.job and term.nominal_ms in (None, content.nominal_ms):
             return True
         if term.words and content.errors:
@@ -142,8 +155,13 @@ class Matcher:
         path = term.path if term.place == "argument" else None
         packed = marked(self._sensitive, content.queue, content.payload)
         arguments = arguments_of(packed, reveals=self._reveals)
+        values = _scalars(arguments, path)
+        if in_doubt and path and type(arguments) is dict:
+            name, _, inner = path.partition(".")
+            if name not in arguments:
+                values = chain(values, _scalars(arguments.get(UNNAMED, []), inner))
         return arguments is not None and any(
-            text_of(value) in term.values for value in _scalars(arguments, path)
+            text_of(value) in term.values or (in_doubt and value is UNREAD) for value in values
         )
 
 
@@ -156,7 +174,12 @@ def _labels(place: Place, content: Content) -> Sequence[str]:
 
 
 def _scalars(value: Any, path: str | None) -> Iterator[Any]:
-    """Yield the scalars at a path, or all if it is None. A list stands for its elements."""
+    """Yield the scalars at a path, or all if it is None. A list stands for its elements.
+
+    Yield `UNREAD` for a large value on the way.
+    """
+    if value is UNREAD or (type(value) is dict and _STORED_KEY in value):
+        yield UNREAD
     if type(value) is list:
         for item in value:
             yield from _scalars(item, path)

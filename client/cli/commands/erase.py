@@ -15,7 +15,7 @@ from timeball.client.cli.options import execution_filters, flag, option_group, y
 from timeball.client.messages import EndedStateName, Erasure, NotErased
 
 _SHOWN = 50
-"""Unfinished matches. `--json` has all of them."""
+"""The rows of each table. `--json` has all of them."""
 
 
 @click.command()
@@ -37,7 +37,8 @@ def erase(
     """Delete finished jobs and all their values, by their ids or by filters.
 
     Their children, reactions, notifications and workflows go with them. Exits with 1 if something
-    remains: an unfinished match, a value in the object store, or what the search could not reach.
+    remains: an unfinished match, a later step, a value in the object store, or what the search
+    could not reach. Follow-ups go only if they match too.
     """
     if bool(ids) is bool(filters):
         raise click.UsageError("pass either IDs or filters, such as --arg customer=7")
@@ -62,7 +63,7 @@ def _report(
     cli.show(erasure, lambda _: _format(erasure, verb))
     for warning in erasure.warnings:
         output.warn(warning)
-    if fails and (erasure.unfinished or erasure.warnings):
+    if fails and (erasure.unfinished or erasure.uncertain or erasure.warnings):
         raise click.ClickException("some values may remain")
 
 
@@ -80,12 +81,21 @@ def _format(erasure: Erasure, verb: str) -> str:
     if erasure.unfinished:
         lines += [
             "The following keep their values, and those of related jobs.",
-            "Cancel or purge them, or let them end, and then erase again:",
-            _table(erasure.unfinished[:_SHOWN]),
+            "Cancel, retry or purge them, or let them end, and then erase again:",
+            _listed(erasure.unfinished),
         ]
-    if (more := len(erasure.unfinished) - _SHOWN) > 0:
-        lines.append(f"and {more} more; --json lists all")
+    if erasure.uncertain:
+        lines += [
+            "The following may have the values too. They follow an erased step, or have an",
+            "argument that the filter cannot read. Check them, and erase them by their ids:",
+            _listed(erasure.uncertain),
+        ]
     return "\n".join(lines)
+
+
+def _listed(left: list[NotErased]) -> str:
+    more = len(left) - _SHOWN
+    return _table(left[:_SHOWN]) + (f"\nand {more} more; --json lists all" if more > 0 else "")
 
 
 def _counted(count: int, noun: str) -> str:

@@ -14,6 +14,7 @@ from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.erasing.matches import START, Matches
 from timeball.cluster.history.erasing.operation import erase_operation
 from timeball.cluster.history.erasing.plan import Plan
+from timeball.cluster.history.erasing.selection import Selection
 from timeball.cluster.history.letter_records import exclusive_letters
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
@@ -31,9 +32,10 @@ _CURSOR: Final = "erase"
     summary="Find the finished jobs to erase, and their copies, one part per request",
     description="""
     While the response has a `cursor`, send it back. `ids` lists what to erase, including the copies
-    of the matches. `unfinished` names what keeps its values. `incomplete` says why the leader's
-    archive may lack matches. `stored_values` has the hashes of their values in the object store,
-    which the nodes do not delete.
+    of the matches. `unfinished` names what keeps its values. `uncertain` names what may have them,
+    and stays unless some part lists it in `ids`. `incomplete` says why the leader's archive may
+    lack matches. `stored_values` has the hashes of their values in the object store, which the
+    nodes do not delete.
     """,
     permission=permissions.ADMIN_CLUSTER,
     kind="leader",
@@ -49,13 +51,15 @@ async def preview_erase(call: ApiCall) -> messages.ErasePage:
     position = decode_cursor(body.cursor, _CURSOR, len(START)) or START
     call.services.require_level(feature_levels.ERASURES, "erasing jobs")
     await call.services.confirm_current()
-    plan = Plan(call)
-    matches = Matches(call, conditions, plan)
+    selection = Selection(call, conditions)
+    plan = Plan(call, selection)
+    matches = Matches(call, selection, plan)
     next_after = await matches.add_page(position)
     await plan.add_reports()
     return messages.ErasePage(
         ids=plan.ids(),
         unfinished=list(plan.unfinished.values()),
+        uncertain=list(plan.uncertain.values()),
         stored_values=sorted(plan.stored_values),
         incomplete=matches.incomplete,
         cursor=None if next_after is None else encode_cursor(_CURSOR, next_after),

@@ -1,30 +1,20 @@
-"""Finds what the filter of an erase matches, a page at a time.
-
-A search finds only executions. Arguments are also in steps that never got a job, and in schedules
-that have no run. Each of those is matched as a stand-in: an execution that it could have had.
-"""
+"""Finds what the filter of an erase matches, a page at a time."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
-
-from msgspec.structs import replace
 
 from timeball.cluster.archive import rebuild, rows
 from timeball.cluster.archive.commands import Found, Search
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history.erasing.plan import Plan
-from timeball.cluster.history.erasing.records import of_archive, of_memory
+from timeball.cluster.history.erasing.records import Record, of_archive, of_memory
+from timeball.cluster.history.erasing.selection import Selection
 from timeball.cluster.history.lookups import history_status, required, with_archived
-from timeball.cluster.history.memory import ContentTest, matches_filter
-from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.scope import ScopedCall
-from timeball.cluster.state.model.records import Execution, Job
-from timeball.cluster.state.model.workflows import Workflow
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
-from timeball.cluster.state.schema.definitions import NewJob
-from timeball.cluster.state.schema.workflows import decode_steps
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.workflows import StepDefinition, decode_steps
 from timeball.cluster.wire.query import PagePosition, invalid_cursor
 
 START: Final = (0, 0)
@@ -37,15 +27,9 @@ _PAGES: Final = 40
 class Matches:
     """Adds the matches of a filter to a plan."""
 
-    def __init__(self, call: ScopedCall, conditions: dict[str, str], plan: Plan) -> None:
-        query, content = parse_search(conditions)
-        wanted = parse_filter(call, query, conditions.get("state", "finished"), content)
+    def __init__(self, call: ScopedCall, selection: Selection, plan: Plan) -> None:
         self._call, self._plan = call, plan
-        self._wanted = replace(wanted, reveals=True)
-        self._unlabelled = replace(wanted, label=None)
-        self._has_content = ContentTest(call, self._wanted)
-        self._created, self._due = query.time_range("created"), query.time_range("due")
-        self._needs_end = "finished_after" in query or "finished_before" in query
+        self._selection, self._wanted = selection, selection.wanted
         self.incomplete: str | None = None
         """Why this page may lack matches."""
 
@@ -84,8 +68,8 @@ class Matches:
         for job, executions in [(job, list(state.executions_of(job))) for job in jobs]:
             for execution in executions:
                 await self._call.services.time_slice.begin()
-                if self._matches(execution, wanted):
-                    await self._plan.add_execution(of_memory(self._call, execution))
+                record = of_memory(self._call, execution)
+                await self._add(record, self._selection.matches(record))
             if job.recurrence is not None:
                 ended_ms = max([one.finished_ms for one in executions], default=job.created_ms)
                 await self._schedule(job, ended_ms if job.timetable_ended else 0)
@@ -101,28 +85,41 @@ class Matches:
                 return after
             after, steps = workflow.id, steps + 1 + workflow.step_count
             is_wanted = self._wanted.label in (None, rows.workflow_label(workflow.id))
-            if is_wanted and not workflow.dropping and await self._has_matching_step(workflow):
-                await self._plan.add_workflow(workflow.id)
+            if is_wanted and not workflow.dropping:
+                defined = [step for one in workflow.subgraphs.values() for step in one.graph.steps]
+                matches = await self._has_step(defined, workflow.created_ms, workflow.finished_ms)
+                if matches:
+                    await self._plan.add_workflow(workflow.id)
+                elif matches is None:
+                    self._plan.add_uncertain(workflow)
         return None
 
-    async def _has_matching_step(self, workflow: Workflow) -> bool:
+    async def _has_step(
+        self, steps: Iterable[StepDefinition], created_ms: int, ended_ms: int
+    ) -> bool | None:
         """A step's job may also have left memory and the archive before its workflow has."""
-        for subgraph in list(workflow.subgraphs.values()):
-            for step in subgraph.graph.steps:
-                await self._call.services.time_slice.begin()
-                job = _job_of(step.job, workflow.created_ms)
-                if self._matches_stand_in(job, workflow.finished_ms):
-                    return True
-        return False
+        found: bool | None = False
+        for step in steps:
+            await self._call.services.time_slice.begin()
+            if matches := self._selection.matches_step(step.job, created_ms, ended_ms):
+                return True
+            found = found if matches is False else None
+        return found
+
+    async def _add(self, record: Record, matches: bool | None) -> None:
+        if matches:
+            await self._plan.add_execution(record)
+        elif matches is None:
+            self._plan.add_uncertain(record.execution)
 
     async def _archived(self, after: int) -> int | None:
         archive = self._call.services.archive
         self._check_archive()
         page = await required(archive.search(self._wanted, after or None, _PAGE))
         self._check_archive()
-        for one in page.items:
-            if self._is_in_time(one.execution):
-                await self._plan.add_execution(of_archive(one))
+        for record in map(of_archive, page.items):
+            await self._call.services.time_slice.begin()
+            await self._add(record, self._selection.matches_found(record))
         return page.next_after
 
     async def _ended_schedules(self, after: int) -> int | None:
@@ -145,7 +142,8 @@ class Matches:
         await self._call.services.time_slice.begin()
         if self._wanted.label is not None:
             return
-        has_step = any(self._matches_stand_in(step, ended_ms) for step in _steps_of(job))
+        steps = () if job.options.workflow is None else decode_steps(job.options.workflow.steps)
+        has_step = await self._has_step(steps, job.created_ms, ended_ms)
         before_ms = None
         while has_step and ended_ms:
             runs, before_ms = await required(with_archived(self._call, job, before_ms, _PAGE))
@@ -153,35 +151,7 @@ class Matches:
                 self._plan.add_run(run)
             if before_ms is None:
                 break
-        if has_step or self._matches_stand_in(job, ended_ms):
+        if matches := has_step or self._selection.matches_schedule(job, ended_ms):
             self._plan.add_schedule(job)
-
-    def _matches_stand_in(self, job: Job, ended_ms: int) -> bool:
-        stand_in = Execution(job, 0, job.created_ms, 0)
-        stand_in.finished_ms = ended_ms
-        return self._wanted.states is None and self._matches(stand_in, self._unlabelled)
-
-    def _matches(self, execution: Execution, wanted: Filter) -> bool:
-        finished_ms = execution.finished_ms
-        return (
-            (wanted.states is None or execution.state in wanted.states)
-            and (not self._needs_end or max(wanted.from_ms, 1) <= finished_ms < wanted.before_ms)
-            and matches_filter(self._call, wanted, execution)
-            and self._is_in_time(execution)
-            and self._has_content(execution)
-        )
-
-    def _is_in_time(self, execution: Execution) -> bool:
-        return self._created.holds(execution.job.created_ms) and self._due.holds(execution.due_ms)
-
-
-def _steps_of(job: Job) -> Iterator[Job]:
-    if job.options.workflow is not None:
-        for step in decode_steps(job.options.workflow.steps):
-            yield _job_of(step.job, job.created_ms)
-
-
-def _job_of(new: NewJob, created_ms: int) -> Job:
-    """Return a job with an id that none has."""
-    head = (-1, new.queue, new.payload, created_ms, DEFAULT_POLICY, new.priority)
-    return Job(*head, new.partition_key, 0, "", {}, None, new.options or NO_OPTIONS)
+        elif None in (matches, has_step):
+            self._plan.add_uncertain(job)

@@ -2,7 +2,9 @@
 
     erased with it     its descendants; the workflow of a step; the workflow and the steps of a
                        schedule's run; the reactions and notifications that report it
-    keeps it for now   an unfinished parent, descendant or workflow; a dead parent
+    keeps it for now   an unfinished parent, descendant or workflow; a dead parent; a failed
+                       workflow whose retry would run steps that have nothing to do with it
+    named as uncertain the later steps of its workflow
 
 A record is listed after those that are found through it, so an interrupted erase can be repeated.
 """
@@ -20,6 +22,8 @@ from timeball.client.messages import STORED_MARK, NotErased
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
 from timeball.cluster.history.erasing.records import Record, find_all, of_archive, of_memory
+from timeball.cluster.history.erasing.selection import Selection
+from timeball.cluster.history.erasing.steps import Step, add_later, has_unrelated_failure
 from timeball.cluster.history.lookups import required
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, has_failed
@@ -37,18 +41,19 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class Plan:
     """What one page of an erase applies to."""
 
-    def __init__(self, call: ScopedCall) -> None:
-        self._call = call
+    def __init__(self, call: ScopedCall, selection: Selection) -> None:
+        self._call, self._selection = call, selection
         self._ids: dict[str, None] = {}
         self._reports: list[str] = []
         self._quoted: dict[str, dict[str, int]] = {}
         """For each task of reactions, the ids that one may quote, and from which time on."""
         self._parents: dict[tuple[int, int], Execution | None] = {}
         self.unfinished: dict[str, NotErased] = {}
+        self.uncertain: dict[str, NotErased] = {}
         self.stored_values: set[str] = set()
 
     def __len__(self) -> int:
-        return len(self._ids) + len(self.unfinished)
+        return len(self._ids) + len(self.unfinished) + len(self.uncertain)
 
     def ids(self) -> list[str]:
         """Return the ids in the order in which to erase them."""
@@ -66,12 +71,21 @@ class Plan:
         elif not self._is_running(record.workflow):
             await self._add_family(record)
 
-    async def add_workflow(self, workflow_id: int) -> None:
-        """Add a workflow without its steps. The run of a schedule has a copy of their arguments."""
+    async def add_workflow(self, workflow_id: int, *, whole: bool = False) -> bool:
+        """Add a workflow without its steps, and return False if it must stay.
+
+        `whole` says that all its steps go too. The run of a schedule has a copy of their arguments.
+        """
         text = encode_workflow_id(workflow_id)
-        if text in self._ids or self._is_running(workflow_id):
-            return
+        if text in self._ids:
+            return True
+        if self._is_running(workflow_id) or (text in self.unfinished and not whole):
+            return False
         if (workflow := await self._workflow(workflow_id)) is not None:
+            is_part = not whole and self._selection.wanted.label is None and workflow.step_count > 1
+            if is_part and await self._others_need(workflow):
+                self._keep(workflow)
+                return False
             async for _, run in find_all(self._call, filter(None, [workflow.started_by])):
                 if run.execution.finished_ms and workflow_id_of(run.execution) == workflow_id:
                     self._add(run.execution)
@@ -81,6 +95,12 @@ class Plan:
                     await self._call.services.time_slice.begin()
             self._expect(_NOTIFICATIONS, text, workflow.created_ms)
         self._ids[text] = None
+        return True
+
+    def add_uncertain(self, record: Execution | Job | Workflow) -> None:
+        """Name what stays, and may have the values."""
+        described = _described(record)
+        self.uncertain[described.id] = described
 
     def add_schedule(self, job: Job) -> None:
         """Add the definition of a recurring job, after its runs."""
@@ -88,7 +108,7 @@ class Plan:
             self._note_values(_encode(job.stored(None)))
             self._ids[str(job.id)] = None
         else:
-            self._keep_schedule(job)
+            self._keep(job)
 
     def add_run(self, run: Execution) -> None:
         """Add the run of a schedule without its steps."""
@@ -123,14 +143,46 @@ class Plan:
             return
         if self._is_running(own := workflow_id_of(record.execution)):
             return
-        if record.workflow:
-            await self.add_workflow(record.workflow)
+        if record.workflow and not await self.add_workflow(record.workflow):
+            return
         for one in reversed(family[1:]):
             self._add(one.execution)
             await self._call.services.time_slice.begin()
         if own:
-            await self.add_workflow(own)
+            await self.add_workflow(own, whole=True)
         self._add(record.execution)
+
+    async def _others_need(self, workflow: Workflow) -> bool:
+        """Whether a retry has other work to do. If not, name the steps that follow a match."""
+        selection, services = self._selection, self._call.services
+        matched: set[Step] = set()
+        with_job: dict[tuple[int, int], Step] = {}
+        for subgraph in list(workflow.subgraphs.values()):
+            for place, step in enumerate(subgraph.graph.steps):
+                await services.time_slice.begin()
+                if selection.matches_step(step.job, workflow.created_ms, workflow.finished_ms):
+                    matched.add((subgraph, place))
+                if (end := subgraph.ends[place]) is not None and end.job:
+                    with_job[end.job, end.nominal_ms] = (subgraph, place)
+        others: dict[Step, Execution] = {}
+        async for identity, record in find_all(self._call, with_job):
+            await services.time_slice.begin()
+            if selection.matches(record):
+                matched.add(with_job[identity])
+            else:
+                others[with_job[identity]] = record.execution
+        if (root := workflow.subgraphs.get(0)) is None:  # retention has removed it meanwhile
+            return False
+        later: set[Step] = set()
+        add_later(root, matched, later, follows=False)
+        is_in_memory = services.state.workflows.get(workflow.id) is not None
+        can_retry = is_in_memory and workflow.state is WorkflowState.FAILED
+        if can_retry and has_unrelated_failure(root, matched, later):
+            return True
+        for one, execution in others.items():
+            if one in later:
+                self.add_uncertain(execution)
+        return False
 
     async def _children_of(self, execution: Execution) -> list[tuple[int, int]]:
         await self._call.services.time_slice.begin()
@@ -199,27 +251,29 @@ class Plan:
         workflow = self._call.services.state.workflows.get(workflow_id)
         if workflow is None or workflow.state is not WorkflowState.RUNNING:
             return False
-        text = encode_workflow_id(workflow_id)
-        kept = NotErased(id=text, kind="workflow", state="running", name=workflow.name)
-        self.unfinished[text] = kept
+        self._keep(workflow)
         return True
 
-    def _keep(self, execution: Execution) -> None:
-        job, text = execution.job, _id_of(execution)
-        if not (job.timetable_ended or execution.token):
-            self._keep_schedule(job)
-        else:
-            state = execution_state(execution)
-            self.unfinished[text] = NotErased(
-                id=text, kind="job", state=state, name=job.options.task
-            )
+    def _keep(self, record: Execution | Job | Workflow) -> None:
+        described = _described(record)
+        self.unfinished[described.id] = described
 
-    def _keep_schedule(self, job: Job) -> None:
-        assert job.recurrence is not None
-        name = job.recurrence.name or job.options.task
-        state = "paused" if job.recurrence.paused_ms else "active"
-        kept = NotErased(id=str(job.id), kind="schedule", state=state, name=name)
-        self.unfinished[kept.id] = kept
+
+def _described(record: Execution | Job | Workflow) -> NotErased:
+    """A schedule stands for its runs that have not begun."""
+    if isinstance(record, Workflow):
+        text, state = encode_workflow_id(record.id), record.state.name.lower()
+        return NotErased(id=text, kind="workflow", state=state, name=record.name)
+    job = record.job if isinstance(record, Execution) else record
+    if isinstance(record, Execution) and (
+        job.timetable_ended or record.token or record.finished_ms
+    ):
+        state = execution_state(record)
+        return NotErased(id=_id_of(record), kind="job", state=state, name=job.options.task)
+    assert job.recurrence is not None
+    state = "ended" if job.timetable_ended else "paused" if job.recurrence.paused_ms else "active"
+    name = job.recurrence.name or job.options.task
+    return NotErased(id=str(job.id), kind="schedule", state=state, name=name)
 
 
 def _id_of(execution: Execution) -> str:

@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from support.tasks.replays import result_of
-from timeball.client.values.hashes import exact_hash_of, hash_of
+from timeball.client.values.hashes import exact_hash_of, hash_of, hash_of_job, inputs_of_job
 
 
 @dataclass
@@ -69,3 +69,10 @@ RELEASED = [
 @pytest.mark.parametrize(("argument", "hashes"), RELEASED)
 def test_hashes_are_those_that_releases_have_stored(argument, hashes):
     assert (hash_of("step", [argument]), exact_hash_of([argument])) == hashes
+
+
+def test_replay_recognises_a_django_call_of_a_release_that_recorded_no_names():
+    call = {"args": [7], "kwargs": {}, "backend": "default", "enqueued_at": "2027-01-01T00:00:00Z"}
+    old, new = ({"task": "t", "args": {"call": one}} for one in (call, call | {"names": ["to"]}))
+    assert hash_of_job("mail", new) == hash_of_job("mail", old)
+    assert inputs_of_job(new) == inputs_of_job(old)

@@ -404,6 +404,12 @@ class InTransaction(TestCase):
             (job,) = cluster.client().jobs()
         assert (result.return_value, job.limits[0].key) == (7, "7")
 
+    def test_erase_finds_a_positional_argument_by_its_name(self):
+        with ImmediateCluster() as cluster:
+            erased, *_ = sync_customer.enqueue(7), sync_customer.enqueue(8), divide.enqueue(7)
+            done = cluster.client().erase_jobs(args={"customer": 7})
+        assert (done.erased, done.uncertain) == ([erased.id], [])
+
     def test_checkpoint_that_writes_in_the_transaction_of_its_task_is_warned_of(self):
         with ImmediateCluster(), self.assertLogs("timeball", "WARNING") as logs:
             add_in_checkpoint.enqueue(True).result()

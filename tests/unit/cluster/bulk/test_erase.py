@@ -6,6 +6,7 @@ import struct
 import zlib
 
 import pytest
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from support import personal_data
@@ -13,12 +14,13 @@ from support.archive.durable_runs import Run
 from support.personal_data import HOURLY, ONCE, call, contains
 from support.raft_harness import virtual
 from timeball.client import Conflict, Failure, InvalidRequest, NewJob, NotFound, PermissionDenied
-from timeball.client.messages import After, NewStep, Reaction
+from timeball.client.messages import STORED_KEY, STORED_MARK, After, NewStep, Reaction
 from timeball.cluster.archive.commands import Export
 from timeball.cluster.archive.storage import value_index
 from timeball.cluster.history.erasing import matches
 from timeball.cluster.state.features import erasures
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import operations
 
 NAME, OTHER = "Ada1815", "Bob1900"
 BY_NAME = {"args": {"customer": NAME}}
@@ -154,6 +156,93 @@ async def test_erase_by_id_takes_a_reaction_or_names_it_if_unfinished(history_no
     await reaction.complete()
     assert (await client.erase_jobs(reaction.id)).erased == [reaction.id]
     assert not await places_with(nodes)
+
+
+def django(*args, **more):
+    fields = {"args": args, "kwargs": {}, "backend": "default", "enqueued_at": "", **more}
+    return {"task": "t", "args": {"call": fields}}
+
+
+@pytest.mark.parametrize("keep", [0, 100])
+@virtual
+async def test_erase_finds_positional_arguments_and_names_what_it_cannot_read(history_nodes, keep):
+    nodes = history_nodes(keep=keep)
+    client = await nodes.ready()
+    order, large = {"customer": NAME}, "x" * 70_000
+    stored = {STORED_KEY: STORED_MARK + bytes(32), "$bytes": 70_000}
+    payloads = {
+        "erased": [
+            django(1, order, names=["shop", "order"]),
+            django(large, order, names=["text", "order"]),
+            {"task": "t", "args": {"order": order, "text": stored}},
+        ],
+        "uncertain": [
+            django(order),
+            {"task": "t", "args": {"order": order | {"text": large}}},
+            {"task": "t", "args": {"order": stored}},
+        ],
+        "other": [
+            django(order, names=["gift"]),
+            django({"customer": OTHER}),
+            {"task": "t", "args": {"order": {"customer": OTHER}, "text": stored}},
+        ],
+    }
+    ids = {kind: set() for kind in payloads}
+    for kind, listed in payloads.items():
+        for payload in listed:
+            job = operations.NewJob("mail", encode(payload))  # a client would need a store
+            await nodes.apply(operations.CreateJobs("", [job]))
+            created = await anext(client.search_executions(state="unfinished"))
+            await client.cancel(created.job_id)
+            ids[kind].add(created.execution_id)
+    done = await client.erase_jobs(args={"order.customer": NAME}, dry_run=True)
+    assert set(done.erased) == ids["erased"]
+    assert {one.id for one in done.uncertain} == ids["uncertain"]
+
+
+def fan_out():
+    """Two customers' chains between two shared steps. Each step has a queue of its own."""
+    after = {"start": [], "end": ["mail0", "mail1"]}
+    steps = {}
+    for number, name in enumerate((NAME, OTHER)):
+        after |= {f"load{number}": ["start"], f"mail{number}": [f"load{number}"]}
+        steps[f"load{number}"] = call(name)
+    return {
+        name: NewStep(queue=name, after=parents, payload=steps.get(name), retry=ONCE)
+        for name, parents in after.items()
+    }
+
+
+@pytest.mark.parametrize("keep", [0, 100])
+@virtual
+async def test_erase_names_the_steps_that_follow_a_match(history_nodes, keep):
+    nodes = history_nodes(keep=keep)
+    client = await nodes.ready()
+    await client.create_workflow(fan_out())
+    order = ("start", "load0", "load1", "mail0", "mail1", "end")
+    ids = {name: (await nodes.finish(queue=name))[0] for name in order}
+    later = [one.id for one in (await client.erase_jobs(**BY_NAME)).uncertain]
+    assert sorted(later) == sorted([ids["mail0"], ids["end"]])
+    assert set((await client.erase_jobs(*later)).erased) >= set(later)
+
+
+@pytest.mark.parametrize("failing", ["start", "load1", "mail0"])
+@virtual
+async def test_erase_keeps_a_failed_workflow_that_another_customer_needs(history_nodes, failing):
+    nodes = history_nodes(keep=100)
+    client = await nodes.ready()
+    workflow = (await client.create_workflow(fan_out())).workflow_id
+    runs = {"start": ["start"], "load1": ["start", "load0", "load1", "mail0"]}
+    for name in runs.get(failing, ["start", "load0", "load1", "mail0", "mail1"]):
+        await nodes.finish(queue=name, error="E" if name == failing else None)
+    done = await client.erase_jobs(**BY_NAME)
+    if failing == "mail0":
+        assert (workflow in done.erased, done.unfinished) == (True, [])
+    else:
+        assert (done.erased, named(done)) == ([], [("workflow", workflow, "failed")])
+        assert workflow in (await client.erase_jobs(workflow, dry_run=True)).erased
+        await client.retry_workflow(workflow)
+        await nodes.finish(queue=failing)
 
 
 @virtual

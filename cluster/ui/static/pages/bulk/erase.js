@@ -16,13 +16,14 @@ import { filterTags } from "./reports.js";
  * @typedef {object} Found
  * @property {Set<string>} ids
  * @property {Map<string, Api.NotErased>} unfinished
+ * @property {Map<string, Api.NotErased>} uncertain
  * @property {Set<string>} values Those in the object store.
  * @property {string | null} incomplete
  * @property {boolean} done
  */
 
 const IDS_PER_REQUEST = 250;
-const UNFINISHED_SHOWN = 10;
+const LEFT_SHOWN = 10;
 const ENDED = ["succeeded", "dead", "cancelled", "skipped"];
 const SECTIONS = { job: "executions", schedule: "schedules", workflow: "workflows" };
 
@@ -64,6 +65,7 @@ function useMatches(filter) {
     const found = {
       ids: new Set(),
       unfinished: new Map(),
+      uncertain: new Map(),
       values: new Set(),
       incomplete: null,
       done: false,
@@ -76,6 +78,7 @@ function useMatches(filter) {
         const page = await send("POST", "v1/erasures/preview", { filter, cursor });
         for (const id of page.ids) found.ids.add(id);
         for (const one of page.unfinished) found.unfinished.set(one.id, one);
+        for (const one of page.uncertain) found.uncertain.set(one.id, one);
         for (const value of page.stored_values) found.values.add(value);
         found.incomplete ??= page.incomplete;
         cursor = page.cursor;
@@ -108,8 +111,6 @@ function amount(ids) {
 function previewText(found) {
   if (!found?.done)
     return html`<p class="muted">Searching… ${count(found?.ids.size ?? 0)} so far.</p>`;
-  const left = [...found.unfinished.values()].filter((one) => !found.ids.has(one.id));
-  const more = left.length - UNFINISHED_SHOWN;
   return html`<p><strong>${found.ids.size ? `${amount(found.ids)} will be erased.` : "Nothing can be erased."}</strong></p>
     ${found.incomplete && notice("warning", `The search was incomplete: ${found.incomplete}.`)}
     ${
@@ -119,14 +120,26 @@ function previewText(found) {
         html`${plural(found.values.size, "value")} will stay in the object store until a worker's clean-up. To delete them at once, use <code>timeball job erase</code> instead.`,
       )
     }
-    ${
-      left.length > 0 &&
-      html`<p>The following keep their values, and those of related jobs. Erase again when they have ended.</p>
-        <ul class="exceptions">
-          ${left.slice(0, UNFINISHED_SHOWN).map((one) => html`<li>${link(SECTIONS[one.kind], one.id, `${one.kind} ${one.name || one.id}`)}, ${one.state}</li>`)}
-          ${more > 0 && html`<li>and ${count(more)} more</li>`}
-        </ul>`
-    }`;
+    ${leftOver(found, found.unfinished, "The following keep their values, and those of related jobs. Erase again when they have ended.")}
+    ${leftOver(found, found.uncertain, "The following stay, and may have the values too. They follow an erased step, or have an argument that the filter cannot read.")}`;
+}
+
+/**
+ * @param {Found} found
+ * @param {Map<string, Api.NotErased>} named
+ * @param {string} heading
+ */
+function leftOver(found, named, heading) {
+  const left = [...named.values()].filter((one) => !found.ids.has(one.id));
+  const more = left.length - LEFT_SHOWN;
+  return (
+    left.length > 0 &&
+    html`<p>${heading}</p>
+      <ul class="exceptions">
+        ${left.slice(0, LEFT_SHOWN).map((one) => html`<li>${link(SECTIONS[one.kind], one.id, `${one.kind} ${one.name || one.id}`)}, ${one.state}</li>`)}
+        ${more > 0 && html`<li>and ${count(more)} more</li>`}
+      </ul>`
+  );
 }
 
 /** @param {{title: string, filter: Filter, leaves?: boolean}} props With `leaves`, its page will be gone. */

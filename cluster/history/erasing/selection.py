@@ -1,0 +1,77 @@
+"""Tests records against the filter of an erase.
+
+A search finds only executions. Arguments are also in steps that never got a job, and in schedules
+that have no run. Each of those is matched as a stand-in: an execution that it could have had.
+
+Each test returns None if its result depends on an argument that it cannot read.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.archive.rows import workflow_label
+from timeball.cluster.history.erasing.records import Record
+from timeball.cluster.history.memory import matches_filter
+from timeball.cluster.history.search_text import parse_filter, parse_search
+from timeball.cluster.search.pending import content_of
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.definitions import NewJob
+from timeball.cluster.wire.ids import encode_workflow_id
+
+
+class Selection:
+    """The filter of an erase. An archive that searches for `wanted` also returns what may match."""
+
+    def __init__(self, call: ScopedCall, conditions: dict[str, str]) -> None:
+        query, content = parse_search(conditions)
+        wanted = parse_filter(call, query, conditions.get("state", "finished"), content)
+        self._call = call
+        self.wanted = replace(wanted, reveals=True)
+        self._unlabelled = replace(wanted, label=None)
+        self._matcher = self.wanted.matcher()
+        self._created, self._due = query.time_range("created"), query.time_range("due")
+        self._needs_end = "finished_after" in query or "finished_before" in query
+
+    def matches(self, record: Record) -> bool | None:
+        """Test an execution."""
+        label = self.wanted.label
+        return (label is None or label == workflow_label(record.workflow)) and self._matches(record)
+
+    def matches_found(self, record: Record) -> bool | None:
+        """Test an execution that the archive has found for `wanted`."""
+        execution = record.execution
+        if not (
+            self._created.holds(execution.job.created_ms) and self._due.holds(execution.due_ms)
+        ):
+            return False
+        if self._matcher is None:
+            return True
+        content = content_of(self._call.services.state, execution)
+        if record.workflow:
+            content.names = [*content.names, encode_workflow_id(record.workflow)]
+        return self._matcher.decide(content)
+
+    def matches_schedule(self, job: Job, ended_ms: int) -> bool | None:
+        """Test the definition of a recurring job."""
+        stand_in = Execution(job, 0, job.created_ms, 0)
+        stand_in.finished_ms = ended_ms
+        return self.wanted.states is None and self._matches(Record(stand_in, 0))
+
+    def matches_step(self, new: NewJob, created_ms: int, ended_ms: int) -> bool | None:
+        """Test the definition of a step, as a job with an id that none has."""
+        head = (-1, new.queue, new.payload, created_ms, DEFAULT_POLICY, new.priority)
+        job = Job(*head, new.partition_key, 0, "", {}, None, new.options or NO_OPTIONS)
+        return self.matches_schedule(job, ended_ms)
+
+    def _matches(self, record: Record) -> bool | None:
+        execution, wanted = record.execution, self._unlabelled
+        finished_ms = execution.finished_ms
+        return (
+            (wanted.states is None or execution.state in wanted.states)
+            and (not self._needs_end or max(wanted.from_ms, 1) <= finished_ms < wanted.before_ms)
+            and matches_filter(self._call, wanted, execution)
+            and self.matches_found(record)
+        )
