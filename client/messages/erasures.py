@@ -75,8 +75,8 @@ class Erasure(Answer, frozen=True, kw_only=True):
     """These keep their values, and those of their steps, parents and children. Erase again when
     they have ended."""
     uncertain: list[NotErased]
-    """These stay, and may have the values: later steps of a workflow, and what has an argument that
-    the filter cannot read. Erase them by id."""
+    """These stay, and may have the values: later steps of a workflow, and what has the argument in
+    another case, or where the filter cannot read it. Erase them by id."""
     stored_values: int
     """How many values were deleted from the object store."""
     warnings: list[str]

@@ -183,7 +183,8 @@ def _words(text: str) -> tuple[str, ...]:
 
 
 def _argument_term(token: _Token) -> Term:
-    return Term(values=_spellings(token.value), place="argument", path=token.name.lower())
+    values, path = _spellings(token.value), token.name.lower()
+    return Term(values=values, typed=token.value, place="argument", path=path)
 
 
 def _loose_term(text: str) -> Term:

@@ -30,6 +30,8 @@ class Term(msgspec.Struct, frozen=True, kw_only=True):
 
     values: tuple[str, ...] = ()
     """The spellings of one value, in lower case."""
+    typed: str = ""
+    """For an argument: the value as it was given."""
     place: Place = "anywhere"
     """Where the value must be. `key` is any of the three keys."""
     path: str = ""
@@ -130,7 +132,7 @@ class Matcher:
         return self._matches(content, in_doubt=self._reveals)
 
     def decide(self, content: Content) -> bool | None:
-        """Like `matches`, but return None if that depends on a large or an unnamed argument."""
+        """Like `matches`, but return None if the argument is large, unnamed or in another case."""
         return self.matches(content) and (self._matches(content, in_doubt=False) or None)
 
     def _matches(self, content: Content, *, in_doubt: bool) -> bool:
@@ -160,6 +162,8 @@ class Matcher:
             name, _, inner = path.partition(".")
             if name not in arguments:
                 values = chain(values, _scalars(arguments.get(UNNAMED, []), inner))
+        elif self._reveals and not in_doubt and term.typed:  # `aB3` may be another id than `Ab3`
+            values = (one for one in values if type(one) is not str or one == term.typed)
         return arguments is not None and any(
             text_of(value) in term.values or (in_doubt and value is UNREAD) for value in values
         )

@@ -86,8 +86,8 @@ def _format(erasure: Erasure, verb: str) -> str:
         ]
     if erasure.uncertain:
         lines += [
-            "The following may have the values too. They follow an erased step, or have an",
-            "argument that the filter cannot read. Check them, and erase them by their ids:",
+            "The following may have the values too. They follow an erased step, or the argument",
+            "is unreadable or in another case. Check them, and erase them by their ids:",
             _listed(erasure.uncertain),
         ]
     return "\n".join(lines)

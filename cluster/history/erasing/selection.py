@@ -3,7 +3,7 @@
 A search finds only executions. Arguments are also in steps that never got a job, and in schedules
 that have no run. Each of those is matched as a stand-in: an execution that it could have had.
 
-Each test returns None if its result depends on an argument that it cannot read.
+Each test returns None if its result is open; see `Matcher.decide`.
 """
 
 from __future__ import annotations

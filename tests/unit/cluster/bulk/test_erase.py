@@ -178,6 +178,7 @@ async def test_erase_finds_positional_arguments_and_names_what_it_cannot_read(hi
         ],
         "uncertain": [
             django(order),
+            {"task": "t", "args": {"order": {"customer": NAME.swapcase()}}},
             {"task": "t", "args": {"order": order | {"text": large}}},
             {"task": "t", "args": {"order": stored}},
         ],
