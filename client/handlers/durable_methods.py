@@ -289,6 +289,9 @@ class DurableMethods(RequestMethods, NamedLimitMethods, TransactionMethods, HasD
     ) -> Any:
         """Return the value of the next message of this name. Suspend until there is one.
 
+        A union does not convert a value that one of its members already accepts: "2030-01-02"
+        stays a string under `date | str`, and becomes a date under `date`.
+
         Raises:
             ReceiveTimeout: None arrived within `timeout` of the first call.
             CheckpointMismatch: The message does not fit `value_type`. It counts as received.
