@@ -72,7 +72,7 @@ class TaskCalls(QueueWarnings):
     @facts.changes()
     async def declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         """Declare a program's tasks, as workers do. Only the definitions that are new are sent."""
-        optional = "versions", "own_queues", "former_queues", "watched"
+        optional = "versions", "own_queues", "former_queues", "watched", "app_queues"
         return await without_unknown(self._confirm_then_define, declarations, *optional)
 
     async def _confirm_then_define(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
@@ -86,6 +86,9 @@ class TaskCalls(QueueWarnings):
             part = replace(declarations, tasks=tuple(tasks[at] for at in places), prune=False)
             for at, result in zip(places, await self._declare_tasks(part), strict=True):
                 results[at] = result
+        if new and declarations.former_queues:  # schedules move only to a task that is declared
+            call_deadline.renew()
+            await self._declare_tasks(replace(declarations, tasks=confirmations))
         return results
 
     async def _declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:

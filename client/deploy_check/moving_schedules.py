@@ -11,7 +11,7 @@ from timeball.client.deploy_check.report import Verdict
 from timeball.client.errors import Conflict
 from timeball.client.messages import OfTask
 from timeball.client.tasks import Task
-from timeball.client.tasks.schedule_lookups import views_of
+from timeball.client.tasks.schedule_lookups import app_queue, views_of
 
 KEEPS_ITS_KEY = Verdict(
     "error",
@@ -25,7 +25,7 @@ class MovingSchedules:
 
     def __init__(self, client: Client, code: NewCode) -> None:
         self._client, self._code = client, code
-        self._follows: dict[tuple[str, str], dict[str, bool]] = {}
+        self._follows: dict[tuple[str, str], dict[str, tuple[bool, str]]] = {}
         self.moving: set[str] = set()
         """The ids of the jobs that were found to move."""
 
@@ -37,13 +37,18 @@ class MovingSchedules:
             return None, otherwise
         app = "" if task.app is None else task.app.name
         if (queue, name) not in self._follows:
-            self._follows[queue, name] = found = dict[str, bool]()
+            self._follows[queue, name] = found = {}
             with suppress(Conflict):  # an older cluster
                 async for view in views_of(self._client, OfTask(name, queue, app=app)):
-                    found[view.job_id] = view.follows_queue
-        if (follows := self._follows[queue, name].get(job_id)) is None:
+                    found[view.job_id] = view.follows_queue, view.app_queue
+        if job_id not in self._follows[queue, name]:
             return None, otherwise
-        if follows and app and self._code.declared_app(queue, name) in (app, None):
+        follows, deployment = self._follows[queue, name][job_id]
+        is_own = deployment == app_queue(task) and self._code.declared_app(queue, name) in (
+            app,
+            None,
+        )
+        if follows and app and is_own:
             self.moving.add(job_id)
             return task, None
         remedy = (

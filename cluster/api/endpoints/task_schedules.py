@@ -11,6 +11,7 @@ from timeball.cluster.api.views.jobs import job_size, marked_call, masked_call
 from timeball.cluster.api.views.schedules import render_exact, render_fires, render_timetable
 from timeball.cluster.api.writes.task_schedules.lookups import (
     CallersTask,
+    deployment_of,
     follows_queue,
     name_given,
     require_reachable,
@@ -101,4 +102,5 @@ def _view(call: ApiCall, job: Job) -> messages.TaskScheduleView:
         paused=bool(job.recurrence.paused_ms),
         next_at=next(iter(render_fires(job, call.services.now_ms(), 1)), None),
         follows_queue=follows_queue(call.services.state, job),
+        app_queue=deployment_of(call.services.state, job),
     )

@@ -35,7 +35,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
 )
 from timeball.cluster.state.model.sizes import definition_bytes
-from timeball.cluster.state.model.task_schedules import after_edit, in_place_of
+from timeball.cluster.state.model.task_schedules import after_edit, in_place_of, only_describes_put
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
@@ -255,8 +255,13 @@ def _change_recurring(
         store.level >= feature_levels.KEPT_LIMITS
         and definition.with_keys_of(options) != definition.with_keys_of(job.options)
     )
-    if not (replanned or redefined or options != job.options or recurrence.parked):
-        return ChangeStatus.UNCHANGED
+    if not (replanned or redefined or recurrence.parked):
+        if options == job.options:
+            return ChangeStatus.UNCHANGED
+        if only_describes_put(job.options, options):
+            _define(store, job, replace(definition, version=job.version), options)
+            store.recharge_job(job)
+            return ChangeStatus.UNCHANGED
     if redefined:
         _pin_started_definitions(store, job, recurrence, definition)
     _define(store, job, definition, options)

@@ -210,7 +210,7 @@ def task_size(task: TaskDeclaration) -> int:
     texts = (task.name, task.queue, task.app, task.fingerprint, *task.sensitive, *task.superseded)
     size = 2 * _DECLARATION_BYTES + len(task.definition) + sum(map(string_bytes, texts))
     if (lineage := task.lineage) is not None:
-        texts = (*lineage.scope, *lineage.former_queues, lineage.takes_over)
+        texts = (*lineage.scope, *lineage.former_queues, lineage.takes_over, lineage.app_queue)
         size += sum(map(string_bytes, texts)) + sum(map(len, lineage.baseline or ()))
     return size
 

@@ -164,7 +164,8 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         size += 0 if options.batch is None else _STRUCT + string_bytes(options.batch.key)
         put = options.put
         if put is not None:
-            size += _STRUCT + _strings_bytes((put.home, put.declared_in, put.name, *put.given))
+            texts = (put.home, put.declared_in, put.name, put.app_queue, *put.given)
+            size += _STRUCT + _strings_bytes(texts)
         workflow = options.workflow
         if workflow is not None:
             size += _STRUCT + len(workflow.steps) + _strings_bytes(workflow.queues)

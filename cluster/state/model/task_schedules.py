@@ -85,6 +85,13 @@ def in_place_of(job: Job, new: NewJob) -> NewJob:
     )
 
 
+def only_describes_put(before: Options, after: Options) -> bool:
+    """Return whether a repeated put only adds what an older client has not said, such as a name."""
+    if after.put is None or (before.put is not None and before.put.given != after.put.given):
+        return False
+    return replace(before, put=after.put) == after
+
+
 def changes_place(job: Job, queue: str, partition_key: str, options: Options) -> bool:
     """Return whether a job would get another queue, partition key or concurrency key."""
     place = job.queue, job.partition_key, job.options.concurrency_key

@@ -25,10 +25,12 @@ class TaskPut(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The queue of the task's declaration; "" if the put's API key may use any."""
     name: str = ""
     """The name that the put gave, unless the job's name shows it."""
+    app_queue: str = ""
+    """As in `Lineage`."""
 
     def is_valid(self) -> bool:
         """Check the limits."""
-        texts = (self.home, self.declared_in, *self.given)
+        texts = (self.home, self.declared_in, self.app_queue, *self.given)
         return (
             bool(self.home)
             and max(len(self.given), *map(len, texts)) <= MAX_QUEUE_CHARS
@@ -49,3 +51,5 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The queue and the definition with which schedules without a `TaskPut` were put."""
     takes_over: str = ""
     """The name that the task had until a rollback."""
+    app_queue: str = ""
+    """The default queue of its app, which tells deployments of one app apart; "" if not known."""

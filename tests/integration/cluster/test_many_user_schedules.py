@@ -23,7 +23,7 @@ FREQUENT = 200
 def release(queue):
     async def remind(user: int) -> None: ...
 
-    return App("shop", queue=queue).task(name="remind")(remind)
+    return App("shop").task(name="remind", queue=queue)(remind)
 
 
 async def deploy(client, task):

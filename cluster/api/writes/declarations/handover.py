@@ -126,9 +126,8 @@ async def _apply(rule: Precedence, app: str, variant: Variant) -> DeclarationRes
         new = (
             decode(content, type=TaskDeclaration) if content else TaskDeclaration(name, queue, app)
         )
-        is_copy = new.lineage is not None and new.lineage.is_copy
-        known = predecessor(rule.call, new, is_copy)
-        return (await apply_task_steps(rule, [plan_task_change(rule.call, known, new, is_copy)]))[0]
+        known = predecessor(rule.call, new)
+        return (await apply_task_steps(rule, [plan_task_change(rule.call, known, new)]))[0]
     jobs = (decode(content, type=messages.DeclaredJob),) if content else ()
     reconciler = CodeReconciler(rule, messages.ScheduleDeclaration(jobs))
     await reconciler.find_submitted()

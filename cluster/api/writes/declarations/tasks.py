@@ -19,7 +19,11 @@ from timeball.client.messages import DeclarationResult, DeclarationStatus
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.writes.declarations.precedence import Precedence, Wanted, precedence_for
-from timeball.cluster.api.writes.task_schedules.lookups import definition_in, lineage_of
+from timeball.cluster.api.writes.task_schedules.lookups import (
+    app_queue_of,
+    definition_in,
+    lineage_of,
+)
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import REMOVED, TaskDeclaration
@@ -76,10 +80,13 @@ def _plan(
     new = TaskDeclaration(declared.name, declared.queue, declared.app, declared.fingerprint)
     own_queues = body.own_queues or {}
     is_copy = own_queues.get(new.name, new.queue) != new.queue
-    known = predecessor(rule.call, new, is_copy)
+    app_queue = (body.app_queues or {}).get(new.app, "default") if own_queues else ""
+    if rule.call.services.state.level >= feature_levels.TASK_SCHEDULES:
+        new = replace(new, lineage=Lineage(is_copy=is_copy, app_queue=app_queue))
+    known = predecessor(rule.call, new)
     if known is not None and (known.queue, known.fingerprint) == (new.queue, new.fingerprint):
         rule.confirm(_wanted(known))
-        return DeclarationResult(new.name, "unchanged"), _end_of_takeover(known, own_queues)
+        return DeclarationResult(new.name, "unchanged"), _new_lineage(known, new, own_queues)
     if rejection := rule.rejection(_wanted(replace(new, queue=(known or new).queue)), new.name):
         return rejection, None
     if (definition := declared.definition) is not None:
@@ -91,22 +98,22 @@ def _plan(
         new = replace(new, definition=packed, sensitive=tuple(sorted(set(definition.sensitive))))
     elif not rule.preview:
         return DeclarationResult(new.name, "undeclared", detail="send its definition"), None
-    return plan_task_change(rule.call, known, new, is_copy, own_queues)
+    return plan_task_change(rule.call, known, new, own_queues)
 
 
 def plan_task_change(
     call: ApiCall,
     known: TaskDeclaration | None,
     new: TaskDeclaration,
-    is_copy: bool = False,
     own_queues: Collection[str] = (),
 ) -> _Step:
     """Plan to replace the declaration in effect. Without a fingerprint, `new` removes it.
 
+    The lineage of `new` has only what its code says: `is_copy` and `app_queue`.
     `own_queues` names all tasks of the program, if its client can find schedules that have moved.
     """
     if new.definition and call.services.state.level >= feature_levels.TASK_SCHEDULES:
-        new = replace(new, lineage=_lineage(call, known, new, is_copy, own_queues))
+        new = replace(new, lineage=_lineage(call, known, new, own_queues))
     if known is None:
         return DeclarationResult(new.name, "created"), DeclareTask(new, new.queue, REMOVED)
     status: DeclarationStatus = "changed" if new.fingerprint else "removed"
@@ -117,27 +124,48 @@ def _lineage(
     call: ApiCall,
     known: TaskDeclaration | None,
     new: TaskDeclaration,
-    is_copy: bool,
     tasks: Collection[str],
 ) -> Lineage:
-    """The first change by a newer client sets the baseline: older ones have used what it ends."""
-    scope = () if call.scope is None else call.scope.stored
+    own = replace(lineage_of(new), scope=() if call.scope is None else call.scope.stored)
     if known is None:
-        return Lineage(scope, is_copy)
+        return own
+    before = lineage_of(known)
+    if new.queue in (known.queue, *before.former_queues):
+        own = replace(own, app_queue=own.app_queue or before.app_queue)
+    elif app_queue_of(new) != app_queue_of(known):
+        return own  # it gets the calls by name, but none of the other deployment's schedules
+    return _continued(own, known, new, tasks)
+
+
+def _continued(
+    own: Lineage, known: TaskDeclaration, new: TaskDeclaration, tasks: Collection[str]
+) -> Lineage:
+    """The first change by a newer client sets the baseline: older ones have used what it ends."""
     before = lineage_of(known)
     baseline = before.baseline or ((known.queue, known.definition) if tasks else None)
     renamed_to = definition_in(known.definition).alias_of or before.takes_over
     is_rollback = renamed_to not in tasks and not definition_in(new.definition).alias_of
     queues = _former_queues(new, known.queue, *before.former_queues)
-    return Lineage(scope, is_copy, queues, baseline, renamed_to if is_rollback else "")
+    takes_over = renamed_to if is_rollback else ""
+    return replace(own, former_queues=queues, baseline=baseline, takes_over=takes_over)
 
 
-def _end_of_takeover(known: TaskDeclaration, tasks: Collection[str]) -> DeclareTask | None:
-    """The name that a rollback has ended may come back as a task of its own."""
-    if known.lineage is None or known.lineage.takes_over not in tasks:
-        return None
-    new = replace(known, lineage=replace(known.lineage, takes_over=""))
-    return DeclareTask(new, known.queue, known.fingerprint)
+def _new_lineage(
+    known: TaskDeclaration, new: TaskDeclaration, tasks: Collection[str]
+) -> DeclareTask | None:
+    """Record what a program tells about a declaration that it does not change.
+
+    An older client has not named its deployment, and the name that a rollback has ended may come
+    back as a task of its own.
+    """
+    before = lineage_of(known)
+    after = replace(
+        before,
+        app_queue=before.app_queue or lineage_of(new).app_queue,
+        takes_over="" if before.takes_over in tasks else before.takes_over,
+    )
+    change = DeclareTask(replace(known, lineage=after), known.queue, known.fingerprint)
+    return None if after == before else change
 
 
 def _former_queues(task: TaskDeclaration, *queues: str) -> tuple[str, ...]:
@@ -147,7 +175,8 @@ def _former_queues(task: TaskDeclaration, *queues: str) -> tuple[str, ...]:
 async def _leave_former_queues(rule: Precedence, body: messages.TaskDeclarations) -> None:
     """Make each task the successor of its namesakes in the queues that the program has left.
 
-    That is not known of a task without an app, or of one whose worker's key lacks the old queue.
+    That is not known of a task without an app, of one whose app has another default queue now, or
+    of one whose worker's key lacks the old queue.
     """
     call, tasks = rule.call, rule.call.services.state.declarations.tasks
     call.services.require_level(feature_levels.TASK_SCHEDULES, "moving a task's schedules")
@@ -155,24 +184,48 @@ async def _leave_former_queues(rule: Precedence, body: messages.TaskDeclarations
     for name, queue in (body.own_queues or {}).items():
         for former in body.former_queues or ():
             old, new = tasks.named(name).get(former), tasks.named(name).get(queue)
-            if not (old and new) or (name, former) in used or (name, queue) not in used:
+            if new is None or (name, former) in used or (name, queue) not in used:
                 continue
-            if old.app in ("", new.app) and call.may_use(former):
-                lineage = _lineage(call, old, new, False, body.own_queues or ())
-                queues = _former_queues(new, *lineage.former_queues, *lineage_of(new).former_queues)
-                heir = replace(new, lineage=replace(lineage, former_queues=queues))
-                await call.propose(DeclareTask(heir, queue, new.fingerprint))
-                removal = TaskDeclaration(name, former, old.app)
-                await call.propose(DeclareTask(removal, former, old.fingerprint))
+            if call.may_use(former) and (lineage := _as_heir(call, old, new, former, body)):
+                await call.propose(
+                    DeclareTask(replace(new, lineage=lineage), queue, new.fingerprint)
+                )
+                if old is not None:
+                    removal = TaskDeclaration(name, former, old.app)
+                    await call.propose(DeclareTask(removal, former, old.fingerprint))
 
 
-def predecessor(call: ApiCall, new: TaskDeclaration, is_copy: bool) -> TaskDeclaration | None:
+def _as_heir(
+    call: ApiCall,
+    old: TaskDeclaration | None,
+    new: TaskDeclaration,
+    former: str,
+    body: messages.TaskDeclarations,
+) -> Lineage | None:
+    """Return the lineage with which a task gets the schedules in `former`; None if it may not."""
+    before, own = lineage_of(new), _lineage(call, None, new, ())
+    if old is not None:
+        if old.app not in ("", new.app):
+            return None
+        own = _continued(own, old, new, body.own_queues or ())
+    elif not new.app or former in before.former_queues:
+        return None
+    else:  # `new` has replaced the declaration there, if there was one
+        has_schedules = former in call.services.state.recurring.homes_of(new.name)
+        baseline = before.baseline or ((former, new.definition) if has_schedules else None)
+        own = replace(own, baseline=baseline, takes_over=before.takes_over)
+    return replace(
+        own, former_queues=_former_queues(new, former, *own.former_queues, *before.former_queues)
+    )
+
+
+def predecessor(call: ApiCall, new: TaskDeclaration) -> TaskDeclaration | None:
     """Return the declaration in effect: in the same queue, or else of the same app.
 
     A copy of a task in another queue stands beside the task's own declaration.
     """
     by_queue = call.services.state.declarations.tasks.named(new.name)
-    if new.queue in by_queue or is_copy:
+    if new.queue in by_queue or lineage_of(new).is_copy:
         return by_queue.get(new.queue)
     of_app = (x for x in by_queue.values() if x.app and x.app == new.app and call.may_use(x.queue))
     return next((one for one in of_app if not lineage_of(one).is_copy), None)
@@ -200,5 +253,7 @@ def _wanted(task: TaskDeclaration) -> Wanted:
 
 def _recorded(task: TaskDeclaration) -> tuple[object, ...]:
     """Return a declaration without what depends on those before it."""
-    lineage = Lineage(is_copy=True) if lineage_of(task).is_copy else None
+    lineage = task.lineage and Lineage(
+        is_copy=task.lineage.is_copy, app_queue=task.lineage.app_queue
+    )
     return replace(task, superseded=(), lineage=lineage).stored()

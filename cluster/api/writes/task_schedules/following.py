@@ -23,6 +23,7 @@ from timeball.cluster.api.writes.task_schedules.lookups import (
     anchor_of,
     declared,
     definition_in,
+    followed_by,
     lineage_of,
     present,
 )
@@ -60,8 +61,7 @@ class Following:
 
     def wanted(self, job: Job) -> NewJob | None:
         """Return the definition that a task's schedule should have; None if it has it."""
-        state, options, (queue, anywhere) = self._services.state, job.options, anchor_of(job)
-        task = present(state, options.task, options.app, queue, anywhere=anywhere)
+        options, task = job.options, followed_by(self._services.state, job)
         if task is None or (put := options.put or self._presumed_put(job)) is None:
             return None
         new = self._defined(job, task, put)
@@ -84,9 +84,8 @@ class Following:
             task = CallersTask(call, of_task).declaration
             put = _put_of(call, name, job, of_task, task)
         elif job is not None and job.options.put is not None:
-            queue, anywhere = anchor_of(job)
             app = options.app or job.options.app
-            task = present(call.services.state, options.task, app, queue, anywhere=anywhere)
+            task = present(call.services.state, options.task, app, *anchor_of(job))
             edited = differences(settings_of(new), settings_of(job)) & self._unlike_baseline(new)
             put = with_given(job.options, edited).put or job.options.put
         else:
@@ -100,7 +99,7 @@ class Following:
 
     def _presumed_put(self, job: Job) -> TaskPut | None:
         state, options = self._services.state, job.options
-        task = declared(state, options.task, options.app, job.queue, anywhere=True)
+        task = declared(state, options.task, options.app, job.queue)
         if task is None or lineage_of(task).baseline is None:
             return None
         given = self._unlike_baseline(job)
@@ -111,7 +110,7 @@ class Following:
     def _unlike_baseline(self, job: Job | NewJob) -> set[str]:
         """Return the settings that an older client's put cannot have taken from its task."""
         options, own = job.options or NO_OPTIONS, settings_of(job)
-        task = declared(self._services.state, options.task, options.app, job.queue, anywhere=True)
+        task = declared(self._services.state, options.task, options.app, job.queue)
         if task is None or (baseline := lineage_of(task).baseline) is None:
             return set(own)
         former = self._settings(job, replace(task, queue=baseline[0], definition=baseline[1]))
@@ -127,7 +126,8 @@ class Following:
         )
         if task.name != options.task:
             payload = _renamed(payload, task.name)
-        put = replace(put, declared_in=put.declared_in and task.queue)
+        app_queue = lineage_of(task).app_queue or put.app_queue
+        put = replace(put, declared_in=put.declared_in and task.queue, app_queue=app_queue)
         options = replace(options, **settings, task=task.name, app=task.app, put=put)
         new = job if isinstance(job, NewJob) else NewJob("", b"")
         return replace(new, payload=payload, options=options, **of_job)
@@ -190,6 +190,7 @@ def _put_of(
         tuple(sorted(set(of_task.given))),
         "" if may_leave else declared_in,
         name if len(name) <= MAX_NAME_CHARS else "",
+        of_task.app_queue,
     )
 
 

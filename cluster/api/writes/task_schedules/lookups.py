@@ -3,6 +3,9 @@
 A schedule follows a declaration of its own app, in the queue where it was put or in one that the
 task has moved to. Only an API key that may use both queues can move a task, so no key reaches the
 schedules of other queues by declaring a task, or another queue by putting a schedule.
+
+Staging and production may run one app on one cluster, each in its own queues. The app's default
+queue tells such *deployments* apart, and no task moves from one to another except on request.
 """
 
 from __future__ import annotations
@@ -37,12 +40,17 @@ def lineage_of(task: TaskDeclaration) -> Lineage:
     return task.lineage or Lineage(scope=(task.queue,))
 
 
+def app_queue_of(task: TaskDeclaration) -> str:
+    """Return a declaration's deployment. An older client's task is taken to name no queue."""
+    return lineage_of(task).app_queue or task.queue
+
+
 def declared(
-    state: StateMachine, name: str, app: str, queue: str, *, anywhere: bool = False
+    state: StateMachine, name: str, app: str, queue: str, app_queue: str = ""
 ) -> TaskDeclaration | None:
     """Return the declaration of the task that an app had in a queue, even if it is an alias.
 
-    With `anywhere`, one that an unlimited key has declared counts, whichever queues it has had.
+    One that an unlimited key has declared for `app_queue` counts, whichever queues it has had.
     """
     candidates = [
         one
@@ -51,19 +59,20 @@ def declared(
     ]
     candidates.sort(key=lambda one: (one.queue != queue, not _has_had(one, queue), one.queue))
     for one in candidates:
-        if _has_had(one, queue) or (anywhere and app and not lineage_of(one).scope):
+        is_of_deployment = app and app_queue == app_queue_of(one)
+        if _has_had(one, queue) or (is_of_deployment and not lineage_of(one).scope):
             return one
     return None
 
 
 def present(
-    state: StateMachine, name: str, app: str, queue: str, *, anywhere: bool = False
+    state: StateMachine, name: str, app: str, queue: str, app_queue: str = ""
 ) -> TaskDeclaration | None:
     """Like `declared`, after the task's renames and their rollbacks."""
     for one in state.declarations.tasks.taking_over(name):
         if app in ("", one.app) and _has_had(one, queue):
             return one
-    task = declared(state, name, app, queue, anywhere=anywhere)
+    task = declared(state, name, app, queue, app_queue)
     for _ in range(_MAX_RENAMES):
         if task is None or not (new_name := definition_in(task.definition).alias_of):
             return task
@@ -75,11 +84,23 @@ def _has_had(task: TaskDeclaration, queue: str) -> bool:
     return queue == task.queue or queue in lineage_of(task).former_queues
 
 
-def anchor_of(job: Job) -> tuple[str, bool]:
-    """Return `queue` and `anywhere` for the declaration that a task's schedule follows."""
-    put = job.options.put
-    declared_in = "" if put is None else put.declared_in
-    return declared_in or job.queue, not declared_in
+def anchor_of(job: Job) -> tuple[str, str]:
+    """Return `queue` and `app_queue` for the declaration that a task's schedule follows."""
+    if (put := job.options.put) is None:
+        return job.queue, ""
+    return (put.declared_in, "") if put.declared_in else (job.queue, put.app_queue)
+
+
+def followed_by(state: StateMachine, job: Job) -> TaskDeclaration | None:
+    """Return the declaration that a task's schedule follows."""
+    return present(state, job.options.task, job.options.app, *anchor_of(job))
+
+
+def deployment_of(state: StateMachine, job: Job) -> str:
+    """Return the default queue of the app whose deploys a task's schedule follows."""
+    if (task := followed_by(state, job)) is not None:
+        return app_queue_of(task)
+    return "" if job.options.put is None else job.options.put.app_queue
 
 
 def follows_queue(state: StateMachine, job: Job) -> bool:
@@ -123,19 +144,21 @@ class CallersTask:
 
     def _declarations(self) -> Iterator[TaskDeclaration | None]:
         """The caller may run new code before any worker has declared it."""
-        call, app = self._call, self._of_task.app
+        call, app, app_queue = self._call, self._of_task.app, self._of_task.app_queue
         for name in (self._of_task.task, *self._of_task.aliases):
-            queues = sorted(self._state.declarations.tasks.named(name)) if app else []
+            named = self._state.declarations.tasks.named(name)
+            queues = [x for x in sorted(named) if app and app_queue_of(named[x]) == app_queue]
             for queue in filter(call.may_use, [self._own_queue, *queues]):
                 yield present(self._state, name, app, queue)
 
     def owns(self, job: Job) -> bool:
         """Return whether a job is a schedule of this task. Other programs may use its name."""
-        of_task, task = self._of_task, self.declaration
+        of_task, task, app, put = self._of_task, self.declaration, job.options.app, job.options.put
+        deployment = (app, put.app_queue) if app and put is not None else None
         return owner_of(job.options.tags) in self._owners and (
             job.queue == of_task.queue
-            or (bool(of_task.app) and job.options.app == of_task.app)
-            or (task is not None and not job.options.app and _has_had(task, job.queue))
+            or deployment == (of_task.app, of_task.app_queue)
+            or (task is not None and app in ("", of_task.app) and _has_had(task, job.queue))
         )
 
     def namesakes(self) -> list[Job]:
@@ -168,6 +191,4 @@ class CallersTask:
         return schedule_job_name(queue, self._of_task.name)
 
     def _follows(self, job: Job, task: TaskDeclaration) -> bool:
-        queue, anywhere = anchor_of(job)
-        followed = present(self._state, job.options.task, job.options.app, queue, anywhere=anywhere)
-        return followed is task and follows_queue(self._state, job)
+        return followed_by(self._state, job) is task and follows_queue(self._state, job)

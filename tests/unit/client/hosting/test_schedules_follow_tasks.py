@@ -279,14 +279,17 @@ async def test_worker_that_serves_a_task_in_another_queue_takes_no_schedules(api
     assert (job.queue, job.priority) == ("default", 5)
 
 
-async def test_task_without_an_app_takes_its_schedules_along_on_request(api):
+@pytest.mark.parametrize("workers_first", [False, True])
+async def test_task_without_an_app_takes_its_schedules_along_on_request(api, workers_first):
     def version(**options):
         return task(name="remind", **options)(release().function)
 
     await work(api, old := version())
     await old.aput_schedule("ann", YEARLY, "ann")
     await work(api, version(retry=TWELVE))
-    await work(api, new := version(queue="mail"))
+    new = version(queue="mail")
+    if workers_first:
+        await work(api, new)
     job = await job_of(api, old)
     assert (job.queue, job.retry.max_attempts) == ("default", 12)
     assert "--prune --queue default`" in await findings(api, new)
@@ -354,13 +357,26 @@ async def test_older_clients_schedules_keep_what_differs_from_the_code_of_their_
     await put_as_released(api, old, "late")  # by a web process that is still running
     await put_as_released(api, old, NAMES[1], MINUTELY)
     await asyncio.sleep(1)
-    jobs = [await job_of(api, new, name) for name in (NAMES[1], "late", "urgent", "abroad")]
-    assert [(x.queue, x.priority) for x in jobs] == [*[("mail", 1)] * 2, ("mail", 9), ("eu", 1)]
+    jobs = [await job_of(api, new, name) for name in (NAMES[1], "late", "urgent")]
+    assert [(x.queue, x.priority) for x in jobs] == [*[("mail", 1)] * 2, ("mail", 9)]
     assert {x.retry.max_attempts for x in jobs} == {12}
-    stand_in = (await new.alist_schedules())[1].name
+    abroad = await job_of(api, new.with_options(queue="eu"), "abroad")
+    assert abroad.priority == 3, "it may be another deployment's"
+    stand_in = (await new.alist_schedules())[0].name
     assert (await new.aget_schedule(stand_in)).job_id == jobs[0].job_id
     assert (await new.aput_schedule(NAMES[1], YEARLY, "bob")).job_id == jobs[0].job_id
-    assert (await new.alist_schedules())[1].name == NAMES[1]
+    assert (await new.alist_schedules())[0].name == NAMES[1]
+
+
+@pytest.mark.parametrize("options", [{}, {"queue": "mail"}])
+@pytest.mark.parametrize("name", NAMES)
+async def test_first_repeat_of_an_older_clients_put_changes_nothing(api, name, options):
+    await work(api, old := release())
+    created = await put_as_released(api, old, name)
+    await work(api, new := release(**options))
+    repeat = await new.aput_schedule(name, YEARLY, name)
+    assert (repeat.status, repeat.version) == ("unchanged", created.version)
+    assert [each.name for each in await new.alist_schedules()] == [name]
 
 
 async def test_schedule_that_an_older_client_has_left_behind_is_not_revived(api, monkeypatch):
@@ -371,6 +387,74 @@ async def test_schedule_that_an_older_client_has_left_behind_is_not_revived(api,
         await work(api, release(queue="mail"))
     await work(api, release(queue="mail", retry=TWELVE))
     assert (await api.job(left.job_id)).queue == "default"
+
+
+# --- several deployments of one app ---------------------------------------------------------------
+
+
+def deployed(queue, ran=None, **options):
+    return release(ran, app=App("shop", queue=queue), **options)
+
+
+@pytest.mark.parametrize("queue", ["default", "prod"])
+async def test_deployments_of_one_app_keep_their_own_schedules(api, queue):
+    prod, staging = deployed(queue, ran := []), deployed("staging", ran, retry=TWELVE)
+    await work(api, prod)
+    ours = await prod.aput_schedule("ann", MINUTELY, "ours")
+    await staging.aput_schedule("ann", MINUTELY, "theirs")
+    await work(api, staging)  # while production has no worker
+    await prod.aput_schedule("bob", YEARLY, "bob")
+    async with Worker(api, tasks=[prod]):
+        await work(api, staging, seconds=60)
+    assert sorted(ran) == [("ours", 1, queue), ("theirs", 1, "staging")]
+    assert not await staging.adelete_schedule("bob")
+    assert [x.queue for x in await staging.alist_schedules()] == ["staging"]
+    assert (await api.job(ours.job_id)).retry.max_attempts == 5
+
+    await work(api, prod := release(app=App("shop", queue=queue), queue="mail"))
+    assert [x.queue for x in await prod.alist_schedules()] == ["mail", "mail"]
+    assert [x.queue for x in await staging.alist_schedules()] == ["staging"]
+
+
+@pytest.mark.parametrize("upgraded", ["prod", "staging"])
+async def test_upgrade_of_one_deployment_leaves_the_others_schedules(api, monkeypatch, upgraded):
+    jobs = {}
+    with released_workers(monkeypatch):
+        for queue in ("prod", "staging"):
+            await work(api, deployed(queue))
+            jobs[queue] = (await put_as_released(api, deployed(queue), "ann")).job_id
+    for priority in (1, 2):
+        await work(api, deployed(upgraded, priority=priority))
+    (other,) = jobs.keys() - {upgraded}
+    assert [(await api.job(job_id)).queue for job_id in jobs.values()] == list(jobs)
+    assert (await api.job(jobs[other])).priority == 5
+
+
+async def test_task_moves_between_two_queues_of_its_own_after_an_upgrade(api, monkeypatch):
+    with released_workers(monkeypatch):
+        await work(api, old := release(queue="mail"))
+    created = await put_as_released(api, old, "ann")
+    await work(api, old)
+    await work(api, release(queue="urgent"))
+    assert (await api.job(created.job_id)).queue == "urgent"
+
+
+@pytest.mark.parametrize("workers_first", [False, True])
+async def test_app_takes_its_schedules_to_a_new_default_queue_on_request(api, workers_first):
+    await work(api, old := release())
+    await old.aput_schedule("ann", YEARLY, "ann")
+    await put_as_released(api, old, "bob")
+    new = deployed("shop")
+    assert "--prune --queue default`" in await findings(api, new)
+    if workers_first:
+        await work(api, new)
+    await Deploy(Discovered([new]), prune=True, queues=("default",)).send(api)
+    await asyncio.sleep(1)
+    assert [x.queue for x in await new.alist_schedules()] == ["shop", "shop"]
+    assert (await old.aput_schedule("ann", YEARLY, "ann")).status == "unchanged"
+    await Deploy(Discovered([old])).send(api)
+    await asyncio.sleep(1)
+    assert [x.queue for x in await old.alist_schedules()] == ["default", "default"]
 
 
 # --- API keys and failovers -----------------------------------------------------------------------

@@ -118,7 +118,8 @@ def test_rows_of_old_and_new_code_reach_a_schedule_that_a_deploy_has_moved(shop,
     def deploy(task):
         run_sync(Deploy(Discovered([task]))._send_tasks(shop.client.stepped))
 
-    moved = App(shop.app.name).task(name=shop.send.name, queue="bills")(shop.send.function)
+    app = App(shop.app.name, queue="mail")
+    moved = app.task(name=shop.send.name, queue="bills")(shop.send.function)
     deploy(shop.send)
     shop.send.put_schedule("ann", HOURLY, 0)
     change(shop, 2, checked=checked)
