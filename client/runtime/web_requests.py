@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
+import inspect
 import sys
 import threading
+from types import CodeType
 
 from timeball.client.runtime import django_project
 
 
-def is_in_view(*, is_test: bool) -> bool:
-    """Flask and Django say so. Starlette does not, so its event loop and its threads count.
+def is_in_view(caller: CodeType, *, is_test: bool) -> bool:
+    """Flask and Django say so. Starlette does not, so its threads and async functions count.
 
-    The event loop of a test's main thread runs the test itself.
+    Its event loop also runs the imports and the start-up hooks. Those are plain functions,
+    generators, or have no parameters. The event loop of a test's main thread runs the test itself.
     """
     flask, urls = sys.modules.get("flask"), sys.modules.get("django.urls")
     if getattr(flask, "has_request_context", bool)():
@@ -21,10 +23,10 @@ def is_in_view(*, is_test: bool) -> bool:
         return True
     if "starlette.applications" not in sys.modules:
         return False
-    if threading.current_thread() is not threading.main_thread():
+    thread = threading.current_thread()
+    if thread.name == "AnyIO worker thread":
         return True
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
+    if is_test and thread is threading.main_thread():
         return False
-    return not is_test
+    has_parameters = caller.co_argcount or caller.co_kwonlyargcount
+    return bool(caller.co_flags & inspect.CO_COROUTINE and has_parameters)

@@ -92,13 +92,14 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         """
         task: Any = self
         module = sys._getframe(1).f_globals.get("__name__", task.__module__)
-        is_in_function = sys._getframe(1).f_code.co_name != "<module>"
+        caller = sys._getframe(1).f_code
+        is_in_function = caller.co_name != "<module>"
         if is_in_function and CURRENT.get(None) is not None:
             raise RuntimeError(
                 f"{task.name}: workers declare schedules when they start; in a task, use "
                 "put_schedule"
             )
-        if is_in_function and is_in_view(is_test=is_test_cluster()):
+        if is_in_function and is_in_view(caller, is_test=is_test_cluster()):
             warn_of_mistake(
                 f"{task.name}: declare_schedule sends nothing: workers read it when they start. "
                 "To create a schedule now, as in a view, use put_schedule"

@@ -1,5 +1,7 @@
 """`App(time_zone=…)`, and the warnings of Django's zone and of `declare_schedule` in a view."""
 
+import asyncio
+import contextlib
 import subprocess
 import sys
 import warnings
@@ -78,32 +80,62 @@ def test_django_project_hears_once_that_its_zone_does_not_apply(
     assert ["time_zone=settings.TIME_ZONE" in str(x.message) for x in caught] == [True] * count
 
 
-def _call_in_flask(view):
+def _request_in_flask(view):
     (web := pytest.importorskip("flask").Flask("shop")).testing = True
-    web.get("/")(lambda: view() or "")
-    web.test_client().get("/")
+    web.get("/<user>")(view)
+    web.test_client().get("/ann")
 
 
-def _call_in_fastapi(view):
-    web = pytest.importorskip("fastapi").FastAPI()
-
-    @web.get("/")
-    async def subscribe():
-        view()
-
+def _request_in_fastapi(view, lifespan=None):
+    web = pytest.importorskip("fastapi").FastAPI(lifespan=lifespan)
+    web.get("/{user}")(view)
     with warnings.catch_warnings(action="ignore"):
         client = pytest.importorskip("fastapi.testclient").TestClient(web)
-    client.get("/")
+    with client:
+        client.get("/ann")
 
 
-@pytest.mark.parametrize("call_in_view", [_call_in_flask, _call_in_fastapi])
-def test_declare_schedule_in_a_view_names_put_schedule(call_in_view):
+@pytest.mark.parametrize(
+    ("send", "is_async"),
+    [(_request_in_flask, False), (_request_in_fastapi, False), (_request_in_fastapi, True)],
+)
+def test_declare_schedule_in_a_view_names_put_schedule(send, is_async):
     task = App("shop").task(remind)
+
+    def view(user: str):
+        return task.declare_schedule(user, Cron(NINE, "UTC")) or ""
+
+    async def async_view(user: str):
+        task.declare_schedule(user, Cron(NINE, "UTC"))
+
     with warnings.catch_warnings(record=True, action="always") as caught:
-        call_in_view(lambda: task.declare_schedule("ann", Cron(NINE, "UTC")))
+        send(async_view if is_async else view)
         task.declare_schedule("in-a-factory", Cron(NINE, "UTC"))
     (text,) = [str(each.message) for each in caught if each.category is UsageWarning]
     assert "use put_schedule" in text
+
+
+def test_declare_schedule_at_the_start_of_a_fastapi_app_does_not_warn():
+    task = App("shop").task(remind)
+
+    def factory(name):  # a server imports the application in its event loop
+        task.declare_schedule(name, Cron(NINE, "UTC"))
+
+    async def on_startup():
+        task.declare_schedule("on-startup", Cron(NINE, "UTC"))
+
+    @contextlib.asynccontextmanager
+    async def lifespan(web):
+        task.declare_schedule("in-the-lifespan", Cron(NINE, "UTC"))
+        factory("in-a-factory")
+        await asyncio.to_thread(factory, "in-a-thread")
+        await on_startup()
+        yield
+
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        _request_in_fastapi(lambda user: None, lifespan)
+    assert len(task.declared_schedules) == 4
+    assert not [each for each in caught if each.category is UsageWarning]
 
 
 DJANGO_PROJECT = """
