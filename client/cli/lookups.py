@@ -18,6 +18,8 @@ from timeball.client.messages import MAX_BATCH, JobView, LimitView, QueueDetails
 from timeball.client.messages.validation import suggestion
 from timeball.client.runtime.logs import printable
 
+_SIMILAR = 50
+
 job_selector = combined(
     click.argument("job_id", required=False),
     option("--name", "Select the job by name instead of JOB_ID.", to="job_name"),
@@ -60,16 +62,42 @@ def _lookup_consistency(parameters: Mapping[str, object]) -> dict[str, Any]:
 def warn_of_short_tasks(cli: CliContext, tasks: Sequence[str | None]) -> None:
     """Warn of each name that is only the last part of a task's, such as an `App` gives it."""
 
-    async def warn(client: Client) -> None:
-        for task in filter(None, tasks):
-            with suppress(TimeballError):  # an older cluster, or a key that may not read
-                known = (await client.names(task, limit=50)).tasks
-                full = [name for name in known if name.endswith(f".{task}")]
-                if full and task not in known:
-                    meant = printable(" or ".join(full[:3]))
-                    output.warn(f"no task is named {task!r}. Use {meant}")
+    async def similar(client: Client, name: str) -> Sequence[str]:
+        return (await client.names(name, limit=_SIMILAR)).tasks
 
-    if any(tasks):
+    _warn_of_short_names(cli, "task", tasks, similar)
+
+
+def warn_of_short_schedules(cli: CliContext, schedules: Sequence[str]) -> None:
+    """Do the same for schedules, which are named after their queue and task."""
+
+    async def similar(client: Client, name: str) -> Sequence[str]:
+        found: list[str] = []
+        async for each in client.schedules(search=name, outcomes=0, page_size=_SIMILAR):
+            found.append(each.name or "")
+            if len(found) == _SIMILAR:
+                break
+        return found
+
+    _warn_of_short_names(cli, "schedule", schedules, similar)
+
+
+def _warn_of_short_names(
+    cli: CliContext,
+    kind: str,
+    names: Sequence[str | None],
+    similar: Callable[[Client, str], Awaitable[Sequence[str]]],
+) -> None:
+    async def warn(client: Client) -> None:
+        for name in filter(None, names):
+            with suppress(TimeballError):  # an older cluster, or a key that may not read
+                known = await similar(client, name)
+                full = [each for each in known if each.endswith(f".{name}")]
+                if full and name not in known:
+                    meant = printable(" or ".join(full[:3]))
+                    output.warn(f"no {kind} is named {name!r}. Use {meant}")
+
+    if any(names):
         cli.call(warn)
 
 

@@ -17,7 +17,7 @@ from timeball.client.cli.context import (
     with_client,
     with_reading_client,
 )
-from timeball.client.cli.lookups import warn_of_short_tasks
+from timeball.client.cli.lookups import warn_of_short_schedules, warn_of_short_tasks
 from timeball.client.cli.options import duration_option, flag, option, option_group, repeatable
 from timeball.client.cli.options.documents import read_json
 from timeball.client.messages import MAIL_TASK, NOTIFICATION_QUEUE, SLACK_TASK
@@ -99,6 +99,7 @@ def put(cli: CliContext, /, name: str, kind: Any, filters: dict[str, Any], **opt
         ),
     )
     warn_of_short_tasks(cli, condition.tasks)
+    warn_of_short_schedules(cli, condition.schedules)
 
 
 def _job(

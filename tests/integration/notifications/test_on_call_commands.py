@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from support.api_keys import DEVELOPER, key_for
 from support.real_clusters import RealCluster
+from timeball.client import Cron
 from timeball.client.cli import main
 
 pytestmark = pytest.mark.slow
@@ -28,6 +29,11 @@ async def test_commands_point_out_a_short_task_name_and_take_an_execution_id(tmp
         for line in ("execution search", "job cancel", "notify put r --on job-died --slack"):
             assert "Use shop.charge" in (await run(f"{line} --task charge")).stderr
         assert (await run("execution search --task shop.charge --state dead")).stderr == ""
+        nightly = await client.put_job("default.shop.backup", schedule=Cron("0 3 * * *"))
+        rule = "notify put r --on schedule-overdue --slack --schedule"
+        assert "Use default.shop.backup" in (await run(f"{rule} backup")).stderr
+        assert "Use" not in (await run(f"{rule} default.shop.backup")).stderr
+        await client.cancel(nightly.job_id)
 
         await client.cancel(job.job_id)
         await run(f"job rerun {job.execution_id} --arg order=2")
