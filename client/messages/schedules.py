@@ -56,7 +56,7 @@ class DatesExcluded(Request, frozen=True, tag_field="type", tag="dates"):
 
     dates: Annotated[list[Annotated[str, Meta(max_length=21)]], Meta(min_length=1, max_length=366)]
     time_zone: TimeZone | None = None
-    """Default: the zone of the schedule, or of a union's first cron rule, or else UTC."""
+    """Default: the zone of the schedule, of a union's first cron rule, of the app, or else UTC."""
 
     if TYPE_CHECKING:
 

@@ -1,4 +1,4 @@
-"""Gives the cron rules that name no time zone that of their task's app."""
+"""Gives the cron rules, months and exclusions that name no time zone that of their task's app."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from timeball.client.definitions.times import normalized
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Cron, CronRule, Interval, Recurring, Union
-from timeball.client.messages.schedules import UNSTATED_ZONE
+from timeball.client.messages.schedules import UNSTATED_ZONE, time_zone_of
 from timeball.client.messages.validation import suggestion
 from timeball.client.runtime import django_project
 from timeball.client.runtime.mistakes import warn_of_mistake
@@ -46,6 +46,13 @@ def in_zone_of(app: Any, schedule: S, task: str) -> S:
     rules: list[Any] = list(schedule.schedules) if isinstance(schedule, Union) else [schedule]
     if isinstance(schedule, Interval) and schedule.months and not schedule.time_zone and app:
         return cast("S", replace(schedule, time_zone=app.time_zone))
+    zone = None if app is None or time_zone_of(schedule) else app.time_zone
+    if zone and isinstance(schedule, Recurring) and schedule.exclude:
+        exclude = [
+            replace(x, time_zone=zone) if getattr(x, "time_zone", "") is None else x
+            for x in schedule.exclude
+        ]
+        return cast("S", replace(schedule, exclude=exclude))
     unstated = [x for x in rules if isinstance(x, Cron | CronRule) and x.time_zone is UNSTATED_ZONE]
     if not unstated:
         return schedule

@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from timeball.client import App, Cron, CronRule, Every, Union, UsageWarning
+from timeball.client import App, Cron, CronRule, Every, Union, UsageWarning, WindowExcluded
 from timeball.client.runtime import django_project
 from timeball.client.tasks import time_zones
 from timeball.client.tasks.periodic import PeriodicTasks
@@ -39,6 +39,15 @@ def test_cron_rules_that_name_no_zone_have_that_of_their_app(zone):
         task.put_schedule("ann", Cron(NINE))
         task.put_schedule("bob", Cron(NINE, "UTC"))
         assert [each.next_at.hour for each in task.list_schedules()] == [8, 9]
+
+
+@pytest.mark.parametrize(("own_zone", "hour"), [(None, 5), ("UTC", 6)])
+def test_exclusions_of_a_schedule_without_a_zone_have_that_of_the_app(own_zone, hour):
+    task = App("shop", time_zone="Europe/Berlin").task(remind)
+    night = WindowExcluded("* 0-5 * * *", own_zone)
+    with RecordingCluster(start="2026-01-01T00:00Z"):
+        task.put_schedule("ann", Every(timedelta(hours=1), exclude=[night]))
+        assert task.get_schedule("ann").next_at.hour == hour
 
 
 def test_fingerprint_depends_on_the_zone_but_not_on_where_it_is_named():
