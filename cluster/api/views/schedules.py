@@ -13,7 +13,7 @@ from timeball.cluster.health.schedule_health import Health
 from timeball.cluster.schedule.calendar_intervals import DAY_MS, anchor_date
 from timeball.cluster.schedule.cron.description import describe_expression, listed
 from timeball.cluster.schedule.errors import TimetableError
-from timeball.cluster.schedule.timetable import next_fires
+from timeball.cluster.schedule.timetable import next_after_end, next_fires
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
 from timeball.cluster.state.schema import definitions
@@ -133,6 +133,8 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
         return []
     after_ms, coming = upcoming(job, recurrence, now_ms, count)
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    if coming and timetable.after_end and not recurrence.awaits_end:
+        return _render_after_end(timetable, planned_ms, after_ms)
     if count and not begins_with_planned(recurrence, after_ms):
         return _render_next(timetable, after_ms, coming)
     return _render_from(timetable, planned_ms, coming) if planned_ms > after_ms else []
@@ -167,6 +169,15 @@ def _render_from(timetable: definitions.Timetable, first_ms: int, count: int) ->
     are_known = count > 1 and not timetable.after_end
     later = _render_next(timetable, first_ms, count - 1) if are_known else []
     return [render_timestamp(first_ms), *later]
+
+
+def _render_after_end(timetable: definitions.Timetable, ended_ms: int, now_ms: int) -> list[str]:
+    """Render the time that the planner is about to plan, as just after a resume or an edit."""
+    try:
+        next_ms = next_after_end(timetable, ended_ms, now_ms)
+    except TimetableError:
+        return []
+    return [] if next_ms is None else [render_timestamp(next_ms)]
 
 
 def _render_next(timetable: definitions.Timetable, after_ms: int, count: int) -> list[str]:

@@ -72,6 +72,16 @@ async def test_changed_put_or_one_after_a_delete_starts_it_again(cluster, change
     assert (await task.aget_schedule("ann")).next_at == cluster.now + DAY
 
 
+async def test_resume_and_edit_of_an_after_end_schedule_tell_its_next_time(cluster):
+    remind = release()
+    await remind.aput_schedule("ann", Every(HOUR, after_end=True), "ann")
+    await (schedule := await remind.aget_schedule("ann")).pause()
+    await schedule.resume()
+    assert schedule.next_at == START + HOUR
+    edit = await remind.aput_schedule("ann", Every(DAY, after_end=True), "ann")
+    assert list(map(datetime.fromisoformat, edit.next_fires)) == [START + DAY]
+
+
 async def test_changed_put_whose_end_has_passed_is_still_refused(cluster):
     remind, schedule = release(), Every(HOUR, until=START + HOUR)
     await remind.aput_schedule("ann", schedule, "ann")
