@@ -33,7 +33,7 @@ from timeball.cluster.search.hashing import Entries
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.records import Execution, Job, JobState
+from timeball.cluster.state.model.records import Execution, Job, JobState, Runs
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -68,7 +68,9 @@ def writes(size: int, now_ms: int) -> Iterator[commands.Write]:
         ended: list[Execution | Job] = []
         for number in range(first, min(first + _ARCHIVED_PER_ENTRY, size)):
             payload = rows.encode(_payload(FIRST_ORDER + number))
-            job = Job(_job_id(number), "orders", payload, now_ms, DEFAULT_POLICY, 5, "", 0, "", {})
+            job = Job(
+                _job_id(number), "orders", payload, now_ms, DEFAULT_POLICY, 5, "", 0, "", Runs()
+            )
             job.options, job.state = _OPTIONS, JobState.COMPLETED
             ended.append(succeeded(job, "worker", now_ms))
         capture.finished(ended, set())

@@ -21,7 +21,14 @@ from timeball.cluster.archive.queries import Filter, StatisticsQuery
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.records import Attempt, Execution, ExecutionState, Job, Outcome
+from timeball.cluster.state.model.records import (
+    Attempt,
+    Execution,
+    ExecutionState,
+    Job,
+    Outcome,
+    Runs,
+)
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import AttemptError, Options
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -104,7 +111,7 @@ def _entry(first: int) -> bytes:
     for number in range(first, first + _PER_ENTRY):
         job_id, key = _job_id(number), "" if number % _KEYED else _key(number)
         queue, payload = f"queue-{number % 7}", b"\xd9\x3e%062d" % number
-        job = Job(job_id, queue, payload, now_ms - 9, DEFAULT_POLICY, 5, "", 0, key, {})
+        job = Job(job_id, queue, payload, now_ms - 9, DEFAULT_POLICY, 5, "", 0, key, Runs())
         job.options = _OPTIONS[number % 100]
         execution = succeeded(job, f"worker-{number % 13}", now_ms)
         attempt = execution.latest

@@ -186,7 +186,8 @@ def _security(permission: Permission) -> tuple[str, list[dict[str, list[str]]]]:
     queues = " that is not limited to queues" if permission.cluster_wide else ""
     roles = " or ".join(f"`{role}`" for role in permission.roles)
     text = f"With `[auth]` enabled, needs an API key{queues} with the role {roles}."
-    return text, [*({_SCHEME: [role]} for role in permission.roles), {}]
+    schemes: list[dict[str, list[str]]] = [{_SCHEME: [role]} for role in permission.roles]
+    return text, [*schemes, {}]
 
 
 def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:

@@ -23,10 +23,8 @@ from timeball.cluster.state.model.records import (
     Attempt,
     Execution,
     Job,
-    JobRecord,
     JobState,
     Outcome,
-    RecurrenceRecord,
     RunDetails,
     run_details,
 )
@@ -41,11 +39,6 @@ MESSAGE_CHARS: Final = 300
 """How much of an error message a row has outside its record."""
 _REMOVAL_BYTES: Final = 100
 _PLACES: Final[int] = 1 << rows.PLACE_BITS
-_RECURRENCE: Final = JobRecord.__struct_fields__.index("recurrence")
-_HISTORY: Final = RecurrenceRecord.__struct_fields__.index("history")
-_ASKED: Final = RecurrenceRecord.__struct_fields__.index("asked")
-_BEGUN: Final = RecurrenceRecord.__struct_fields__.index("begun")
-_SUCCESSES: Final = RecurrenceRecord.__struct_fields__.index("successes")
 _FAILURES: Final = (Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _SUCCEEDED: Final = Outcome.SUCCEEDED
 _STEP_ENDED: Final = EventKind.WORKFLOW_STEP_ENDED
@@ -208,10 +201,11 @@ class Capture:
         if job.options is not NO_OPTIONS or job.idempotency_key:
             task = job.options.task
             labels += _labels_of(job)
-        fields = job_fields(job, self._keys)
+        schedule: object = None
         if job.recurrence is not None:
             details = self.deleted_runs.get(execution) or run_details(execution)
-            fields = _for_one_run(fields, execution.nominal_ms, details)
+            schedule = job.recurrence.stored_for_run(execution.nominal_ms, details)
+        fields = job_fields(job, self._keys, schedule)
         body = (fields, None if job.executions is execution else execution.stored())
         step = self._step_of(execution) if self._has_steps else None
         if step is not None:
@@ -294,17 +288,6 @@ def _labels_of(job: Job) -> tuple[str, ...]:
     if job.idempotency_key:
         labels.append(rows.KEY + job.idempotency_key)
     return tuple(labels)
-
-
-def _for_one_run(fields: tuple[Any, ...], nominal_ms: int, details: RunDetails) -> tuple[Any, ...]:
-    """Remove from a recurring job's fields what concerns its other runs."""
-    recurrence = list(fields[_RECURRENCE])
-    recurrence[_HISTORY] = ()
-    origin, definition, previous_ms = details
-    recurrence[_ASKED] = {} if origin is None else {nominal_ms: origin}
-    recurrence[_BEGUN] = {} if definition is None else {nominal_ms: definition}
-    recurrence[_SUCCESSES:] = () if previous_ms is None else ((), {nominal_ms: previous_ms})
-    return (*fields[:_RECURRENCE], recurrence, *fields[_RECURRENCE + 1 :])
 
 
 def step_parts(workflow: Workflow) -> list[tuple[list[Any], int]]:

@@ -14,8 +14,8 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How long before their due time executions move from the time buckets into the wheel."""
     step: int = 1_000
     """Records processed per loop iteration before yielding to other work."""
-    plans_per_tick: int = 100
-    """Single-rule timetables planned per tick, at about 30 µs each. Others count as several (see
+    plans_per_tick: int = 300
+    """Single-rule timetables planned per tick, at up to 10 µs each. Others count as several (see
     `catchup.weight`).
     """
     max_sleep_ms: int = 1_000

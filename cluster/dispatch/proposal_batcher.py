@@ -4,12 +4,13 @@ Expiries, starts, releases and timetable steps each name what they depend on (a 
 timestamp), so proposing one twice is harmless.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from typing import Final, Generic, TypeVar
 
@@ -29,7 +30,6 @@ def _at_any_time() -> int:
     return 0
 
 
-@dataclass(eq=False)
 class ProposalBatcher(Generic[T]):
     """Items of one kind on their way into the log, at most one per record.
 
@@ -41,18 +41,29 @@ class ProposalBatcher(Generic[T]):
       earlier.
     """
 
-    kind: str
-    context: Context
-    _: KW_ONLY
-    build: Callable[[Sequence[T]], object]
-    wanted: Callable[[T], bool]
-    settled: Callable[[Sequence[T], Sequence[object]], None] | None = None
-    ended: Callable[[Sequence[T]], None] | None = None
-    weigh: Callable[[T], int] = _one
-    as_of: Callable[[], int] = _at_any_time
-    _items: deque[T] = field(default_factory=deque, init=False)
-    _scheduled: bool = field(default=False, init=False)
-    _closed: bool = field(default=False, init=False)
+    def __init__(
+        self,
+        kind: str,
+        context: Context,
+        *,
+        build: Callable[[Sequence[T]], object],
+        wanted: Callable[[T], bool],
+        settled: Callable[[Sequence[T], Sequence[object]], None] | None = None,
+        ended: Callable[[Sequence[T]], None] | None = None,
+        weigh: Callable[[T], int] = _one,
+        as_of: Callable[[], int] = _at_any_time,
+    ) -> None:
+        self.kind = kind
+        self.context = context
+        self.build = build
+        self.wanted = wanted
+        self.settled = settled
+        self.ended = ended
+        self.weigh = weigh
+        self.as_of = as_of
+        self._items: deque[T] = deque()
+        self._scheduled = False
+        self._closed = False
 
     def put(self, item: T) -> None:
         """Propose the item together with all others of this loop iteration."""
@@ -82,14 +93,14 @@ class ProposalBatcher(Generic[T]):
 
     def _next_batch(self) -> tuple[list[T], int]:
         batch: list[T] = []
-        total = 0
+        total, most = 0, self.context.settings.items_per_operation
         while self._items:
             item = self._items[0]
             if not self.wanted(item):
                 self._items.popleft()
                 continue
             weight = self.weigh(item)
-            if batch and total + weight > self.context.settings.items_per_operation:
+            if batch and total + weight > most:
                 break
             batch.append(self._items.popleft())
             total += weight

@@ -57,10 +57,10 @@ class Scheduler(SchedulerHooks):
         self._settings = context.settings
         self._instruments = context.instruments
         self._failed = context.failed
-        self._wheel: TimingWheel[Item] = TimingWheel(max(self.now_ms(), 0))
-        self._places: dict[Item, Timer | None] = {}
-        """Each scheduled execution and timetable loaded from its bucket, with its timer in the
-        wheel. None means that it is ready, withheld or bound to a claim in flight.
+        self._wheel: TimingWheel[Execution] = TimingWheel(max(self.now_ms(), 0))
+        self._places: dict[Execution, Timer | None] = {}
+        """Each scheduled execution loaded from its bucket, with its timer in the wheel. None means
+        that it is ready, withheld or bound to a claim in flight.
         """
         self._loaded_to_ms = 0
         """Due times before this are in the wheel or queued for loading; later ones are not."""
@@ -91,8 +91,8 @@ class Scheduler(SchedulerHooks):
         )  # fmt: skip
         self.limits.gates.max_batch_wait_ms = context.settings.max_batch_wait_ms
         self.claims = ClaimMatcher(self.ready, self.limits, self.leases, context, self)
-        self._to_refile: dict[str, Iterator[Item]] = {}
-        """By queue, the items among which due executions may be filed by an earlier roster."""
+        self._to_refile: dict[str, Iterator[Execution]] = {}
+        """By queue, the executions of which the due ones may be filed by an earlier roster."""
         self.rosters = Rosters(
             context.state, self.workers, self.ready.rosters, self._refile, self.claims.renew
         )
@@ -153,8 +153,8 @@ class Scheduler(SchedulerHooks):
             if type(record) is not Execution:
                 assert isinstance(record, Job)
                 self.planner.moved(record)
-                self._schedule_timetable(record)
-                undecided = self._undecided.pop(record, None)
+                self._schedule_timetable(record, now_ms)
+                undecided = self._undecided.pop(record, None) if self._undecided else None
                 if undecided is not None and undecided.state is _SCHEDULED:
                     scheduled[undecided] = None
                 continue
@@ -199,8 +199,6 @@ class Scheduler(SchedulerHooks):
             self.claims.deliver_due(now_ms)
             if self._firing_to_ms is None:
                 self._fire(now_ms)
-            if self.planner.has_due:
-                self._wake_now()
             if not self._all_due_are_ready(now_ms):
                 self._wake_now()
                 return
@@ -228,11 +226,7 @@ class Scheduler(SchedulerHooks):
         if first_ms is not None and first_ms > now_ms:
             level = self._state.level
             for due_ms in range(first_ms, until_ms + 1):
-                instant = [
-                    item
-                    for item in self._wheel.at(due_ms)
-                    if type(item) is Execution and _may_lease_ahead(item, level)
-                ]
+                instant = [item for item in self._wheel.at(due_ms) if _may_lease_ahead(item, level)]
                 if gates := self.ready.without_room.gates:
                     instant = [one for one in instant if one.job.queue not in gates]
                 if self.ready.rosters or self.ready.unlike:
@@ -305,20 +299,18 @@ class Scheduler(SchedulerHooks):
         self._places.update(dict.fromkeys(executions))
         self.limits.push(executions)
 
-    def _withdraw(self, item: Item) -> None:
+    def _withdraw(self, item: Execution) -> None:
         """Remove an item from the wheel or the ready queue, if it is there."""
         if item in self._places:
             self._remove(item)
 
-    def _remove(self, item: Item) -> bool:
+    def _remove(self, item: Execution) -> bool:
         """Remove a loaded item. Return False if a claim has it; the claim's result then decides."""
         timer = self._places[item]
         if timer is not None:
             self._wheel.cancel(timer)
-        else:
-            assert type(item) is Execution, "timetables have timers"
-            if not self.limits.discard(item):
-                return False
+        elif not self.limits.discard(item):
+            return False
         del self._places[item]
         return True
 
@@ -354,21 +346,15 @@ class Scheduler(SchedulerHooks):
     def _refile_step(self) -> None:
         queue, places = next(iter(self._to_refile)), self._places
         items = list(islice(self._to_refile[queue], self._settings.step))
-        own = [one for one in items if type(one) is Execution and one.job.queue == queue]
+        own = [one for one in items if one.job.queue == queue]
         self.reschedule([one for one in own if one in places and one.state is _SCHEDULED])
         if not items:
             del self._to_refile[queue]
             self.rosters.refiled(queue)
 
-    def _schedule_timetable(self, job: Job) -> None:
-        self._withdraw(job)
-        if not job.timetable_advances or self.planner.is_pending(job):
-            return
-        next_advance_ms = job.next_advance_ms
-        if next_advance_ms <= self.now_ms():
-            self.planner.due(job)
-        elif next_advance_ms < self._loaded_to_ms:
-            self._places[job] = self._wheel.insert(next_advance_ms, job)
+    def _schedule_timetable(self, job: Job, now_ms: int) -> None:
+        if job.timetable_advances and job.next_advance_ms < max(self._loaded_to_ms, now_ms + 1):
+            self.planner.watch(job, now_ms)
 
     def _fire(self, now_ms: int) -> bool:
         """Move due items out of the wheel. Return True if more are due.
@@ -379,21 +365,14 @@ class Scheduler(SchedulerHooks):
         fired = self._wheel.advance(now_ms, self._settings.step)
         due: list[Execution] = []
         for item in fired:
-            if type(item) is Execution:
-                assert item.state is _SCHEDULED, "a timer fired for an unscheduled execution"
-                assert item.due_ms <= now_ms, "never early"
-                if self._is_withheld(item, now_ms):
-                    del self._places[item]
-                elif item.job.recurrence is None:
-                    due.append(item)
-                elif self._is_held_back(item, now_ms):
-                    del self._places[item]
-                else:
-                    due.append(item)
-            else:
-                assert isinstance(item, Job)
+            assert item.state is _SCHEDULED, "a timer fired for an unscheduled execution"
+            assert item.due_ms <= now_ms, "never early"
+            if self._is_withheld(item, now_ms) or (
+                item.job.recurrence is not None and self._is_held_back(item, now_ms)
+            ):
                 del self._places[item]
-                self.planner.due(item)
+            else:
+                due.append(item)
         if due:
             self._make_ready(due)
             for lag_ms, count in count_by_lag([now_ms - execution.due_ms for execution in due]):
@@ -477,7 +456,7 @@ class Scheduler(SchedulerHooks):
         for record in records:
             if type(record) is not Execution:
                 assert isinstance(record, Job)
-                self._schedule_timetable(record)
+                self._schedule_timetable(record, now_ms)
             elif record.state in HELD:
                 self.leases.hold(record, monotonic_ms, log_time_ms, now_ms=now_ms)
                 taken_over += 1
@@ -499,6 +478,7 @@ class Scheduler(SchedulerHooks):
             self._next_due_ms(now_ms),
             self.claims.ahead.held.next_due_ms(),
             self.limits.next_due_ms(),
+            self.planner.next_ms(),
             self.expirer.next_ms(),
             self._deadlines.next_ms(),
         ):

@@ -26,6 +26,7 @@ from timeball.cluster.state.model.records import (
     Outcome,
     OutcomeKind,
     Recurrence,
+    Runs,
     has_failed,
 )
 from timeball.cluster.state.model.timetables import first_in_line, outcome_of, waits
@@ -188,7 +189,7 @@ def _began_ms(run: Execution) -> int:
 
 
 def _newest(job: Job) -> Iterator[Execution]:
-    assert isinstance(job.executions, dict)
+    assert isinstance(job.executions, Runs)
     return islice(reversed(job.executions.values()), _EXAMINED)
 
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import count_between, is_simple, walk_far
-from timeball.cluster.state.model.records import Job, OutcomeKind
+from timeball.cluster.state.model.records import Job, OutcomeKind, Runs
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.definitions import Timetable
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
@@ -33,9 +33,9 @@ def past_runs(job: Job, nominals: Sequence[int]) -> PastRuns:
     """Look up sorted nominal times of the current schedule in a recurring job's history."""
     recurrence, found = job.recurrence, PastRuns(set(), set())
     assert recurrence is not None
-    assert isinstance(job.executions, dict)
+    assert isinstance(job.executions, Runs)
     timetable, history = recurrence.timetable, recurrence.history
-    in_memory = sorted(job.executions.keys() - recurrence.asked.keys())
+    in_memory = sorted(set(job.executions) - recurrence.asked.keys())
     for group, first_ms, last_ms in _overlapping(history):
         fired = [entry for entry in group if entry.kind == OutcomeKind.FIRED]
         times = {one for entry in fired for one in _within(nominals, entry.first_ms, entry.last_ms)}

@@ -42,15 +42,21 @@ from timeball.cluster.state.indexes.registries import (
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts, add_count
 from timeball.cluster.state.model.events import EventBatch
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, RunDetails
-from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes, kept_bytes
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, RunDetails, Runs
+from timeball.cluster.state.model.sizes import (
+    OUTCOME_BYTES,
+    execution_bytes,
+    is_small,
+    job_bytes,
+    kept_bytes,
+)
 from timeball.cluster.state.model.start_window import WINDOW_BYTES
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import Options, Reaction, RetryPolicy
+from timeball.cluster.state.schema.definitions import Options, Reaction, RetryPolicy, Timetable
 from timeball.cluster.state.schema.feature_levels import (
     BOUNDED_AUDIT_LOG,
     BOUNDED_REGISTRIES,
@@ -61,12 +67,10 @@ from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.wheel import TimeBuckets
 
-NO_EXECUTIONS: Final[dict[int, Execution]] = {}
-"""Shared by one-shot jobs before and after they have an execution. Never modified."""
-
 _BUCKET_MS: Final = 1_000
 _POLICIES_SHARED: Final = 1_024
 _OPTIONS_SHARED: Final = 4_096
+_TIMETABLES_SHARED: Final = 4_096
 _QUEUE_BYTES: Final = 2_000
 """Includes what the leader and the metrics keep for a queue."""
 _SETTING_BYTES: Final = 600
@@ -205,6 +209,7 @@ class Store:
         self.policies: dict[RetryPolicy, RetryPolicy] = {}
         """Interned retry policies. Most jobs use one of a few."""
         self._options: dict[Options, Options] = {}
+        self._timetables: dict[Timetable, Timetable] = {}
         self.dump: ChangeListener | None = None
         """The newest snapshot in progress. It is notified before each change, and notifies older
         ones.
@@ -300,14 +305,6 @@ class Store:
                 self.finished.append(EndedJob(job, self.log_time_ms))
                 self.finished_bytes += kept_bytes(job)
                 self.memory.finished += job.size
-
-    def put_in_order(self, job: Job) -> None:
-        """Sort a recurring job's executions by nominal time."""
-        executions = job.executions
-        assert isinstance(executions, dict)
-        in_order = sorted(executions.items())
-        executions.clear()
-        executions.update(in_order)
 
     def count_other_bytes(self) -> None:
         """Update `memory.other`. Call it at the end of an entry, and after loading a snapshot."""
@@ -443,6 +440,14 @@ class Store:
             self._options.clear()
         return self._options.setdefault(options, options)
 
+    def share_timetable(self, timetable: Timetable) -> Timetable:
+        """Intern a timetable, unless it is large: the table may outlast its jobs."""
+        if not is_small(timetable):
+            return timetable
+        if len(self._timetables) >= _TIMETABLES_SHARED:
+            self._timetables.clear()
+        return self._timetables.setdefault(timetable, timetable)
+
     def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
         """Look up an execution for reading."""
         job = self.jobs.get(job_id)
@@ -451,7 +456,7 @@ class Store:
         executions = job.executions
         if type(executions) is Execution:
             return executions if executions.nominal_ms == nominal_ms else None
-        assert isinstance(executions, dict)
+        assert isinstance(executions, Runs)
         return executions.get(nominal_ms)
 
     def job_to_change(self, job_id: int) -> Job | None:
@@ -493,7 +498,7 @@ class Store:
     def executions_of(self, job: Job) -> list[Execution]:
         """Return a job's stored executions by nominal time."""
         executions = job.executions
-        return list(executions.values()) if isinstance(executions, dict) else [executions]
+        return list(executions.values()) if isinstance(executions, Runs) else [executions]
 
 
 def count_key(counts: QueueCounts, job: Job, one: int) -> None:

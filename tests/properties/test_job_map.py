@@ -6,10 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from timeball.cluster.state.indexes.job_map import JobMap
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.records import NO_EXECUTIONS, Job
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
-from timeball.cluster.state.store import NO_EXECUTIONS
 
 # Entries close to each other and far apart, on both sides of a shard's end.
 ENTRIES = st.lists(st.integers(1, 80), min_size=1, max_size=6, unique=True).map(sorted)

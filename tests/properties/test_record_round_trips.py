@@ -35,7 +35,7 @@ from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.interface import archived
 from timeball.cluster.archive.rebuild import WorkflowBuilder
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Job, JobState
+from timeball.cluster.state.model.records import Job, JobState, Runs
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Options
@@ -57,7 +57,7 @@ NOT_LOG_TIMES = fields(
     LimitDefinition="held_until_ms",
     Job="executions",
     Execution="nominal_ms due_ms",
-    Recurrence="planned_ms passed_ms live asked begun ran_early successes previous",
+    Recurrence="planned_ms passed_ms offset_ms live asked begun ran_early successes previous",
     OccurrenceOutcome="first_ms last_ms",
     Timetable="start_ms until_ms catch_up_window_ms jitter_ms",
     Every="anchor_ms",
@@ -101,7 +101,7 @@ def _describe(value: object) -> tuple[str, ...]:
     if isinstance(value, list | tuple | deque):
         return tuple(text for item in value for text in _describe(item))
     texts = [_text_of(item) for item in flatten(value)]
-    return tuple(sorted(texts) if isinstance(value, set | frozenset | dict) else texts)
+    return tuple(sorted(texts) if isinstance(value, set | frozenset | dict | Runs) else texts)
 
 
 def values_of(records: list, field: str) -> Counter:
@@ -272,7 +272,7 @@ def test_repair_time_sets_back_every_log_time_in_the_archive(states):
 
 
 def ordinary_success():
-    job = Job(7, "q", b"\x01", PRESENT_MS, DEFAULT_POLICY, 5, "", 0, "", {})
+    job = Job(7, "q", b"\x01", PRESENT_MS, DEFAULT_POLICY, 5, "", 0, "", Runs())
     job.state = JobState.COMPLETED
     return succeeded(job, "w", PRESENT_MS + 99)
 

@@ -19,6 +19,7 @@ from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Runs
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
 from timeball.cluster.state.schema.declarations import StoreUse, TaskDeclaration, Variant
 from timeball.cluster.state.schema.definitions import (
@@ -74,6 +75,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SCALARS = (int, float, str, bytes, bytearray, enum.Enum, type(None))
 CONTENTS = {
     Fifo: iter,
+    Runs: lambda runs: [(one.nominal_ms, one) for one in runs.values()],
     JobMap: JobMap.newest_first,
     IdempotencyKeys: lambda keys: [*keys, keys._of_jobs],
 }
@@ -88,7 +90,7 @@ def fields(**names_by_class: str) -> set[str]:
 
 NOT_IN_SNAPSHOTS = fields(
     Store="dump policies _options touched reconfigured instructed ended_workflows events"
-    " no_longer_finished"
+    " _timetables no_longer_finished"
     " roster_changes"
     " deleted_runs scope _next_job _next_token _next_occurrence",
     Workflows="views stopping _oldest",
@@ -99,6 +101,7 @@ NOT_IN_SNAPSHOTS = fields(
     DurableIndex="stopped abandoned shortages returning",
     NamedLimits="changed _checks _epoch _rules",
     KeyState="epoch",
+    Recurrence="after_end",
     Receipt="_numbers",
     _Line="newest",  # one that has been leased counts as none
 )
@@ -107,7 +110,7 @@ NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
     ExecutionTable="pause places waiting_for",
-    Recurrence="live history asked begun successes previous size",
+    Recurrence="live history asked begun successes previous size after_end",
     Workflow=(
         "agenda dropping scope schedule_queue time_zone previous_success_ms queues edges size usage"
         " memory_bytes"

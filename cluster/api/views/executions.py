@@ -199,8 +199,10 @@ def deliveries(
             None if table is None else delivered_table(execution, form, now_ms(), caller),
             batch,
             0 if batch is None else _batch_group(execution, groups),
+            time_zone_of(execution),
+            previous_success_of(execution),
         )
-        if step is not None or execution.job.recurrence is not None:
+        if step is not None:
             delivery = with_schedule(delivery, execution, step)
         rendered.append(delivery)
     return rendered

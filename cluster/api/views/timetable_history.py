@@ -18,7 +18,6 @@ from timeball.client import messages
 from timeball.cluster.api.views.durable import Caller, waits_of
 from timeball.cluster.api.views.schedules import begins_with_planned, upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
-from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
     UNCOUNTED,
     Execution,
@@ -171,7 +170,7 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
     after_ms, count = upcoming(job, recurrence, now_ms, count)
     if not count:
         return []
-    offset_ms = jitter_offset(job.id, recurrence.timetable.jitter_ms)
+    offset_ms = recurrence.offset_ms
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
     if not begins_with_planned(recurrence, after_ms):
         return explain_fires(timetable, after_ms, count, offset_ms)

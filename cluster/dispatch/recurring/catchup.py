@@ -8,6 +8,9 @@ occurrence. After an outage it handles everything that came due in the meantime:
   was leased. `none` runs nothing, `one` runs the latest time, and `all` runs the newest
   `catch_up_limit`, oldest first. Times before the catch-up window never run.
 
+A planned occurrence that came due under this leader was not missed, however long it then waits for
+the planner. So the rule applies to a burst of schedules only if their next times are late too.
+
 Catch-up runs must fit the cluster's budget; the timetable waits until they do. Times that fell into
 a pause are skipped first.
 
@@ -16,9 +19,12 @@ A timetable with `after_end` misses nothing: it advances when a run has ended, t
 Jitter is subtracted from the current time, so all times here are nominal times.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from timeball.cluster.dispatch.recurring.missed_times import CountedTimes, WalkedTimes
@@ -30,7 +36,6 @@ from timeball.cluster.schedule.timetable import (
     walk,
     walk_far,
 )
-from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -38,6 +43,7 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
+    Runs,
     origin_of,
 )
 from timeball.cluster.state.schema.operations import Advance, OccurrenceOutcome
@@ -58,28 +64,37 @@ caught up.
 
 _MAX_TIMES_PER_STEP: Final = 4 * MAX_WALKED
 _UNBOUNDED: Final = 1 << 60
+_SCHEDULED: Final = ExecutionState.SCHEDULED
+_TIMETABLE: Final = Origin.TIMETABLE
 
 
-def plan(job: Job, now_ms: int, *, grace_ms: int, limit: int, room: int) -> Advance | None:
+_shared_first_after: Final = lru_cache(maxsize=4_096)(first_after)
+"""Equal timetables come due together, and need only one calculation."""
+
+
+def plan(
+    job: Job, now_ms: int, *, grace_ms: int, limit: int, room: int, awake_ms: int = 0
+) -> Advance | None:
     """Return a timetable's next step, or None if it is not due or the budget is too small.
 
     A step creates at most `limit` occurrences, of which at most `room` are catch-up runs. A job
     that is still behind continues in the next step. The work is bounded by `limit` and
-    `MAX_WALKED`, not by how much was missed. Raises `TimetableError`.
+    `MAX_WALKED`, not by how much was missed. The leader has run without interruption for the last
+    `awake_ms`. Raises `TimetableError`.
     """
     recurrence = job.recurrence
     if recurrence is None or not job.timetable_advances:
         return None
-    present_ms = now_ms - jitter_offset(job.id, recurrence.timetable.jitter_ms)
+    present_ms = now_ms - recurrence.offset_ms
     at_ms = recurrence.planned_ms
     if at_ms > present_ms:
         return None
     step = _Step(job, recurrence, present_ms, limit)
-    if recurrence.timetable.after_end:
+    if recurrence.after_end:
         return step.after_end()
     old_ms = present_ms - grace_ms
     pending = undecided_occurrence(job) is not None
-    if pending and at_ms < old_ms:
+    if pending and at_ms < old_ms - awake_ms:
         return step.by_rule(old_ms, room, pending=True)
     if step.left() <= 0:
         return step.end()
@@ -87,7 +102,7 @@ def plan(job: Job, now_ms: int, *, grace_ms: int, limit: int, room: int) -> Adva
         skipped = step.skip()
         if skipped is not None:
             return skipped
-    following_ms = first_after(recurrence.timetable, at_ms)
+    following_ms: int | None = _shared_first_after(recurrence.timetable, at_ms)
     if following_ms is None:
         return step.end()
     if following_ms < old_ms:
@@ -103,14 +118,14 @@ def undecided_occurrence(job: Job) -> Execution | None:
     recurrence, executions = job.recurrence, job.executions
     if recurrence is None or not job.timetable_advances or type(executions) is Execution:
         return None
-    assert isinstance(executions, dict)
+    assert isinstance(executions, Runs)
     planned = executions.get(recurrence.planned_ms)
     if (
         planned is None
-        or planned.state is not ExecutionState.SCHEDULED
+        or planned.state is not _SCHEDULED
         or planned.token
         or planned.nominal_ms <= recurrence.skip_to_ms
-        or origin_of(planned) is not Origin.TIMETABLE
+        or origin_of(planned) is not _TIMETABLE
     ):
         return None
     return planned
@@ -128,14 +143,14 @@ def is_undecided(execution: Execution, now_ms: int, grace_ms: int) -> bool:
     )
 
 
-def weight(job: Job, now_ms: int, grace_ms: int) -> int:
-    """Estimate the cost of planning the job's next step, in units of about 30 microseconds."""
+def weight(job: Job, step: Advance | None) -> int:
+    """Estimate what planning a step has cost at most, in units of about 10 microseconds."""
     timetable = job.timetable
     assert timetable is not None
     parts = len(timetable.rules) + len(timetable.exclusions)
-    if job.next_advance_ms >= now_ms - grace_ms:
+    if step is not None and not (step.outcomes or step.caught_up) and (step.nominals or step.ended):
         return parts
-    return 30 if is_simple(timetable) else 100 + parts
+    return 100 if parts == 1 else 300 + parts
 
 
 class _Decision(NamedTuple):
@@ -181,7 +196,7 @@ class _Step:
     def after_end(self) -> Advance:
         """Plan the one run that follows the end of the previous one."""
         executions = self._job.executions
-        assert isinstance(executions, dict)
+        assert isinstance(executions, Runs)
         next_ms = next_after_end(self._timetable, self._at_ms, self._present_ms)
         while next_ms is not None and next_ms in executions:  # a trigger has that nominal time
             next_ms = next_after_end(self._timetable, self._at_ms, next_ms + 1)
@@ -204,7 +219,8 @@ class _Step:
     def each(self, following_ms: int) -> Advance:
         """Plan a run for each time up to now, and for the next future time."""
         if following_ms > self._present_ms:
-            return self._advance(_Made((following_ms,), following_ms))
+            job = self._job
+            return Advance(job.id, job.version, self._at_ms, (following_ms,), following_ms)
         made = self._make(self._at_ms, self._at_ms, self.left(), _UNBOUNDED)
         return self._advance(made)
 
@@ -222,7 +238,7 @@ class _Step:
         if room < kept:
             return None
         left = self.left() + (withdrawn is not None)
-        position_ms = max([self._at_ms, *(fate.last_ms for fate in outcomes)])
+        position_ms = max([self._at_ms, *[fate.last_ms for fate in outcomes]])
         made = self._make(decision.cut_ms, position_ms, left, room - kept)
         if not made.ended and (made.planned_ms <= self._at_ms or not (made.nominals or kept)):
             return None

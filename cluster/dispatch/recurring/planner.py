@@ -5,15 +5,20 @@ every node, until it is resumed or edited. Other timetables continue. A timetabl
 the cluster's catch-up budget waits where it is.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
+from heapq import heappop, heappush
+from typing import Any, Final
 
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.dispatch.recurring import catchup
+from timeball.cluster.dispatch.recurring.postponed import PostponedSteps
 from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.operations import Advance, AdvanceTimetables, ParkTimetables
@@ -21,29 +26,50 @@ from timeball.cluster.state.schema.results import AdvanceResult
 
 _log = logging.getLogger(__name__)
 
-_Parking = tuple[int, int, str]
-"""Job, version and reason of a timetable to park."""
+_catchup: Final[Any] = catchup
+"""Compiled code looks up `plan` in it for each call, so that tests can replace that function."""
+
+_MOVED: Final = AdvanceResult.MOVED
+_STEPS_IN_FLIGHT: Final = 2_000
+"""More would only delay the requests that are proposed after them."""
+
+
+class _Parking:
+    """A timetable to park, and why."""
+
+    def __init__(self, job: Job, why: str) -> None:
+        self.job = job
+        self.item = (job.id, job.version, why)
 
 
 class Planner:
     """Advances the timetables whose planned time has come."""
 
     def __init__(
-        self, context: Context, *, reschedule: Callable[[Job], None], wake: Callable[[], None]
+        self, context: Context, *, reschedule: Callable[[Job, int], None], wake: Callable[[], None]
     ) -> None:
-        """`reschedule` receives jobs to schedule again. `wake` requests a call of `step`."""
+        """`reschedule` gets a job that is not due, and the time. `wake` requests a `step`."""
         self._context = context
         self._state = context.state
+        self._grace_ms = context.settings.catch_up_grace_ms
+        self._catch_up_step = context.settings.catch_up_step
+        self._ticked_ms = self._awake_since_ms = 0
+        """The latest call of `step`, and the first since a gap longer than the grace period."""
         self._reschedule = reschedule
         self._wake = wake
-        self._due: OrderedDict[Job, None] = OrderedDict()
+        self._upcoming: dict[int, list[Job]] = {}
+        self._times: list[int] = []
+        """A heap of the keys of `_upcoming`, at which its jobs move to `_due`."""
+        self._due: deque[Job] = deque()
+        """A job that changes stays here and in `_upcoming`, and is checked when its turn comes."""
+        self._postponed = PostponedSteps(context)
         self._waiting: OrderedDict[Job, None] = OrderedDict()
         """Jobs that wait for catch-up budget."""
         self._budget_timer: Handle | None = None
         self._more = False
         """True if waiting jobs have budget but were left for the next tick."""
         self._steps: dict[Job, Advance | _Parking] = {}
-        """Proposed steps. A job is in at most one of `_due`, `_waiting` and `_steps`."""
+        """Proposed and postponed steps. Their jobs are not in `_waiting`."""
         self._reserved = 0
         """Catch-up runs in the proposed steps."""
         self._planned_by_ms = 0
@@ -54,51 +80,96 @@ class Planner:
         self._advances: ProposalBatcher[Advance] = ProposalBatcher(
             "advance", context,
             build=AdvanceTimetables, wanted=self._may_move, settled=self._settled,
-            weigh=lambda advance: max(len(advance.nominals), 1), as_of=lambda: self._planned_by_ms,
+            weigh=_occurrences_of, as_of=lambda: self._planned_by_ms,
         )  # fmt: skip
         self._parkings: ProposalBatcher[_Parking] = ProposalBatcher(
             "park", context,
-            build=ParkTimetables, wanted=self._may_park, settled=self._parked,
+            build=_park_all, wanted=self._may_park, settled=self._parked,
         )  # fmt: skip
 
-    def due(self, job: Job) -> None:
-        """Queue a job whose planned time has come."""
-        assert not self.is_pending(job), "one step at a time"
-        self._due[job] = None
+    def watch(self, job: Job, now_ms: int) -> None:
+        """Take a job's next step at its `next_advance_ms`."""
+        at_ms = job.next_advance_ms
+        if at_ms <= now_ms:
+            self._due.append(job)
+        elif (jobs := self._upcoming.get(at_ms)) is not None:
+            jobs.append(job)
+        else:
+            self._upcoming[at_ms] = [job]
+            heappush(self._times, at_ms)
 
     @property
     def has_due(self) -> bool:
-        """Whether `step` has something to do."""
-        return bool(self._due) or self._more
+        """Whether `step` has something to do now."""
+        postponed = self._postponed
+        has_released = postponed.are_released and len(postponed.steps) > 0
+        has_work = len(self._due) > 0 or self._more or has_released
+        return has_work and self._in_flight() < _STEPS_IN_FLIGHT
 
-    def is_pending(self, job: Job) -> bool:
-        """Whether the job's next step is to be planned, or is proposed."""
-        return job in self._steps or job in self._due or job in self._waiting
+    def next_ms(self) -> int | None:
+        """Return when `step` will have something more to do; None if that is unknown."""
+        review_ms = self._postponed.next_review_ms()
+        if not self._times:
+            return review_ms
+        return self._times[0] if review_ms is None else min(self._times[0], review_ms)
 
     def moved(self, job: Job) -> None:
         """Forget a job's pending step, because the log advanced or changed the job."""
         step = self._steps.pop(job, None)
         if step is None:
-            self._due.pop(job, None)
-            self._waiting.pop(job, None)
-        elif type(step) is Advance:
+            if self._waiting:
+                self._waiting.pop(job, None)
+        elif self._reserved and type(step) is Advance:
             self._reserved -= step.caught_up
 
     def step(self, now_ms: int) -> None:
         """Plan some due jobs, then waiting jobs as far as the budget allows."""
-        per_tick = left = self._context.settings.plans_per_tick
-        room = self._free_budget(now_ms) if self._due or self._waiting else 0
-        early: list[Job] = []
-        while queue := self._due or (self._waiting if room > 0 else None):
-            job = next(iter(queue))
-            weight = catchup.weight(job, now_ms, self._context.settings.catch_up_grace_ms)
-            if weight > left and left < per_tick:
+        if not 0 <= now_ms - self._ticked_ms <= self._grace_ms:
+            self._awake_since_ms = now_ms
+        self._ticked_ms = now_ms
+        while self._times and self._times[0] <= now_ms:
+            self._due.extend(self._upcoming.pop(heappop(self._times)))
+        if self._postponed.steps:
+            self._postponed.review(now_ms, is_planning=len(self._due) > 0)
+        if self._due or self._waiting:
+            self._plan_some(now_ms)
+        else:
+            self._more = False
+        if self._postponed.are_released:
+            steps = self._postponed.steps
+            most = _STEPS_IN_FLIGHT // 2 if self._due else _STEPS_IN_FLIGHT  # leave room for these
+            for _ in range(min(len(steps), most - self._in_flight())):
+                self._advances.put(steps.popleft())
+
+    def _in_flight(self) -> int:
+        return len(self._steps) - len(self._postponed.steps)
+
+    def _plan_some(self, now_ms: int) -> None:
+        left, weight = self._context.settings.plans_per_tick, 0
+        room = self._free_budget(now_ms)
+        free = _STEPS_IN_FLIGHT - self._in_flight()
+        # The next job probably costs as much as the previous one.
+        while weight <= left and free > 0:
+            if self._due:
+                job = self._due.popleft()
+            elif self._waiting and room > 0:
+                job = self._waiting.popitem(False)[0]
+            else:
                 break
+            free -= 1
+            if not job.timetable_advances or job in self._steps or job in self._waiting:
+                continue
+            if job.next_advance_ms > now_ms:  # it has changed, or the clock was set back
+                self._reschedule(job, now_ms)
+                continue
+            advance = self._plan(job, now_ms, room)
+            weight = catchup.weight(job, advance)
             left -= weight
-            del queue[job]
-            room = self._plan(job, now_ms, room, early)
-        for job in early:
-            self._reschedule(job)
+            if advance is not None:
+                room -= advance.caught_up
+            elif job not in self._steps:  # or it is being parked
+                self._waiting[job] = None
+                room = 0
         self._more = bool(self._waiting) and room > 0
         if self._waiting and not self._more:
             self._wait_for_budget()
@@ -109,7 +180,10 @@ class Planner:
             self._budget_timer.cancel()
         self._advances.close()
         self._parkings.close()
+        self._upcoming.clear()
+        self._times.clear()
         self._due.clear()
+        self._postponed.steps.clear()
         self._waiting.clear()
         self._steps.clear()
 
@@ -126,40 +200,33 @@ class Planner:
         self._budget_timer = None
         self._wake()
 
-    def _plan(self, job: Job, now_ms: int, room: int, early: list[Job]) -> int:
-        """Propose a job's next step and return the remaining budget.
-
-        A job whose time has not come after all is appended to `early`.
-        """
-        settings = self._context.settings
+    def _plan(self, job: Job, now_ms: int, room: int) -> Advance | None:
+        """Propose a job's next step, and return it; None if it has none now."""
         # One failing timetable must not stop the others. Parking makes the error visible.
         try:
-            advance = catchup.plan(
+            advance: Advance | None = _catchup.plan(
                 job,
                 now_ms,
-                grace_ms=settings.catch_up_grace_ms,
-                limit=settings.catch_up_step,
+                grace_ms=self._grace_ms,
+                limit=self._catch_up_step,
                 room=room,
+                awake_ms=now_ms - self._awake_since_ms,
             )
         except Exception as error:  # noqa: BLE001
             self._park(job, f"{type(error).__name__}: {error}")
-            return room
+            return None
         if advance is not None:
             self._steps[job] = advance
             self._planned_by_ms = max(self._planned_by_ms, now_ms)
             self._reserved += advance.caught_up
-            self._advances.put(advance)
-            return room - advance.caught_up
-        if job.timetable_advances and job.next_advance_ms <= now_ms:
-            self._waiting[job] = None
-            return 0
-        early.append(job)
-        return room
+            if not self._postponed.take(job, advance, now_ms, len(self._due)):
+                self._advances.put(advance)
+        return advance
 
     def _park(self, job: Job, why: str) -> None:
         _log.error("job %d: schedule parked until it is resumed or edited: %s", job.id, why)
         self._context.instruments.timetable_parked(job.id)
-        parking = (job.id, job.version, why)
+        parking = _Parking(job, why)
         self._steps[job] = parking
         self._parkings.put(parking)
 
@@ -168,12 +235,11 @@ class Planner:
         return job is not None and self._steps.get(job) is advance
 
     def _may_park(self, parking: _Parking) -> bool:
-        job = self._state.job(parking[0])
-        return job is not None and self._steps.get(job) is parking
+        return self._steps.get(parking.job) is parking
 
     def _settled(self, advances: Sequence[Advance], verdicts: Sequence[object]) -> None:
         for advance, verdict in zip(advances, verdicts, strict=True):
-            job = self._state.job(advance.job)
+            job = None if verdict is _MOVED else self._state.job(advance.job)
             if job is None or self._steps.get(job) is not advance:
                 continue  # the log advanced it, and `moved` was notified
             self.moved(job)
@@ -183,11 +249,22 @@ class Planner:
                 self._waiting[job] = None
                 self._wait_for_budget()
             else:
-                self._reschedule(job)
+                self._due.append(job)
+        if self.has_due:
+            self._wake()
 
-    def _parked(self, parkings: Sequence[_Parking], verdicts: Sequence[object]) -> None:
-        for parking, _refused in zip(parkings, verdicts, strict=True):
-            job = self._state.job(parking[0])
-            if job is not None and self._steps.get(job) is parking:
-                self.moved(job)
-                self._reschedule(job)
+    def _parked(self, parkings: Sequence[_Parking], _verdicts: Sequence[object]) -> None:
+        for parking in parkings:
+            if self._may_park(parking):
+                self.moved(parking.job)
+                self._due.append(parking.job)
+        if self.has_due:
+            self._wake()
+
+
+def _occurrences_of(advance: Advance) -> int:
+    return max(len(advance.nominals), 1)
+
+
+def _park_all(parkings: Sequence[_Parking]) -> ParkTimetables:
+    return ParkTimetables([parking.item for parking in parkings])

@@ -16,7 +16,7 @@ from timeball.cluster.history.memory import matches_filter
 from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.search.pending import content_of
 from timeball.cluster.services.scope import ScopedCall
-from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.records import Execution, Job, Runs
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.wire.ids import encode_workflow_id
@@ -63,7 +63,7 @@ class Selection:
     def matches_step(self, new: NewJob, created_ms: int, ended_ms: int) -> bool | None:
         """Test the definition of a step, as a job with an id that none has."""
         head = (-1, new.queue, new.payload, created_ms, DEFAULT_POLICY, new.priority)
-        job = Job(*head, new.partition_key, 0, "", {}, None, new.options or NO_OPTIONS)
+        job = Job(*head, new.partition_key, 0, "", Runs(), None, new.options or NO_OPTIONS)
         return self.matches_schedule(job, ended_ms)
 
     def _matches(self, record: Record) -> bool | None:

@@ -12,7 +12,6 @@ from typing import Final
 from timeball.cluster.state.apply import notification_counts, reactions
 from timeball.cluster.state.apply.durable import endings, idle, replies, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
-from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.events import EventKind
@@ -27,6 +26,7 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
+    Runs,
     has_failed,
     origin_of,
 )
@@ -68,19 +68,19 @@ def add_execution(
 ) -> Execution:
     """Create the occurrence of `job` at `nominal_ms`, scheduled for `due_ms`.
 
-    To add many past occurrences, pass `in_order=False` and call `Store.put_in_order` afterwards.
+    To add many past occurrences, pass `in_order=False` and call `Runs.sort` afterwards.
     """
     execution = Execution(job, nominal_ms, due_ms, sequence)
     recurrence = job.recurrence
     if recurrence is None:
         job.executions = execution
     else:
-        assert isinstance(job.executions, dict)
+        assert isinstance(job.executions, Runs)
         if in_order:
-            _insert(job.executions, execution)
+            job.executions.insert(execution)
         else:
-            job.executions[nominal_ms] = execution
-        recurrence.live[nominal_ms] = execution
+            job.executions.add(execution)
+        recurrence.live.add(execution)
     store.pending.add(execution.due_ms, execution)
     counts = store.queues[job.queue]
     _charge_unfinished(store, execution, counts)
@@ -163,7 +163,7 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
     recurrence = execution.job.recurrence
     if recurrence is not None:
         if event is TransitionEvent.REPLAY:
-            recurrence.live[execution.nominal_ms] = execution
+            recurrence.live.add(execution)
         _touch_first_in_line(store, execution.job)
 
 
@@ -223,7 +223,7 @@ def finish(
         or store.durable.awaiting
     ):  # or nothing can be waiting, and a plain job saves the call
         _wake_waiters(store, execution)
-        if job.recurrence is not None and job.recurrence.timetable.after_end:
+        if job.recurrence is not None and job.recurrence.after_end:
             _count_from_end(store, job.recurrence, execution)
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
@@ -255,7 +255,7 @@ def _wake_waiters(store: Store, ended: Execution) -> None:
 
 def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> None:
     """Remove an ended occurrence from its job's line."""
-    del recurrence.live[execution.nominal_ms]
+    recurrence.live.remove(execution)
     if store.level >= feature_levels.SCHEDULE_HEALTH:
         if execution.state is _SUCCEEDED:
             recurrence.succeeded_ms, recurrence.failures = store.log_time_ms, 0
@@ -266,10 +266,9 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
     table, job = execution.table, execution.job
     if table is not None and table.checkpoints and store.level >= feature_levels.KEPT_ARGUMENTS:
         ran = Definition(job.version, job.payload, job.retry, job.priority, job.timeout_ms)
-        recurrence.begun.setdefault(execution.nominal_ms, ran.with_keys_of(job.options))
+        recurrence.keep_definition(execution.nominal_ms, ran.with_keys_of(job.options))
     elif execution.state is not _DEAD:  # which may be replayed
-        recurrence.begun.pop(execution.nominal_ms, None)
-        recurrence.previous.pop(execution.nominal_ms, None)
+        recurrence.forget_start(execution.nominal_ms)
 
 
 def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> None:
@@ -287,7 +286,7 @@ def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> N
         withdraw(store, planned)
         earliest_ms = recurrence.passed_ms
     store.unplan(job)
-    now_ms = store.log_time_ms - jitter_offset(job.id, recurrence.timetable.jitter_ms)
+    now_ms = store.log_time_ms - recurrence.offset_ms
     recurrence.planned_ms = recurrence.passed_ms = max(earliest_ms, now_ms)
     store.plan(job)
     store.touched.append(job)
@@ -384,7 +383,7 @@ def withdraw(store: Store, execution: Execution) -> None:
     job = execution.job
     recurrence, executions = job.recurrence, job.executions
     assert recurrence is not None
-    assert isinstance(executions, dict)
+    assert isinstance(executions, Runs)
     counts = store.queues[job.queue]
     _leave(store, execution, counts)
     store.durable.discard_pinned(execution)
@@ -395,8 +394,8 @@ def withdraw(store: Store, execution: Execution) -> None:
     store.counters.withdrawn += 1
     recurrence.made -= 1
     recurrence.fired -= 1
-    del recurrence.live[execution.nominal_ms]
-    del executions[execution.nominal_ms]
+    recurrence.live.remove(execution)
+    executions.remove(execution)
     store.touched.append(execution)
     store.events.moved(execution, TransitionEvent.WITHDRAW, "")
     if store.level >= feature_levels.WAIT_RULES:
@@ -451,15 +450,6 @@ def free_key_if_idle(store: Store, job: Job) -> None:
     """Release a cancelled job's held idempotency key once its last execution has ended."""
     if job.idempotency_key and is_idle(job):
         store.keys.release(job.id)
-
-
-def _insert(executions: dict[int, Execution], execution: Execution) -> None:
-    """Insert an execution by nominal time. The cost is linear in the few later ones."""
-    later: list[Execution] = []
-    while executions and next(reversed(executions)) > execution.nominal_ms:
-        later.append(executions.popitem()[1])
-    executions[execution.nominal_ms] = execution
-    executions.update([(one.nominal_ms, one) for one in reversed(later)])
 
 
 def skip_expired(store: Store, operation: SkipExpired) -> list[ItemResult]:

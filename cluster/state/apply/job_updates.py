@@ -33,6 +33,7 @@ from timeball.cluster.state.model.records import (
     Job,
     JobState,
     Recurrence,
+    Runs,
 )
 from timeball.cluster.state.model.sizes import definition_bytes
 from timeball.cluster.state.model.task_schedules import after_edit, in_place_of, only_describes_put
@@ -284,11 +285,11 @@ def _change_recurring(
 def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable) -> None:
     offset_ms = jitter_offset(job.id, timetable.jitter_ms)
     reset_to_present(store, job, recurrence, offset_ms)
-    if recurrence.timetable.after_end and not timetable.after_end:  # no time was missed
+    if recurrence.after_end and not timetable.after_end:  # no time was missed
         recurrence.planned_ms = max(recurrence.planned_ms, store.log_time_ms - offset_ms)
     elif timetable.after_end and recurrence.planned_ms not in recurrence.live:
         recurrence.passed_ms = recurrence.planned_ms  # there is no end to wait for
-    recurrence.timetable = timetable
+    recurrence.follow(store.share_timetable(timetable), job.id)
     for execution in recurrence.live.values():
         begin_turn(store, execution)
 
@@ -300,13 +301,13 @@ def _pin_started_definitions(
     before = Definition(job.version, job.payload, job.retry, job.priority, job.timeout_ms)
     if store.level >= feature_levels.KEPT_LIMITS:
         before = before.with_keys_of(job.options)
-    assert isinstance(job.executions, dict)
+    assert isinstance(job.executions, Runs)
     grown = len(definition.payload) - len(job.payload)
     for execution in job.executions.values():
         if execution.state is ExecutionState.DEAD or (
             execution.token and execution.state not in TERMINAL
         ):
-            recurrence.begun.setdefault(execution.nominal_ms, before)
+            recurrence.keep_definition(execution.nominal_ms, before)
         elif execution.state in TERMINAL and execution.nominal_ms not in recurrence.begun:
             # Retention charges these for the job's current payload.
             store.finished_bytes += grown

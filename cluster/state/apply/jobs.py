@@ -22,15 +22,16 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     key_name,
     short_fingerprint,
 )
-from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     AT_INSTANT,
+    NO_EXECUTIONS,
     Execution,
     ExecutionState,
     Job,
     JobState,
     Recurrence,
+    Runs,
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, own_bytes, settings_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -47,7 +48,7 @@ from timeball.cluster.state.schema.validation import (
     is_valid_policy,
     is_valid_timetable,
 )
-from timeball.cluster.state.store import NO_EXECUTIONS, Store
+from timeball.cluster.state.store import Store
 from timeball.wheel import PRIORITIES
 
 _CREATED: Final = CreateStatus.CREATED
@@ -337,18 +338,17 @@ def _add_job(
         partition_key,
         timeout_ms,
         key,
-        NO_EXECUTIONS if timetable is None else {},
+        NO_EXECUTIONS if timetable is None else Runs(),
         options=options,
     )
     job.size = size
     if timetable is not None:
+        recurrence = Recurrence(store.share_timetable(timetable), nominal_ms, 1, job.id)
         # Nominal times before the job's creation have passed, even if jitter would delay them.
-        passed_ms = min(store.log_time_ms, nominal_ms - 1)
-        job.recurrence = Recurrence(
-            timetable, nominal_ms, name=name, made=1, fired=1, passed_ms=passed_ms
-        )
-        offset_ms = jitter_offset(job.id, timetable.jitter_ms)
-        due_ms = min(nominal_ms + offset_ms, bounds.MAX_TIME_MS)
+        recurrence.passed_ms = min(store.log_time_ms, nominal_ms - 1)
+        recurrence.name = name
+        job.recurrence = recurrence
+        due_ms = job.next_advance_ms
         store.touched.append(job)
         store.events.of_job(job, EventKind.JOB_CREATED)
     elif settings.debounced and options.debounce is not None:

@@ -17,11 +17,12 @@ from timeball.cluster.state.apply import notification_counts
 from timeball.cluster.state.indexes.memory import AUDIT_PART
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
+    NO_EXECUTIONS,
     Execution,
     ExecutionState,
     Job,
     JobState,
-    Origin,
+    Runs,
     run_details,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
@@ -35,7 +36,7 @@ from timeball.cluster.state.schema.feature_levels import (
     WAITING_RUNS,
 )
 from timeball.cluster.state.schema.named_limits import MAX_USES
-from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
+from timeball.cluster.state.store import EndedJob, Store
 
 RETENTION: Final = "retention"
 """The event reason for a dead execution that retention removed."""
@@ -254,12 +255,11 @@ def _drop_execution(store: Store, execution: Execution) -> None:
     if recurrence is None:
         job.executions = executions = NO_EXECUTIONS
     else:
-        assert isinstance(executions, dict)
-        del executions[execution.nominal_ms]
+        assert isinstance(executions, Runs)
+        executions.remove(execution)
         store.deleted_runs[execution] = run_details(execution)
-        recurrence.begun.pop(execution.nominal_ms, None)
-        recurrence.previous.pop(execution.nominal_ms, None)
-        if recurrence.asked.pop(execution.nominal_ms, Origin.TIMETABLE) is Origin.TIMETABLE:
+        recurrence.forget_start(execution.nominal_ms)
+        if not recurrence.asked or recurrence.asked.pop(execution.nominal_ms, None) is None:
             # A range could not tell whether a replayed run within it is one of those it counts.
             merge = state is not _DEAD or store.level < SEPARATE_DEAD_RUNS
             record_outcome(recurrence, outcome_of(execution), merge)

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.executions import withdraw
 from timeball.cluster.state.indexes.fifo import Fifo
-from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.previous_success import recall_successes
 from timeball.cluster.state.model.records import (
     Execution,
@@ -26,6 +25,7 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
+    Runs,
     origin_of,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
@@ -46,7 +46,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     """
     recurrence, now_ms = job.recurrence, store.log_time_ms
     assert recurrence is not None
-    present_ms = now_ms - jitter_offset(job.id, recurrence.timetable.jitter_ms)
+    present_ms = now_ms - recurrence.offset_ms
     recurrence.skip_to_ms = min(recurrence.skip_to_ms, max(present_ms, 0))
     if job.state is JobState.CANCELLED or not _went_ahead(recurrence, present_ms):
         return False
@@ -119,7 +119,7 @@ def _move_default_anchors(job: Job, recurrence: Recurrence, now_ms: int, from_ms
                 rules.append(replace(rule, anchor_ms=now_ms))
                 continue
         rules.append(rule)
-    recurrence.timetable = replace(recurrence.timetable, rules=tuple(rules))
+    recurrence.follow(replace(recurrence.timetable, rules=tuple(rules)), job.id)
 
 
 def _resume_point(store: Store, job: Job, recurrence: Recurrence, present_ms: int) -> int:
@@ -216,9 +216,9 @@ def _forget(store: Store, execution: Execution) -> None:
     job = execution.job
     recurrence = job.recurrence
     assert recurrence is not None
-    assert isinstance(job.executions, dict)
+    assert isinstance(job.executions, Runs)
     _uncount(recurrence, outcome_of(execution))
     if not _dropped_by_catch_up(execution):  # catch-up already refunded these to `max_runs`
         recurrence.made -= 1
-    del job.executions[execution.nominal_ms]
+    job.executions.remove(execution)
     store.queues[job.queue].skipped -= 1

@@ -15,6 +15,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import astuple
+from mypy_extensions import mypyc_attr
+
 from timeball.cluster.state.apply import budget, cancellation
 from timeball.cluster.state.apply.durable import deadlocks, tables
 from timeball.cluster.state.apply.executions import (
@@ -26,7 +29,6 @@ from timeball.cluster.state.apply.executions import (
     withdraw,
 )
 from timeball.cluster.state.indexes.dedup import RememberedRequest
-from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.previous_success import recall_successes
@@ -38,14 +40,15 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
+    Runs,
     origin_of,
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
-from timeball.cluster.state.model.timetables import place_in_line, record_outcome
+from timeball.cluster.state.model.timetables import place_in_line, record_outcome, waits
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
-from timeball.cluster.state.schema.definitions import ALLOW, BUFFER_ONE, SKIP
+from timeball.cluster.state.schema.definitions import BUFFER_ONE, SKIP
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
@@ -75,6 +78,7 @@ _WAITING_IN_FULL_QUEUE: Final = 100
 FAILURE: Final = "failure"
 """The reason of a pause by `pause_on_failure`."""
 _SCHEDULED: Final = ExecutionState.SCHEDULED
+_MOVED: Final = AdvanceResult.MOVED
 _KINDS: Final = frozenset({OutcomeKind.COALESCED, OutcomeKind.SKIPPED, OutcomeKind.MISSED})
 """The outcomes that a planner may record."""
 
@@ -82,12 +86,31 @@ BURST_S: Final = 10
 """The budget of catch-up runs holds this many seconds' worth of runs."""
 
 
+@mypyc_attr(acyclic=True)
+class _Step:
+    """The fields of an `Advance`, which compiled code reads much faster here."""
+
+    def __init__(self, advance: Advance) -> None:
+        job, version, after_ms, nominals, planned_ms, outcomes, pending, caught_up, ended = astuple(
+            advance
+        )
+        self.job: int = job
+        self.version: int = version
+        self.after_ms: int = after_ms
+        self.nominals: list[int] = list(nominals)
+        self.planned_ms: int = planned_ms
+        self.outcomes: list[OccurrenceOutcome] = list(outcomes)
+        self.pending: OccurrenceOutcome | None = pending
+        self.caught_up: int = caught_up
+        self.ended: bool = ended
+
+
 def advance_timetables(store: Store, operation: AdvanceTimetables) -> list[AdvanceResult]:
     """Advance each timetable that is still at the version and time that the planner saw."""
-    return [_advance(store, item) for item in operation.items]
+    return [_advance(store, _Step(item)) for item in operation.items]
 
 
-def _advance(store: Store, item: Advance) -> AdvanceResult:
+def _advance(store: Store, item: _Step) -> AdvanceResult:
     job = store.job_to_change(item.job)
     recurrence = None if job is None else job.recurrence
     if job is None or recurrence is None or not job.timetable_advances:
@@ -96,13 +119,16 @@ def _advance(store: Store, item: Advance) -> AdvanceResult:
         return AdvanceResult.STALE
     if not _is_valid_advance(item):
         return AdvanceResult.INVALID
-    if item.caught_up > catch_up_available(store, store.log_time_ms):
-        return AdvanceResult.NO_BUDGET
-    _spend_catch_up(store, item.caught_up)
-    store.counters.caught_up += item.caught_up
+    if item.caught_up:
+        if item.caught_up > catch_up_available(store, store.log_time_ms):
+            return AdvanceResult.NO_BUDGET
+        _spend_catch_up(store, item.caught_up)
+        store.counters.caught_up += item.caught_up
     store.unplan(job)
-    before = (item.after_ms, *item.nominals[:-1], *[outcome.last_ms for outcome in item.outcomes])
-    recurrence.passed_ms = min(max(before), item.planned_ms)
+    passed_ms = item.nominals[-2] if len(item.nominals) > 1 else item.after_ms
+    for outcome in item.outcomes:
+        passed_ms = max(passed_ms, outcome.last_ms)
+    recurrence.passed_ms = min(passed_ms, item.planned_ms)
     recurrence.planned_ms = item.planned_ms
     store.plan(job)
     came_due = _create_occurrences(store, job, item)
@@ -125,7 +151,7 @@ def _advance(store: Store, item: Advance) -> AdvanceResult:
         if store.level >= feature_levels.ENDED_SCHEDULES:
             store.ended_schedules.remember(job)
         complete_if_idle(store, job)
-    return AdvanceResult.MOVED
+    return _MOVED
 
 
 def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution]) -> None:
@@ -140,14 +166,14 @@ def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution
             skip_occurrence(store, execution, OutcomeKind.SKIPPED, QUEUE_FULL)
 
 
-def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution]:
+def _create_occurrences(store: Store, job: Job, item: _Step) -> list[Execution]:
     """Create a step's occurrences. Returns those that are due, including the planned one."""
     recurrence, executions = job.recurrence, job.executions
     assert recurrence is not None
-    assert isinstance(executions, dict)
+    assert isinstance(executions, Runs)
     made: list[Execution] = []
     pending = executions.get(item.after_ms)
-    is_backfill = recurrence.asked.get(item.after_ms) is Origin.BACKFILL
+    is_backfill = bool(recurrence.asked) and recurrence.asked.get(item.after_ms) is Origin.BACKFILL
     if is_backfill and store.level >= feature_levels.PROTECTED_BACKFILLS:
         pending = None  # a backfill made it before the timetable did: no rule may skip it
     if pending is not None and pending.state is _SCHEDULED and not pending.token:
@@ -158,7 +184,6 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
             made.append(pending)
             if item.outcomes or item.caught_up:
                 store.touched.append(pending)  # it may have been blocked until now
-    offset_ms = jitter_offset(job.id, recurrence.timetable.jitter_ms)
     for nominal_ms in item.nominals:
         if recurrence.ran_early and _ran_early(recurrence, nominal_ms):
             continue
@@ -166,7 +191,7 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
         recurrence.fired += 1
         present = executions.get(nominal_ms)
         if present is None:
-            due_ms = min(nominal_ms + offset_ms, bounds.MAX_TIME_MS)
+            due_ms = min(nominal_ms + recurrence.offset_ms, bounds.MAX_TIME_MS)
             sequence = store.number_occurrence()
             made.append(add_execution(store, job, nominal_ms, due_ms, sequence))
         elif origin_of(present) is Origin.TRIGGER:  # triggered in the same millisecond
@@ -180,7 +205,7 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
 
 def _ran_early(recurrence: Recurrence, nominal_ms: int) -> bool:
     """Whether a nominal time has had its run already. Earlier ranges are dropped."""
-    if recurrence.timetable.after_end:  # no time of it comes twice
+    if recurrence.after_end:  # no time of it comes twice
         return False
     ranges = recurrence.ran_early
     while ranges and ranges[0][1] < nominal_ms:
@@ -188,7 +213,7 @@ def _ran_early(recurrence: Recurrence, nominal_ms: int) -> bool:
     return bool(ranges) and ranges[0][0] <= nominal_ms
 
 
-def _is_valid_advance(item: Advance) -> bool:
+def _is_valid_advance(item: _Step) -> bool:
     if len(item.nominals) > bounds.MAX_OCCURRENCES_PER_ADVANCE or len(item.outcomes) > 8:
         return False
     latest_ms = item.after_ms
@@ -196,7 +221,7 @@ def _is_valid_advance(item: Advance) -> bool:
         if nominal_ms <= latest_ms:
             return False
         latest_ms = nominal_ms
-    outcomes = item.outcomes if item.pending is None else (*item.outcomes, item.pending)
+    outcomes = item.outcomes if item.pending is None else [*item.outcomes, item.pending]
     # A step that does not advance could be applied twice, because its condition would still hold.
     moves = item.planned_ms > item.after_ms or item.ended
     return (
@@ -220,13 +245,14 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
     """Apply the overlap rule to an occurrence that has become due and was never leased."""
     recurrence = execution.job.recurrence
     assert recurrence is not None
-    rule = recurrence.timetable.overlap
-    if rule == ALLOW or execution.state is not _SCHEDULED or execution.token:
+    if recurrence.allows_overlap or execution.state is not _SCHEDULED or execution.token:
         return
     skip_expired_of(store, recurrence)  # expired occurrences must not block this one
     if execution.state is not _SCHEDULED:
         return
-    place = place_in_line(execution, store.level)
+    if not (recurrence.asked or waits(execution, store.level)):
+        return  # as usual, none is ahead, and none was triggered
+    rule, place = recurrence.timetable.overlap, place_in_line(execution, store.level)
     line = sorted(recurrence.live.values(), key=lambda one: place_in_line(one, store.level))
     ahead = [other for other in line if place_in_line(other, store.level) < place]
     # A late timetable may create this occurrence in front of a run that was triggered meanwhile.
@@ -251,11 +277,16 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
 
 def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
     """Skip the occurrences of a job that have expired, or will have when they are due."""
-    for _, execution in sorted(recurrence.live.items()):
-        at_ms = max(execution.due_ms, store.log_time_ms)
-        waits = execution.state is _SCHEDULED and not execution.cancel_requested
-        if waits and expires_by(execution, at_ms):
-            skip_as_expired(store, execution, TransitionEvent.SKIP)
+    live = recurrence.live
+    if any(_will_expire(store, execution) for execution in live.values()):
+        for execution in [live[nominal_ms] for nominal_ms in sorted(live)]:
+            if _will_expire(store, execution):
+                skip_as_expired(store, execution, TransitionEvent.SKIP)
+
+
+def _will_expire(store: Store, execution: Execution) -> bool:
+    is_waiting = execution.state is _SCHEDULED and not execution.cancel_requested
+    return is_waiting and expires_by(execution, max(execution.due_ms, store.log_time_ms))
 
 
 def _supersede(store: Store, execution: Execution) -> None:
@@ -281,7 +312,7 @@ def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: 
     `offset_ms` is the jitter offset from now on. No nominal time that has been due is planned
     again, but the withdrawn one may be. With `after_end`, it moves back to the previous run's end.
     """
-    assert isinstance(job.executions, dict)
+    assert isinstance(job.executions, Runs)
     pending = job.executions.get(recurrence.planned_ms)
     if (
         pending is not None
@@ -292,7 +323,7 @@ def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: 
     ):
         withdraw(store, pending)
         before_ms = min(pending.nominal_ms - 1, store.log_time_ms - offset_ms)
-        if recurrence.timetable.after_end:
+        if recurrence.after_end:
             before_ms = 0
         recurrence.planned_ms = max(recurrence.passed_ms, before_ms)
 
@@ -319,8 +350,7 @@ def pause_job(store: Store, operation: PauseJob) -> Changed:
 
 def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str) -> None:
     store.unplan(job)
-    offset_ms = jitter_offset(job.id, recurrence.timetable.jitter_ms)
-    reset_to_present(store, job, recurrence, offset_ms)
+    reset_to_present(store, job, recurrence, recurrence.offset_ms)
     recurrence.paused_ms = max(store.log_time_ms, 1)
     recurrence.pause_reason = reason
     store.plan(job)
@@ -347,8 +377,7 @@ def resume_job(store: Store, operation: ResumeJob) -> Changed:
     if found.moves:
         return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
     if found.paused_ms and not operation.catch_up:
-        offset_ms = jitter_offset(job.id, found.timetable.jitter_ms)
-        found.skip_to_ms = max(store.log_time_ms - offset_ms, 0)
+        found.skip_to_ms = max(store.log_time_ms - found.offset_ms, 0)
     store.unplan(job)
     found.paused_ms = 0
     found.pause_reason = found.parked = ""
@@ -410,7 +439,7 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
     refusal = budget.refusal(store, job.queue, 1, EXECUTION_BYTES)
     if refusal is not None:
         return Triggered(TriggerStatus[refusal.name])
-    assert isinstance(job.executions, dict)
+    assert isinstance(job.executions, Runs)
     nominal_ms = store.log_time_ms
     while nominal_ms in job.executions:
         nominal_ms += 1
@@ -446,7 +475,7 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
     refusal = budget.refusal(store, job.queue, len(nominals), len(nominals) * EXECUTION_BYTES)
     if refusal is not None:
         return Backfilled(refusal)
-    assert isinstance(job.executions, dict)
+    assert isinstance(job.executions, Runs)
     created: list[int] = []
     existing: list[int] = []
     for nominal_ms in nominals:
@@ -455,7 +484,7 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
         else:
             _add_requested(store, job, recurrence, nominal_ms, Origin.BACKFILL)
             created.append(nominal_ms)
-    store.put_in_order(job)  # once: a sort for each would stall every node
+    job.executions.sort()  # once: a sort for each would stall every node
     if store.level >= feature_levels.PREVIOUS_SUCCESS:
         recall_successes(job)
     return Backfilled(ChangeStatus.CHANGED, created, existing)
@@ -465,7 +494,7 @@ def _add_requested(
     store: Store, job: Job, recurrence: Recurrence, nominal_ms: int, origin: Origin
 ) -> Execution:
     """Create a triggered or backfilled occurrence, due at once."""
-    recurrence.asked[nominal_ms] = origin
+    recurrence.set_origin(nominal_ms, origin)
     due_ms = max(nominal_ms, store.log_time_ms)
     sequence = store.number_occurrence()
     in_order = origin is not Origin.BACKFILL

@@ -29,7 +29,14 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import Counters
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import NEVER_MS, expires_by
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState, Origin
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    Origin,
+    Runs,
+)
 from timeball.cluster.state.model.sizes import Usage, add_usage, kept_bytes
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import max_queues
@@ -385,19 +392,18 @@ def _attach(store: Store, job: Job, letter: DeadLetter) -> None:
     if recurrence is None:
         job.executions = execution
         return
-    assert isinstance(job.executions, dict)
+    assert isinstance(job.executions, Runs)
     # With a new number, a snapshot in progress leaves it out.
     execution.sequence = store.number_occurrence()
-    job.executions[execution.nominal_ms] = execution
-    store.put_in_order(job)
+    job.executions.insert(execution)
     if letter.origin is not Origin.TIMETABLE:
-        recurrence.asked[execution.nominal_ms] = letter.origin
+        recurrence.set_origin(execution.nominal_ms, letter.origin)
     if letter.previous_success_ms is not None and store.level >= feature_levels.PREVIOUS_SUCCESS:
-        recurrence.previous[execution.nominal_ms] = letter.previous_success_ms
+        recurrence.set_previous(execution.nominal_ms, letter.previous_success_ms)
     if (definition := letter.definition) is not None:
         if store.level < feature_levels.KEPT_LIMITS:  # an earlier release does not read them
             definition = msgspec.structs.replace(definition, limits=None, batch_key="")
-        recurrence.begun[execution.nominal_ms] = definition
+        recurrence.begun = recurrence.begun | {execution.nominal_ms: definition}
 
 
 def _rewind(execution: Execution, now_ms: int) -> None:

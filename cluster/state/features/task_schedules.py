@@ -105,7 +105,7 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
 def _count(store: Store, counts: QueueCounts, job: Job, one: int) -> None:
     """Add (1) or remove (-1) a schedule that has no lease. Totals of outcomes stay behind."""
     assert job.recurrence is not None
-    live = job.recurrence.live.values()
+    live = list(job.recurrence.live.values())
     counts.jobs += one
     counts.count_options(job.options, one)
     counts.size += one * (job.recurrence.size + sum(run.size for run in live))

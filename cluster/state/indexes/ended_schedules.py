@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from timeball.cluster.state.model.records import Job, JobState, Recurrence
+from timeball.cluster.state.model.records import Job, JobState, Recurrence, Runs
 from timeball.cluster.state.model.sizes import job_bytes
 from timeball.cluster.state.model.task_schedules import differences, settings_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -36,10 +36,11 @@ class EndedSchedules:
         recurrence, options = job.recurrence, job.options
         assert recurrence is not None
         if recurrence.name and any(tag.startswith(_OWNER_TAG) for tag in options.tags):
-            ended = Recurrence(recurrence.timetable, 0, name=recurrence.name, ended=True)
+            ended = Recurrence(recurrence.timetable, 0, 0, job.id)
+            ended.name, ended.ended = recurrence.name, True
             head = job.id, job.queue, _digest(job.payload, options.task), 0, job.retry
             copy = Job(
-                *head, job.priority, job.partition_key, job.timeout_ms, "", {}, ended, options
+                *head, job.priority, job.partition_key, job.timeout_ms, "", Runs(), ended, options
             )
             copy.state, copy.version = JobState.COMPLETED, job.version
             self.add(copy)

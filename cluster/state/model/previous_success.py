@@ -20,6 +20,7 @@ from timeball.cluster.state.model.records import (
     Job,
     OutcomeKind,
     Recurrence,
+    Runs,
 )
 
 _SUCCEEDED: Final = ExecutionState.SUCCEEDED
@@ -29,7 +30,9 @@ _SUCCEEDED_IN_HISTORY: Final = (OutcomeKind.FIRED, "succeeded")
 def previous_success_of(execution: Execution) -> int | None:
     """Return the previous success of a run that has begun; None if it has none."""
     recurrence = execution.job.recurrence
-    return None if recurrence is None else recurrence.previous.get(execution.nominal_ms)
+    if recurrence is None or not recurrence.previous:
+        return None
+    return recurrence.previous.get(execution.nominal_ms)
 
 
 def begin_run(recurrence: Recurrence, execution: Execution) -> None:
@@ -38,12 +41,15 @@ def begin_run(recurrence: Recurrence, execution: Execution) -> None:
         recall_successes(execution.job)
     earlier = bisect_left(recurrence.successes, execution.nominal_ms)
     if earlier:
-        recurrence.previous[execution.nominal_ms] = recurrence.successes[earlier - 1]
+        recurrence.set_previous(execution.nominal_ms, recurrence.successes[earlier - 1])
 
 
 def add_success(recurrence: Recurrence, nominal_ms: int) -> None:
     """Record a success. The list is cut only now and then, as that reads all unfinished runs."""
     successes = recurrence.successes
+    if not successes:
+        recurrence.successes = [nominal_ms]
+        return
     successes.insert(bisect_left(successes, nominal_ms), nominal_ms)
     if len(successes) > 2 * len(recurrence.live):
         recurrence.successes = _needed(recurrence, successes)
@@ -53,7 +59,7 @@ def recall_successes(job: Job) -> None:
     """Add the successes that the job's kept runs and its history show, where they are needed."""
     recurrence, executions = job.recurrence, job.executions
     assert recurrence is not None
-    assert isinstance(executions, dict)
+    assert isinstance(executions, Runs)
     known = [one.nominal_ms for one in executions.values() if one.state is _SUCCEEDED]
     for outcome in recurrence.history:
         if (outcome.kind, outcome.reason) == _SUCCEEDED_IN_HISTORY:
@@ -63,5 +69,8 @@ def recall_successes(job: Job) -> None:
 
 def _needed(recurrence: Recurrence, successes: list[int]) -> list[int]:
     times = [one.nominal_ms for one in recurrence.live.values() if one.tries is None]
-    counts = {bisect_left(successes, time_ms) for time_ms in [*times, recurrence.planned_ms + 1]}
+    times.append(recurrence.planned_ms + 1)
+    if successes and successes[-1] < min(times):  # as usual
+        return [successes[-1]]
+    counts = {bisect_left(successes, time_ms) for time_ms in times}
     return sorted({successes[count - 1] for count in counts | {len(successes)} if count})

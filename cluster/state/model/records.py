@@ -14,11 +14,10 @@ collector header (`acyclic`). Only the state machine changes a record.
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass, field
-from operator import attrgetter
+from collections.abc import Iterator, Reversible
 from typing import Any, Final
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.model.backoff import jitter_offset
@@ -26,6 +25,7 @@ from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import (
+    ALLOW,
     AttemptError,
     Definition,
     Options,
@@ -353,6 +353,126 @@ class Execution:
         return tries[-1]
 
 
+@mypyc_attr(acyclic=True)
+class Runs:
+    """Executions of one recurring job by nominal time, in the order in which they were added.
+
+    It works like a dict, in a fifth of the memory: most schedules have only the run that is due and
+    the next. These are in `_first` and then `_second`. From the third on, all are in `_many`.
+    """
+
+    __slots__ = ("_first", "_many", "_second")
+
+    def __init__(self) -> None:
+        self._first: Execution | None = None
+        self._second: Execution | None = None
+        self._many: dict[int, Execution] | None = None
+
+    def __len__(self) -> int:
+        if self._many is not None:
+            return len(self._many)
+        return 0 if self._first is None else 1 if self._second is None else 2
+
+    def __bool__(self) -> bool:
+        return len(self) > 0
+
+    def __iter__(self) -> Iterator[int]:
+        """Iterate over the nominal times."""
+        if self._many is not None:
+            return iter(self._many)
+        return iter([one.nominal_ms for one in self.values()])
+
+    def __contains__(self, nominal_ms: int) -> bool:
+        return self.get(nominal_ms) is not None
+
+    def __getitem__(self, nominal_ms: int) -> Execution:
+        found = self.get(nominal_ms)
+        if found is None:
+            raise KeyError(nominal_ms)
+        return found
+
+    def get(self, nominal_ms: int) -> Execution | None:
+        """Return the execution with a nominal time; None if there is none."""
+        first, second = self._first, self._second
+        if first is None:
+            return None if self._many is None else self._many.get(nominal_ms)
+        if first.nominal_ms == nominal_ms:
+            return first
+        return second if second is not None and second.nominal_ms == nominal_ms else None
+
+    def values(self) -> Reversible[Execution]:
+        """Return the executions. None may be added or removed while they are read."""
+        if self._many is not None:
+            return self._many.values()
+        if self._first is None:
+            return ()
+        return (self._first,) if self._second is None else (self._first, self._second)
+
+    def add(self, execution: Execution) -> None:
+        """Append an execution whose nominal time is not there."""
+        first, second = self._first, self._second
+        if self._many is not None:
+            self._many[execution.nominal_ms] = execution
+        elif first is None:
+            self._first = execution
+        elif second is None:
+            self._second = execution
+        else:
+            self._many = {one.nominal_ms: one for one in [first, second, execution]}
+            self._first = self._second = None
+
+    def insert(self, execution: Execution) -> None:
+        """Like `add`, but keep them sorted by time. The cost is linear in the few later ones."""
+        later: list[Execution] = []
+        while (last := self.last()) is not None and last.nominal_ms > execution.nominal_ms:
+            later.append(last)
+            if self._many is None:
+                self.remove(last)
+            else:
+                self._many.popitem()  # unlike `del`, it leaves no gap for `last` to pass
+        self.add(execution)
+        while later:
+            self.add(later.pop())
+
+    def last(self) -> Execution | None:
+        """Return the execution at the end; None if there is none."""
+        if self._many is None:
+            return self._first if self._second is None else self._second
+        return next(reversed(self._many.values()), None)
+
+    def remove(self, execution: Execution) -> None:
+        """Remove an execution that is there."""
+        many = self._many
+        if many is not None:
+            del many[execution.nominal_ms]
+            if len(many) == 1:
+                self._first, self._many = many.popitem()[1], None
+            return
+        if execution is self._first:
+            self._first = self._second
+        else:
+            assert execution is self._second, "the execution must be present"
+        self._second = None
+
+    def sort(self) -> None:
+        """Sort the executions by nominal time."""
+        if self._many is not None:
+            in_order = sorted(self._many.items())
+            self._many.clear()
+            self._many.update(in_order)
+        elif (second := self._second) is not None:
+            self.remove(second)
+            self.insert(second)
+
+    def clear(self) -> None:
+        """Remove all executions."""
+        self._first = self._second = self._many = None
+
+
+NO_EXECUTIONS: Final = Runs()
+"""Shared by one-shot jobs before and after they have an execution. Never modified."""
+
+
 class OutcomeKind(enum.IntEnum):
     """What happened to nominal times that have no execution record."""
 
@@ -372,6 +492,9 @@ class Origin(enum.IntEnum):
     TIMETABLE = 0
     TRIGGER = 1
     BACKFILL = 2
+
+
+_TIMETABLE: Final = Origin.TIMETABLE
 
 
 RecurrenceRecord: Any = layout(
@@ -400,11 +523,14 @@ RecurrenceRecord: Any = layout(
     ("successes", "list[int]", []),  # feature level 18
     ("previous", "dict[int, int]", {}),
 )
-_recurrence_fields: Any = attrgetter(*RecurrenceRecord.__struct_fields__)
-_BEGUN: Final[int] = RecurrenceRecord.__struct_fields__.index("begun")
+RunDetails = tuple[Origin | None, Definition | None, int | None]
+"""What `asked`, `begun` and `previous` of a `Recurrence` hold for one execution."""
+
+_EMPTY_LIST: Final[list[Any]] = []
+_EMPTY_DICT: Final[dict[int, Any]] = {}
 
 
-@dataclass(eq=False)
+@mypyc_attr(acyclic=True)
 class Recurrence:
     """The progress of a recurring job's timetable, and the outcomes of its nominal times.
 
@@ -414,62 +540,173 @@ class Recurrence:
     A timetable with `after_end` alternates between two states. While `planned_ms` is later than
     `passed_ms`, its occurrence is in `live` and the timetable waits for it. When a run ends, both
     become the time of that end, less the jitter, and the planner counts the interval from there.
+
+    An empty list or dict may be shared with other schedules, so replace it instead of adding to it.
     """
 
-    timetable: Timetable
-    planned_ms: int
-    """The latest nominal time reached, with or without an execution."""
-    passed_ms: int = 0
-    """The previous nominal time, which has become due. An edit never goes back before it."""
-    name: str = ""
-    """The name used by `PutJob`; "" for none."""
-    made: int = 0
-    """Occurrences created by the timetable, limited by `max_runs`."""
-    fired: int = 0
-    coalesced: int = 0
-    skipped: int = 0
-    missed: int = 0
-    ended: bool = False
-    """No further occurrence will be created."""
-    paused_ms: int = 0
-    """The log time at which it was paused (0: not paused)."""
-    pause_reason: str = ""
-    parked: str = ""
-    """Why it is parked; "" if it is not."""
-    skip_to_ms: int = 0
-    """Nominal times up to this one fell within a pause that has ended."""
-    live: dict[int, Execution] = field(default_factory=dict)
-    """Executions that have not ended, by nominal time; derived from the records."""
-    history: list[OccurrenceOutcome] = field(default_factory=list)
-    """Outcomes of the latest nominal times without an execution, in the order recorded."""
-    asked: dict[int, Origin] = field(default_factory=dict)
-    """Kept executions that a trigger or backfill created, by nominal time."""
-    begun: dict[int, Definition] = field(default_factory=dict)
-    """The old definitions of kept executions that started before an edit, by nominal time."""
-    ran_early: list[tuple[int, int]] = field(default_factory=list)
-    """Sorted ranges of future times that ran while log time was ahead (see `rewind`)."""
-    succeeded_ms: int = 0
-    """The log time at which a run last succeeded (0: none has since feature level 6)."""
-    failures: int = 0
-    """Runs that have died or missed their deadline since then."""
-    successes: list[int] = field(default_factory=list)
-    """Sorted nominal times of successes that a run may yet follow (see `previous_success`)."""
-    previous: dict[int, int] = field(default_factory=dict)
-    """The previous success of each run that has begun and may run again, by nominal time."""
-    size: int = 0
-    """The bytes that the schedule is charged for, with its job; 0 once it has ended."""
+    __slots__ = slots(RecurrenceRecord, "after_end", "allows_overlap", "live", "offset_ms", "size")
+
+    def __init__(
+        self, timetable: Timetable, planned_ms: int, made: int = 0, job_id: int = 0
+    ) -> None:
+        """Create the state of a timetable that has `made` occurrences, each with its own run."""
+        self.timetable = timetable
+        """Change it with `follow`."""
+        self.planned_ms = planned_ms
+        """The latest nominal time reached, with or without an execution."""
+        self.passed_ms = 0
+        """The previous nominal time, which has become due. An edit never goes back before it."""
+        self.name = ""
+        """The name used by `PutJob`; "" for none."""
+        self.made = made
+        """Occurrences created by the timetable, limited by `max_runs`."""
+        self.fired = made
+        self.coalesced = 0
+        self.skipped = 0
+        self.missed = 0
+        self.paused_ms = 0
+        """The log time at which it was paused (0: not paused)."""
+        self.pause_reason = ""
+        self.parked = ""
+        """Why it is parked; "" if it is not."""
+        self.skip_to_ms = 0
+        """Nominal times up to this one fell within a pause that has ended."""
+        self.live = Runs()
+        """Executions that have not ended; derived from the records."""
+        self.history: list[OccurrenceOutcome] = _EMPTY_LIST
+        """Outcomes of the latest nominal times without an execution, in the order recorded."""
+        self.asked: dict[int, Origin] = _EMPTY_DICT
+        """Kept executions that a trigger or backfill created, by nominal time."""
+        self.begun: dict[int, Definition] = _EMPTY_DICT
+        """The old definitions of kept executions that started before an edit, by nominal time."""
+        self.ran_early: list[tuple[int, int]] = _EMPTY_LIST
+        """Sorted ranges of future times that ran while log time was ahead (see `rewind`)."""
+        self.succeeded_ms = 0
+        """The log time at which a run last succeeded (0: none has since feature level 6)."""
+        self.failures = 0
+        """Runs that have died or missed their deadline since then."""
+        self.successes: list[int] = _EMPTY_LIST
+        """Sorted nominal times of successes that a run may yet follow (see `previous_success`)."""
+        self.previous: dict[int, int] = _EMPTY_DICT
+        """The previous success of each run that has begun and may run again, by nominal time."""
+        self.size = 0
+        """The bytes that the schedule is charged for, with its job; 0 once it has ended."""
+        self.offset_ms = 0
+        """How long after its nominal time each occurrence is due; see `jitter_offset`."""
+        self.ended = False
+        """No further occurrence will be created."""
+        self.after_end = False
+        self.allows_overlap = False
+        self.follow(timetable, job_id)
+
+    def follow(self, timetable: Timetable, job_id: int) -> None:
+        """Set the timetable, and copy from it what each run reads several times."""
+        self.timetable = timetable
+        self.offset_ms = jitter_offset(job_id, timetable.jitter_ms)
+        self.after_end = timetable.after_end
+        self.allows_overlap = timetable.overlap == ALLOW
+
+    def set_origin(self, nominal_ms: int, origin: Origin) -> None:
+        """Add to `asked`."""
+        self.asked = self.asked or {}
+        self.asked[nominal_ms] = origin
+
+    def keep_definition(self, nominal_ms: int, definition: Definition) -> None:
+        """Add to `begun`, unless the run has its definition already."""
+        self.begun = self.begun or {}
+        self.begun.setdefault(nominal_ms, definition)
+
+    def set_previous(self, nominal_ms: int, previous_ms: int) -> None:
+        """Add to `previous`."""
+        self.previous = self.previous or {}
+        self.previous[nominal_ms] = previous_ms
+
+    def forget_start(self, nominal_ms: int) -> None:
+        """Remove a run from `begun` and `previous`, because it will not run again."""
+        if self.begun:
+            self.begun.pop(nominal_ms, None)
+        if self.previous:
+            self.previous.pop(nominal_ms, None)
+            self.previous = self.previous or _EMPTY_DICT
 
     def stored(self) -> tuple[Any, ...]:
         """Return the fields of a `RecurrenceRecord`, without trailing defaults."""
-        fields: tuple[Any, ...] = _recurrence_fields(self)
-        if self.begun:
-            begun = {nominal_ms: one.stored() for nominal_ms, one in self.begun.items()}
-            fields = (*fields[:_BEGUN], begun, *fields[_BEGUN + 1 :])
-        if self.successes or self.previous:
+        begun = {nominal_ms: one.stored() for nominal_ms, one in self.begun.items()}
+        return self._stored(self.history, self.asked, begun, self.successes, self.previous)
+
+    def stored_for_run(self, nominal_ms: int, details: RunDetails) -> tuple[Any, ...]:
+        """Like `stored`, without what concerns the other runs."""
+        origin, definition, previous_ms = details
+        return self._stored(
+            _EMPTY_LIST,
+            _EMPTY_DICT if origin is None else {nominal_ms: origin},
+            _EMPTY_DICT if definition is None else {nominal_ms: definition},
+            _EMPTY_LIST,
+            _EMPTY_DICT if previous_ms is None else {nominal_ms: previous_ms},
+        )
+
+    def _stored(
+        self,
+        history: list[OccurrenceOutcome],
+        asked: dict[int, Origin],
+        begun: dict[int, Any],
+        successes: list[int],
+        previous: dict[int, int],
+    ) -> tuple[Any, ...]:
+        fields: tuple[Any, ...] = (
+            self.timetable,
+            self.planned_ms,
+            self.passed_ms,
+            self.name,
+            self.made,
+            self.fired,
+            self.coalesced,
+            self.skipped,
+            self.missed,
+            self.ended,
+            self.paused_ms,
+            self.pause_reason,
+            self.parked,
+            self.skip_to_ms,
+            history,
+            asked,
+            begun,
+            self.ran_early,
+            self.succeeded_ms,
+            self.failures,
+            successes,
+            previous,
+        )
+        if successes or previous:
             return fields
         if self.succeeded_ms or self.failures:
             return fields[:-2]
         return fields[:-4] if self.ran_early else fields[:-5]
+
+    @staticmethod
+    def from_record(record: RecurrenceRecord, job_id: int) -> Recurrence:
+        """Undo `stored`."""
+        recurrence = Recurrence(record.timetable, record.planned_ms, record.made, job_id)
+        recurrence.passed_ms = record.passed_ms
+        recurrence.name = record.name
+        recurrence.fired = record.fired
+        recurrence.coalesced = record.coalesced
+        recurrence.skipped = record.skipped
+        recurrence.missed = record.missed
+        recurrence.ended = record.ended
+        recurrence.paused_ms = record.paused_ms
+        recurrence.pause_reason = record.pause_reason
+        recurrence.parked = record.parked
+        recurrence.skip_to_ms = record.skip_to_ms
+        recurrence.history = record.history or _EMPTY_LIST
+        recurrence.asked = record.asked or _EMPTY_DICT
+        recurrence.begun = record.begun or _EMPTY_DICT
+        recurrence.ran_early = record.ran_early or _EMPTY_LIST
+        recurrence.succeeded_ms = record.succeeded_ms
+        recurrence.failures = record.failures
+        recurrence.successes = record.successes or _EMPTY_LIST
+        recurrence.previous = record.previous or _EMPTY_DICT
+        return recurrence
 
     @property
     def moves(self) -> bool:
@@ -479,7 +716,7 @@ class Recurrence:
     @property
     def awaits_end(self) -> bool:
         """Whether its next time depends on the end of the planned occurrence."""
-        return self.timetable.after_end and self.planned_ms > self.passed_ms
+        return self.after_end and self.planned_ms > self.passed_ms
 
 
 NOT_RECORDED: Final = -1
@@ -536,7 +773,7 @@ class Job:
         partition_key: str,
         timeout_ms: int,
         idempotency_key: str,
-        executions: dict[int, Execution],
+        executions: Runs,
         recurrence: Recurrence | None = None,
         options: Options = NO_OPTIONS,
     ) -> None:
@@ -549,7 +786,7 @@ class Job:
         self.partition_key = partition_key
         self.timeout_ms = timeout_ms
         self.idempotency_key = idempotency_key
-        self.executions: dict[int, Execution] | Execution = executions
+        self.executions: Runs | Execution = executions
         self.recurrence = recurrence
         self.state = _ACTIVE
         self.version = 1
@@ -559,9 +796,14 @@ class Job:
         self.size = 0
         """See `sizes.job_bytes`."""
 
-    def stored(self, held_key: object) -> tuple[Any, ...]:
-        """Return the fields of a `JobRecord` with this `HeldKey`, without trailing defaults."""
+    def stored(self, held_key: object, schedule: object = None) -> tuple[Any, ...]:
+        """Return the fields of a `JobRecord` with this `HeldKey`, without trailing defaults.
+
+        `schedule` replaces the fields of its `RecurrenceRecord`.
+        """
         executions, recurrence = self.executions, self.recurrence
+        if recurrence is not None and schedule is None:
+            schedule = recurrence.stored()
         fields: tuple[Any, ...] = (
             self.id,
             self.queue,
@@ -576,8 +818,8 @@ class Job:
             self.version,
             None if self.options is NO_OPTIONS else self.options.stored(),
             held_key,
-            None if recurrence is None else recurrence.stored(),
-            None if isinstance(executions, dict) else executions.stored(),
+            schedule,
+            None if isinstance(executions, Runs) else executions.stored(),
         )
         return fields if self.delay_ms == NOT_RECORDED else (*fields, self.delay_ms)
 
@@ -595,8 +837,8 @@ class Job:
             record.partition_key,
             record.timeout_ms,
             record.idempotency_key,
-            {},
-            None if recurrence is None else Recurrence(**asdict(recurrence)),
+            NO_EXECUTIONS if recurrence is None else Runs(),
+            None if recurrence is None else Recurrence.from_record(recurrence, record.id),
             record.options or NO_OPTIONS,
         )
         job.state = record.state
@@ -633,8 +875,7 @@ class Job:
         """When the planned occurrence is due and the timetable advances."""
         recurrence = self.recurrence
         assert recurrence is not None
-        offset = jitter_offset(self.id, recurrence.timetable.jitter_ms)
-        return min(recurrence.planned_ms + offset, MAX_TIME_MS)
+        return min(recurrence.planned_ms + recurrence.offset_ms, MAX_TIME_MS)
 
     @property
     def timetable_ended(self) -> bool:
@@ -649,17 +890,17 @@ class Job:
         return recurrence is not None and recurrence.moves and not recurrence.awaits_end
 
 
-RunDetails = tuple[Origin | None, Definition | None, int | None]
-"""What `asked`, `begun` and `previous` of a `Recurrence` hold for one execution."""
-
-
 def run_details(execution: Execution) -> RunDetails:
     """Return what a recurring job forgets about an execution when that is deleted."""
     recurrence = execution.job.recurrence
     if recurrence is None:
         return None, None, None
-    at_ms = execution.nominal_ms
-    return recurrence.asked.get(at_ms), recurrence.begun.get(at_ms), recurrence.previous.get(at_ms)
+    at_ms, asked, begun = execution.nominal_ms, recurrence.asked, recurrence.begun
+    return (
+        asked.get(at_ms) if asked else None,
+        begun.get(at_ms) if begun else None,
+        recurrence.previous.get(at_ms) if recurrence.previous else None,
+    )
 
 
 def definition_of(execution: Execution) -> Job | Definition:
@@ -717,6 +958,6 @@ def has_failed(execution: Execution) -> bool:
 def origin_of(execution: Execution) -> Origin:
     """Return what created an execution."""
     recurrence = execution.job.recurrence
-    if recurrence is None:
-        return Origin.TIMETABLE
-    return recurrence.asked.get(execution.nominal_ms, Origin.TIMETABLE)
+    if recurrence is None or not recurrence.asked:
+        return _TIMETABLE
+    return recurrence.asked.get(execution.nominal_ms, _TIMETABLE)

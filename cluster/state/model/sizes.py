@@ -198,6 +198,11 @@ def _strings_bytes(texts: tuple[str, ...]) -> int:
     return size
 
 
+def is_small(timetable: Timetable) -> bool:
+    """Return whether a cache may keep a timetable without counting its size."""
+    return _timetable_bytes(timetable) <= 3 * _SCHEDULE
+
+
 def _timetable_bytes(timetable: Timetable) -> int:
     size = _SCHEDULE + _STRUCT * (len(timetable.rules) + len(timetable.exclusions))
     for rule in timetable.rules:
@@ -224,7 +229,7 @@ def execution_bytes(execution: Execution) -> int:
     size = EXECUTION_BYTES + len(execution.result)
     if recurrence is None or recurrence.ended or execution.state in TERMINAL:
         size += job.size
-    if recurrence is not None and execution.nominal_ms in recurrence.begun:
+    if recurrence is not None and recurrence.begun and execution.nominal_ms in recurrence.begun:
         kept = recurrence.begun[execution.nominal_ms]
         size += _STRUCT + len(kept.payload) + string_bytes(kept.batch_key)
         size += _uses_bytes(kept.limits or ())

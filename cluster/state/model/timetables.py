@@ -26,27 +26,28 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
-from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
+_SKIPPED: Final = ExecutionState.SKIPPED
+_FIRED: Final = OutcomeKind.FIRED
+_STATE_NAMES: Final = [state.name.lower() for state in ExecutionState]
 
 
 def waits(execution: Execution, level: int) -> bool:
     """Return whether a scheduled occurrence is blocked by another occurrence of its job."""
     recurrence = execution.job.recurrence
-    if recurrence is None or len(recurrence.live) < 2 or recurrence.timetable.overlap == ALLOW:
+    if recurrence is None or len(recurrence.live) < 2 or recurrence.allows_overlap:
         return False
-    place = place_in_line(execution, level)
-    return any(place_in_line(other, level) < place for other in recurrence.live.values())
+    return any(is_ahead(other, execution, level) for other in recurrence.live.values())
 
 
 def is_planned(execution: Execution, now_ms: int) -> bool:
     """Return whether it is an occurrence that a pause or an update of its job would withdraw."""
-    is_ahead = execution.state is _SCHEDULED and not execution.token and execution.due_ms > now_ms
+    is_future = execution.state is _SCHEDULED and not execution.token and execution.due_ms > now_ms
     is_recurring = execution.job.recurrence is not None
-    return is_ahead and is_recurring and origin_of(execution) is Origin.TIMETABLE
+    return is_future and is_recurring and origin_of(execution) is Origin.TIMETABLE
 
 
 def time_zone_of(execution: Execution) -> str:
@@ -58,9 +59,23 @@ def time_zone_of(execution: Execution) -> str:
 def first_in_line(job: Job, level: int) -> Execution | None:
     """Return the occurrence that runs first; None if there is none or overlap is allowed."""
     recurrence = job.recurrence
-    if recurrence is None or not recurrence.live or recurrence.timetable.overlap == ALLOW:
+    if recurrence is None or recurrence.allows_overlap:
         return None
-    return min(recurrence.live.values(), key=lambda one: place_in_line(one, level))
+    first: Execution | None = None
+    for one in recurrence.live.values():
+        if first is None or is_ahead(one, first, level):
+            first = one
+    return first
+
+
+def is_ahead(one: Execution, other: Execution, level: int) -> bool:
+    """Return whether an execution is ahead of another in their line."""
+    if one is other:
+        return False
+    place, other_place = place_in_line(one, level), place_in_line(other, level)
+    if place[0] != other_place[0]:  # compiled code compares numbers much faster than tuples
+        return place[0] < other_place[0]
+    return place[1] < other_place[1] if place[1] != other_place[1] else place < other_place
 
 
 def place_in_line(execution: Execution, level: int) -> tuple[int, int, int, int]:
@@ -82,27 +97,29 @@ def was_ahead(ended: Execution, waiting: Execution) -> bool:
 def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bool = True) -> None:
     """Append an outcome or merge it into the last one; keep at most `limits.HISTORY_KEPT`."""
     history = recurrence.history
-    if history:
-        latest = history[-1]
-        if (
-            merge
-            and (latest.kind, latest.reason) == (outcome.kind, outcome.reason)
-            and latest.last_ms < outcome.first_ms
-        ):
-            count = latest.count + outcome.count
-            history[-1] = OccurrenceOutcome(
-                latest.first_ms, outcome.last_ms, count, outcome.kind, outcome.reason
-            )
-            return
-        if len(history) >= HISTORY_KEPT:
-            del history[0]
+    if not history:
+        recurrence.history = [outcome]
+        return
+    latest = history[-1]
+    if (
+        merge
+        and (latest.kind, latest.reason) == (outcome.kind, outcome.reason)
+        and latest.last_ms < outcome.first_ms
+    ):
+        count = latest.count + outcome.count
+        history[-1] = OccurrenceOutcome(
+            latest.first_ms, outcome.last_ms, count, outcome.kind, outcome.reason
+        )
+        return
+    if len(history) >= HISTORY_KEPT:
+        del history[0]
     history.append(outcome)
 
 
 def outcome_of(execution: Execution) -> OccurrenceOutcome:
     """Return the history entry for an execution that has ended."""
-    kind, reason = OutcomeKind.FIRED, execution.state.name.lower()
-    if execution.state is ExecutionState.SKIPPED:
+    kind, reason = _FIRED, _STATE_NAMES[execution.state]
+    if execution.state is _SKIPPED:
         if execution.reason == EXPIRED:
             kind, reason = OutcomeKind.SKIPPED, EXPIRED
         else:

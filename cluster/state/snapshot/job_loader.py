@@ -12,6 +12,7 @@ from timeball.cluster.state.apply.jobs import shared_policy
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey, key_name
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import (
+    NO_EXECUTIONS,
     Execution,
     ExecutionRecord,
     ExecutionState,
@@ -20,6 +21,7 @@ from timeball.cluster.state.model.records import (
     JobRecord,
     JobState,
     Outcome,
+    Runs,
 )
 from timeball.cluster.state.model.sizes import job_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -36,7 +38,7 @@ from timeball.cluster.state.schema.durable import (
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.requests import reply_in
 from timeball.cluster.state.schema.validation import is_valid_options
-from timeball.cluster.state.store import NO_EXECUTIONS, Store, count_key, is_idle
+from timeball.cluster.state.store import Store, count_key, is_idle
 
 _TEXTS_SHARED: Final = 10_000
 _HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
@@ -97,6 +99,8 @@ class JobLoader:
         job.partition_key = self._share(job.partition_key)
         job.size = job_bytes(job)
         job.options = self._store.share_options(job.options)
+        if job.recurrence is not None:
+            job.recurrence.timetable = self._store.share_timetable(job.recurrence.timetable)
         self._store.add_job(job)
         if record.held_key is not None:
             self._keep_key(job, record.held_key)
@@ -132,14 +136,15 @@ class JobLoader:
 
     def _occurrence(self, record: ExecutionRecord) -> None:
         job = self._store.jobs.get(record.job)
-        if job is None or not isinstance(job.executions, dict) or job.recurrence is None:
+        if job is None or not isinstance(job.executions, Runs) or job.recurrence is None:
             refuse(f"execution {record.job}-{record.nominal_ms} belongs to no recurring job")
-        latest = next(reversed(job.executions), -1)
-        if record.nominal_ms <= latest:
+        latest = job.executions.last()
+        if latest is not None and record.nominal_ms <= latest.nominal_ms:
             refuse(f"execution {record.job}-{record.nominal_ms} is out of order")
-        execution = job.executions[record.nominal_ms] = self._execution(job, record)
+        execution = self._execution(job, record)
+        job.executions.add(execution)
         if execution.state not in TERMINAL:
-            job.recurrence.live[record.nominal_ms] = execution
+            job.recurrence.live.add(execution)
 
     def _execution(self, job: Job, record: ExecutionRecord) -> Execution:
         execution = Execution.from_record(record, job)
@@ -221,8 +226,8 @@ class JobLoader:
         if job.state is _ACTIVE and recurrence.ended and not recurrence.live:
             self._refuse_idle(job)
         kept = job.executions
-        assert isinstance(kept, dict)
-        if not {*recurrence.asked, *recurrence.begun, *recurrence.previous} <= kept.keys():
+        assert isinstance(kept, Runs)
+        if not {*recurrence.asked, *recurrence.begun, *recurrence.previous} <= set(kept):
             refuse(f"job {job.id} refers to executions that it does not have")
         self._hold_key(job)
 

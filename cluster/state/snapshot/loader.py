@@ -25,7 +25,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
 )
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
 from timeball.cluster.state.model.rate_meter import RateMeter
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import NO_EXECUTIONS, Execution, ExecutionState
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import bounds
@@ -51,7 +51,7 @@ from timeball.cluster.state.snapshot.format import (
 from timeball.cluster.state.snapshot.job_loader import JobLoader, refuse
 from timeball.cluster.state.snapshot.workflows import WorkflowLoader, dismantle_workflows
 from timeball.cluster.state.snapshot.writer import CHUNK_HEAD
-from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
+from timeball.cluster.state.store import EndedJob, Store
 
 _DISMANTLED_AT_ONCE: Final = 500
 

@@ -38,14 +38,14 @@ from timeball.cluster.state.indexes.idempotency_keys import (
 )
 from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.counts import ConfiguredQueue
-from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.records import NO_EXECUTIONS, Execution, Job, Runs
 from timeball.cluster.state.model.transitions import STOPPED
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.format import ENDED_JOB, MAGIC, VERSION, CreatedRecord, Header
 from timeball.cluster.state.snapshot.workflows import workflow_records
-from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob, Store
+from timeball.cluster.state.store import ChangeListener, EndedJob, Store
 
 RECORDS_PER_CHUNK = 250
 BYTES_PER_CHUNK = 262_144
@@ -69,11 +69,11 @@ def _job_record(job: Job, keys: IdempotencyKeys) -> bytes:
     return _encode(job_fields(job, keys))
 
 
-def job_fields(job: Job, keys: IdempotencyKeys) -> tuple[Any, ...]:
+def job_fields(job: Job, keys: IdempotencyKeys, schedule: object = None) -> tuple[Any, ...]:
     """Return the fields of a `JobRecord`, with the key that the job holds until it ends."""
     if not job.idempotency_key:
-        return job.stored(None)
-    return job.stored(_held_key(keys.kept(job.id) or keys.of_deleted.get(job.id)))
+        return job.stored(None, schedule)
+    return job.stored(_held_key(keys.kept(job.id) or keys.of_deleted.get(job.id)), schedule)
 
 
 def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:
@@ -346,14 +346,12 @@ class SnapshotWriter(ChangeListener):
             self._reading = self._open = job_id
             yield sections.JOBS, record
             executions = NO_EXECUTIONS if job is None else job.executions
-            if isinstance(executions, dict):
+            if isinstance(executions, Runs):
                 yield from self._occurrences(job_id, executions)
             self._open = -1
         del self._jobs[entry]
 
-    def _occurrences(
-        self, job_id: int, executions: Mapping[int, Execution]
-    ) -> Iterator[tuple[int, bytes]]:
+    def _occurrences(self, job_id: int, executions: Runs) -> Iterator[tuple[int, bytes]]:
         kept = self._executions.setdefault(job_id, {})
         for nominal_ms in _merged(list(executions), kept):
             record = kept.get(nominal_ms)

@@ -23,7 +23,7 @@ from timeball.cluster.api.errors.problems import as_timeball_error, problem_resp
 from timeball.cluster.api.pipeline.router import Route, Router
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
-from timeball.cluster.state.model.records import Attempt, Execution, Job
+from timeball.cluster.state.model.records import Attempt, Execution, Job, Runs
 from timeball.cluster.state.schema.definitions import AttemptError, RetryPolicy
 from timeball.cluster.wire.query import (
     DEFAULT_LIMIT,
@@ -202,7 +202,7 @@ def test_internal_error_is_logged_and_hidden_from_the_client(
 
 
 def test_execution_page_size_counts_results_and_errors() -> None:
-    job = Job(1, "q", b"", 1, RetryPolicy(), 5, "", 0, "", executions={})
+    job = Job(1, "q", b"", 1, RetryPolicy(), 5, "", 0, "", executions=Runs())
     small = Execution(job, 1, 1, 1)
     with_result = Execution(job, 1, 1, 1)
     with_result.result = bytes(65_536)

@@ -12,7 +12,7 @@ from timeball.cluster.archive.queries import Filter, StatisticsQuery
 from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.search.terms import Term
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import ExecutionState, Job, JobState
+from timeball.cluster.state.model.records import ExecutionState, Job, JobState, Runs
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Options
 
@@ -26,7 +26,7 @@ def ended(number, payload=None, options=None):
     payload = payload or msgspec.msgpack.encode({"order": number})
     queue, key = "ab"[number // 300 % 2], "" if number % 170 else f"key-{number}"
     job = Job(
-        4_096 + number, queue, payload, NOW_MS, DEFAULT_POLICY, 5, f"é{number % 9}", 0, key, {}
+        4_096 + number, queue, payload, NOW_MS, DEFAULT_POLICY, 5, f"é{number % 9}", 0, key, Runs()
     )
     job.options, job.state = options or OPTIONS[number % 3], JobState.COMPLETED
     execution = succeeded(job, f"w{number % 2}", NOW_MS)

@@ -9,7 +9,7 @@ from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.timetable import first_after
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Recurrence
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Recurrence, Runs
 from timeball.cluster.state.schema.definitions import Cron, Every, RetryPolicy, Timetable, Window
 from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
@@ -316,6 +316,97 @@ async def test_schedules_waiting_for_the_catch_up_budget_do_not_busy_loop(world)
     assert len(planned) <= 300 + 60
 
 
+async def burst_of(world, count, catch_up, interval_ms=DAY):
+    """Create schedules that come due together in a second."""
+    at_ms = world.wall_ms() + SECOND
+    rule = every(interval_ms, at_ms, catch_up=catch_up)
+    holds = await world.create(*[NewJob("q", b"", first_ms=at_ms, timetable=rule)] * count)
+    return [world.state.job(job_id) for job_id, _ in holds]
+
+
+@pytest.mark.parametrize("catch_up", ["none", "one"])
+@pytest.mark.parametrize("seconds_each", [1, 15], ids=["busy", "stalled"])
+async def test_slow_planning_of_a_burst_counts_as_an_outage_only_if_the_leader_stalls(
+    world, monkeypatch, catch_up, seconds_each
+):
+    await world.lead(2, plans_per_tick=1)
+    jobs = await burst_of(world, 30, catch_up)
+    original = catchup.plan
+
+    def slow(job, now_ms, **bounds):
+        world.timers.now_ms += seconds_each * SECOND
+        return original(job, now_ms, **bounds)
+
+    monkeypatch.setattr(catchup, "plan", slow)
+    await world.pass_ms(10 * MINUTE)
+    assert all(job.planned_ms > world.now_ms for job in jobs)
+    counters = world.state.counters
+    assert counters.missed + counters.caught_up == (0 if seconds_each == 1 else 29)
+    assert counters.missed == 0 or catch_up == "none"
+
+
+async def test_equal_schedules_share_their_timetable_and_one_calculation(world, monkeypatch):
+    jobs = await burst_of(world, 20, "all")
+    assert len({id(job.timetable) for job in jobs}) == 1
+    asked, original = [], rules.first_after
+    monkeypatch.setattr(rules, "first_after", lambda *given: asked.append(1) or original(*given))
+    await world.pass_ms(2 * SECOND)
+    assert len(advances(world)) == 20
+    assert len(asked) == 1
+
+
+async def test_burst_of_schedules_leaves_room_in_the_log_for_requests(world):
+    jobs = await burst_of(world, 2_500, "one", 10 * SECOND)
+    world.commit.error = Overloaded()
+    await world.pass_ms(1_050)
+    assert len(world.dispatcher.scheduler.planner._steps) == 2_000
+    world.commit.error = None
+    await world.pass_ms(200)
+    assert all(job.planned_ms > world.now_ms for job in jobs)
+
+
+@pytest.fixture
+async def burst(world):
+    """A burst of daily schedules that has just come due, on a small scale."""
+    await world.lead(2, items_per_operation=100)
+    jobs = await burst_of(world, 300, "none")
+    await world.pass_ms(SECOND)
+    return jobs
+
+
+async def deliver(world, for_ms):
+    """Let the leader count as many leases as it does when it is busy."""
+    for _ in range(for_ms // 50):
+        world.state.counters.claimed += 500
+        await world.pass_ms(50)
+
+
+@pytest.mark.parametrize("busy_ms", [0, 2_000, 5_000])
+async def test_next_runs_of_a_burst_wait_while_the_leader_is_busy_delivering(world, burst, busy_ms):
+    await deliver(world, min(busy_ms, 4_900))
+    assert not advances(world)
+    await (deliver(world, 250) if busy_ms == 5_000 else world.pass_ms(250))
+    assert sorted(step.job for step in advances(world)) == [job.id for job in burst]
+    assert all(outcome_counts(job) == (2, 0, 0, 0) for job in burst)
+
+
+async def test_frequent_schedule_does_not_wait_with_a_burst(world, burst):
+    job = await recurring(world, every(SECOND, world.wall_ms()))
+    await deliver(world, 3_500)
+    assert [step.job for step in advances(world)] == [job.id] * 3
+
+
+async def test_failover_and_pause_during_a_burst_lose_and_repeat_no_run(world, burst):
+    at_ms, (paused, *others) = burst[0].planned_ms, burst
+    await world.claim(n=100)
+    await deliver(world, 4_000)
+    await world.write(PauseJob(paused.id))
+    await outage(world, 3_000, 1_000)
+    assert nominals(world, paused) == [at_ms]
+    assert all(nominals(world, job) == [at_ms, at_ms + DAY] for job in others)
+    assert len(await world.claim(n=300)) == 200
+
+
 async def test_recurring_job_completes_after_its_until_time(world):
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms, until_ms=start_ms + 3 * SECOND))
@@ -489,7 +580,7 @@ async def test_many_schedules_due_together_are_advanced_in_batches(world):
     for _ in range(3):
         hourly = [every(HOUR, at_ms) for _ in range(500)]
         await world.create(*(NewJob("q", b"", first_ms=at_ms, timetable=one) for one in hourly))
-    await world.pass_ms(500)
+    await world.pass_ms(600)
     steps = [op for entry in world.commit.entries for op in entry if type(op) is AdvanceTimetables]
     assert sum(len(op.items) for op in steps) == 1_500
     assert max(len(op.items) for op in steps) <= 1_000
@@ -581,13 +672,14 @@ async def test_distant_recurring_jobs_are_not_loaded_into_the_wheel(world):
     job = await recurring(world, every(HOUR, world.wall_ms()))
     await world.pass_ms(MINUTE)
     assert len(world.dispatcher._scheduler._wheel) == 0
+    assert world.dispatcher._scheduler.planner.next_ms() is None
     await world.pass_ms(2 * HOUR)
     assert len(due(world, job)) == 2
 
 
 def test_planner_advances_only_active_schedules_that_are_due():
     recurrence = Recurrence(every(SECOND, 0), 5_000, made=1)
-    job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", {}, recurrence)
+    job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", Runs(), recurrence)
     bounds = {"grace_ms": 10_000, "limit": 100, "room": 100}
     assert catchup.plan(job, 4_999, **bounds) is None
     assert catchup.plan(job, 5_000, **bounds).nominals == (6_000,)
@@ -603,7 +695,7 @@ def test_planner_advances_only_active_schedules_that_are_due():
 
 def test_schedule_ends_at_the_last_representable_timestamp():
     recurrence = Recurrence(every(SECOND, 0), LAST_INSTANT_MS - 500, made=1)
-    job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", {}, recurrence)
+    job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", Runs(), recurrence)
     step = catchup.plan(job, LAST_INSTANT_MS, grace_ms=10_000, limit=100, room=100)
     assert (step.nominals, step.planned_ms, step.ended) == ((), job.planned_ms, True)
 
@@ -622,9 +714,9 @@ async def test_max_runs_ends_the_schedule_after_that_many_runs(world):
 @pytest.mark.parametrize("pending", [True, False])
 def test_catch_up_step_creates_no_more_runs_than_its_budget_allows(pending):
     recurrence = Recurrence(every(MINUTE, 0, catch_up="all"), HOUR, made=1)
-    job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", {}, recurrence)
+    job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", Runs(), recurrence)
     if pending:
-        job.executions[HOUR] = Execution(job, HOUR, HOUR, 1)
+        job.executions.add(Execution(job, HOUR, HOUR, 1))
     late = [HOUR + n * MINUTE for n in range(1, 31)]
     for budget in (0, 1, 3, 40):
         step = catchup.plan(job, late[-1], grace_ms=10_000, limit=100, room=budget)

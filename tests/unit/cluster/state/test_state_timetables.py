@@ -779,7 +779,8 @@ def test_backfill_sorts_the_executions_of_a_job_only_once(log):
 
     job, first_ms = recurring(log, first_in_ms=MINUTE_MS)
     record = log.machine.job(job)
-    record.executions = Watched(record.executions)
+    runs = record.executions
+    runs._many, runs._first = Watched({first_ms: runs[first_ms]}), None
     latest = list(range(log.now_ms - 1_000, log.now_ms))
     earlier = [nominal_ms - 5_000 for nominal_ms in latest]
     assert backfill(log, job, latest).created == latest

@@ -12,7 +12,7 @@ import pytest
 
 from sitegen.state_diagram import render_mermaid
 from timeball.cluster import state
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Runs
 from timeball.cluster.state.model.transitions import (
     TERMINAL,
     TRANSITIONS,
@@ -25,7 +25,7 @@ from timeball.cluster.state.schema.definitions import RetryPolicy
 ROOT = Path(__file__).parents[4]
 
 
-JOB = Job(1, "q", b"", 1, RetryPolicy(), 5, "", 0, "", {})
+JOB = Job(1, "q", b"", 1, RetryPolicy(), 5, "", 0, "", Runs())
 
 
 @pytest.mark.parametrize("source", ExecutionState)
