@@ -238,6 +238,7 @@ def claim(**given: Any) -> None:
 
 @bench.command()
 @combined(_executions, _workers, _batch, _claim_size, _urls, _json_file)
+@flag("--recurring", "Make each job a daily schedule, and measure its first run.")
 def burst(**given: Any) -> None:
     """Make all executions due at the same time, and measure how long delivering them takes."""
     verdict = "Delivered {executions} jobs that were due at once within {all_in_hands_ms} ms."

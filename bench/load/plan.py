@@ -42,6 +42,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Concurrency of a library worker. None means its default."""
     keyed: bool = False
     """Whether each job has an idempotency key, of 36 characters."""
+    recurring: bool = False
+    """Whether each job is a daily schedule, of which the first run is measured."""
     partition_key: str = ""
     """Empty: each execution is partitioned by its own id."""
     batch_task: int = 0

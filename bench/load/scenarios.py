@@ -45,6 +45,8 @@ PRELOAD_JOBS_PER_S = 5_000
 """The rate used to budget time for preloading. It is far below the actual rate."""
 DELIVERED_PER_S = 20_000
 """A burst is observed for as long as delivery at this rate would take, or for a second."""
+RECURRING_SLOWDOWN = 2
+"""How many times as long schedules may take to be created."""
 HEADROOM = 1_000_000
 LIMIT_RATE = RateLimit(executions=10**8, per_ms=60_000)
 """Each key stays active for this period after its latest job."""
@@ -77,6 +79,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     kill_leader_every_s: float = 0.0
     snapshot_meanwhile: bool = False
     executions: int = 10_000
+    recurring: bool = False
+    """Whether the executions of a burst are runs of daily schedules."""
     keyed: bool = False
     """Whether each of the other pending jobs has an idempotency key."""
     lowest: float = 10_000.0
@@ -291,9 +295,11 @@ async def _due_together(driver: Driver, options: Options, hold_workers_ms: int) 
         mode="preloaded",
         jobs_per_post=PRELOAD_JOBS_PER_POST,
         partition_key="burst",
+        recurring=options.recurring,
     )
+    slowdown = RECURRING_SLOWDOWN if plan.recurring else 1
     return await LoadRun(driver, plan).observe(
-        lead_ms=_preload_ms(plan.total),
+        lead_ms=_preload_ms(plan.total * slowdown),
         window_s=(0.0, max(1.0, plan.total / DELIVERED_PER_S)),
         hold_workers_ms=hold_workers_ms,
     )

@@ -92,7 +92,7 @@ class Line(asyncio.Transport):
 
 
 async def run(
-    virtual: VirtualTime, executions: int, meter: Callable[[], int], **options: int
+    virtual: VirtualTime, executions: int, meter: Callable[[], int], **options: object
 ) -> int:
     """Run the executions, and return how far `meter` has advanced. `options` are of a `Plan`."""
     node = make_leader(lambda: virtual.now_ms)
@@ -118,6 +118,9 @@ async def run(
     configure_gc()  # as a started node does
     began = meter()
     await submitter.submit_all()
+    if plan.recurring:  # a schedule is created once, and runs every day
+        began = meter()
+        await asyncio.sleep(1)  # of virtual time: a burst takes several entries
     await asyncio.sleep(2 * plan.ahead_ms / 1000)  # of virtual time: all is due by then
     await worker.finish()
     assert submitter.acknowledged == worker.log.settled == executions

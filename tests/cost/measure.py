@@ -23,7 +23,7 @@ WARM_UP = 0.05
 """The relative size of a first run, which pays for imports and caches."""
 
 
-def leader(rate: int, per_post: int, per_claim: int, **options: int):
+def leader(rate: int, per_post: int, per_claim: int, **options: object):
     options |= {"rate": rate, "jobs_per_post": per_post, "executions_per_claim": per_claim}
     return partial(leader_load.run, **options)
 
@@ -34,6 +34,7 @@ LOADS = {
     "limited": (8_000, leader(40_000, 400, 200, limit_keys=100_000)),
     "steady": (8_000, leader(10_000, 100, 500)),
     "single": (2_000, leader(5_000, 1, 1)),
+    "schedules": (4_000, leader(0, 400, 200, mode="preloaded", recurring=True)),
 }
 """The number of executions of each load, and the function that runs them."""
 

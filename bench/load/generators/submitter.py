@@ -24,11 +24,13 @@ from timeball.bench.load.generators.http_client import (
 from timeball.bench.load.generators.submissions import PRELOADING, Submissions
 from timeball.bench.load.plan import LIMIT, NUMBER_DIGITS, Plan, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED
-from timeball.client.messages import At, LimitUse
+from timeball.client.messages import At, Every, LimitUse
 
 NUMBER_SAMPLE = 7_000_000_007
 DUE_SAMPLE_MS = 2**48 + 0x0102_0304_0506
 """Values that no other part of an encoded job contains."""
+DAILY = Every(86_400_000, DUE_SAMPLE_MS, overlap="skip", max_runs=2)
+"""It ends, so that it does not stay in an existing cluster."""
 KEY_CHARACTERS = 36
 OK = (200, 201)
 UNAVAILABLE = 503
@@ -41,7 +43,7 @@ CallLater = Callable[[float, Callable[[], None]], object]
 class _Job(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     queue: str
     payload: str
-    schedule: At
+    schedule: At | Every
     partition_key: str
     idempotency_key: str | None = None
     limits: tuple[LimitUse, ...] = ()
@@ -74,7 +76,7 @@ class Jobs:
             _Job(
                 queue=plan.queue,
                 payload=write_payload(NUMBER_SAMPLE),
-                schedule=At(DUE_SAMPLE_MS),
+                schedule=DAILY if plan.recurring else At(DUE_SAMPLE_MS),
                 partition_key=plan.partition_key,
                 idempotency_key=f"{plan.name}-{digits}".ljust(KEY_CHARACTERS, "k")
                 if plan.keyed

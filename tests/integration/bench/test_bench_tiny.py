@@ -170,10 +170,11 @@ async def test_submit_and_claim_benchmarks_process_every_job(
     assert claimed["leases_per_s"] > 0
 
 
+@pytest.mark.parametrize("recurring", [False, True])
 async def test_burst_benchmark_delivers_jobs_in_creation_order(
-    cluster: LocalCluster, tmp_path: Path
+    cluster: LocalCluster, tmp_path: Path, recurring: bool
 ) -> None:
-    figures = await scenarios.burst(tmp_path, tiny(cluster), show)
+    figures = await scenarios.burst(tmp_path, tiny(cluster, recurring=recurring), show)
     assert clean(figures)
     assert figures["executions"] == 300
     assert figures["out_of_order"] == 0
