@@ -255,11 +255,14 @@ record-release: $(TOOLS) core-0
 
 # Pins the newest version of every dependency, so that a later release of one cannot break CI.
 # The oldest Python limits the versions. tests/project/test_distribution.py checks the others.
+# No version of numpy covers all Pythons, so its two pins are edited by hand.
 pins:
 	rm -rf build/pins
 	"$(OLDEST_PYTHON)" -m venv build/pins
 	TIMEBALL_COMPILE=0 build/pins/bin/python $(INSTALL) '.[dev]' uv
-	build/pins/bin/python -m pip freeze --all --exclude pip --exclude timeball > constraints.txt
+	grep '^numpy==' constraints.txt > build/pins/kept.txt
+	build/pins/bin/python -m pip freeze --all --exclude pip --exclude timeball --exclude numpy \
+		| sort -f - build/pins/kept.txt > constraints.txt
 
 $(BIN)/python:
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Timeball needs Python 3.11 or newer (set PYTHON=...)")'
