@@ -101,6 +101,12 @@ class Capture:
         template = None if self._templates is None else self._templates.of(execution)
         if template is None or (self._has_steps and self._step_of(execution) is not None):
             return False
+        schedule: object = None
+        if (recurrence := execution.job.recurrence) is not None:
+            details = self._details_of(execution)
+            if details[1] is not None:  # its earlier definition may be large
+                return False
+            schedule = recurrence.stored_for_run(execution.nominal_ms, details)
         template.uses += 1
         if template.uses == FREQUENT:
             template.learn(self._row_of(execution))
@@ -111,9 +117,12 @@ class Capture:
             self._finish_pack()
             packer = Packer(self._position, execution, template)
             self._packer = packer
-        packer.add(execution, template)
+        packer.add(execution, template, schedule)
         self._position += 1
         return True
+
+    def _details_of(self, execution: Execution) -> RunDetails:
+        return self.deleted_runs.get(execution) or run_details(execution)
 
     def _finish_pack(self) -> None:
         if self._packer is not None:
@@ -203,7 +212,7 @@ class Capture:
             labels += _labels_of(job)
         schedule: object = None
         if job.recurrence is not None:
-            details = self.deleted_runs.get(execution) or run_details(execution)
+            details = self._details_of(execution)
             schedule = job.recurrence.stored_for_run(execution.nominal_ms, details)
         fields = job_fields(job, self._keys, schedule)
         body = (fields, None if job.executions is execution else execution.stored())

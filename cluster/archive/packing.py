@@ -3,10 +3,11 @@
 Most executions differ only in their ids, times, payload, result, partition key and limits. Their
 other fields are their *shape*. The row of a frequent shape is encoded once, by the records' own
 codec, with a hole for each of those values. Filling the holes is cheap, and gives a row that
-decodes like any other. The archive's process gets the rows as a `Pack`, which it never decodes.
+decodes like any other. The archive's process gets the rows as a `Pack`, which it decodes only
+if it has runs of schedules. Their rows have one more hole, for the state of the schedule.
 
-Failures, retries, steps, durable or recurring runs, jobs with an idempotency key and large values
-travel as single rows.
+Failures, retries, steps, durable runs, jobs with an idempotency key and large values travel as
+single rows.
 """
 
 # Compiled with mypyc.
@@ -41,9 +42,13 @@ FREQUENT: Final = 8
 MAX_BYTES: Final = 4 * 1024 * 1024
 """The known shapes are forgotten when they take this much memory."""
 _TEMPLATE_BYTES: Final = 2_000
+_MAX_SCHEDULE_BYTES: Final = 8_192
+_RECURRING: Final = -3
+"""In a shape, it takes the place of `Job.delay_ms`, which only one-shot jobs have."""
 
 _SUCCEEDED: Final = ExecutionState.SUCCEEDED
 _ATTEMPT_SUCCEEDED: Final = Outcome.SUCCEEDED
+_ACTIVE: Final = JobState.ACTIVE
 _COMPLETED: Final = JobState.COMPLETED
 _INT_64: Final = 0xD3
 _BIN_16: Final = 0xC5
@@ -51,7 +56,7 @@ _STR_16: Final = 0xDA
 _HOLE: Final[Any] = msgspec.Raw(b"\xc1hole\xc1")
 _HOLES: Final = 21
 _LIMITS_HOLE: Final = 10
-"""The place of the additional hole of a job that has limits."""
+"""The place of the additional hole of a job that has limits. That of a schedule follows it."""
 _ANY_LIMITS: Final = (LimitUse(""),)
 _ROW_HOLES: Final = "position job nominal_ms finished_ms lag_ms duration_ms"
 _JOB_HOLES: Final = "id payload created_ms partition_key"
@@ -68,7 +73,7 @@ class Template:
         self.shape = shape
         self.uses = 0
         self.parts: list[bytes] = []
-        """Empty until `learn` has succeeded."""
+        """Empty until `learn` has succeeded. The additional part of a schedule is the last."""
         self.before_limits: bytes | None = None
         """The additional part of a shape with limits."""
         self.head: object = None
@@ -81,14 +86,21 @@ class Template:
         execution = execution or job.execution
         attempt = _with_holes(execution.attempts[0], _ATTEMPT_HOLES)
         execution = _with_holes(replace(execution, attempts=[attempt]), _EXECUTION_HOLES)
-        job = _with_holes(replace(job, execution=execution), _JOB_HOLES)
+        job = _with_holes(job, _JOB_HOLES)
         has_limits = job.options is not None and bool(job.options.limits)
         if has_limits:
             job = replace(job, options=_with_holes(job.options, "limits"))
-        whole = _with_holes(replace(row, body=rows.as_body((job, None))), _ROW_HOLES)
+        if row.recurring:
+            body = rows.as_body((_with_holes(job, "recurrence"), execution))
+        else:
+            body = rows.as_body((replace(job, execution=execution), None))
+        whole = _with_holes(replace(row, body=body), _ROW_HOLES)
         parts = rows.encode(whole).split(bytes(_HOLE))
-        if len(parts) == _HOLES + 1 + int(has_limits):  # or one of its values looks like a hole
+        holes = _HOLES + int(has_limits) + int(row.recurring)
+        if len(parts) == holes + 1:  # or one of its values looks like a hole
             self.before_limits = parts.pop(_LIMITS_HOLE) if has_limits else None
+            if row.recurring:
+                parts.append(parts.pop(_LIMITS_HOLE))
             self.parts, self.head = parts, rows.as_body(replace(row, body=rows.as_body(None)))
 
 
@@ -118,8 +130,8 @@ class Templates:
             and execution.state is _SUCCEEDED
             and execution.table is None
             and not (execution.cancel_requested or execution.reason or job.idempotency_key)
-            and job.state is _COMPLETED
-            and job.recurrence is None
+            and job.state is (_COMPLETED if job.recurrence is None else _ACTIVE)
+            and (job.recurrence is None or job.size <= _MAX_SCHEDULE_BYTES)
             and len(job.payload) + len(execution.result) <= MAX_VALUE_BYTES
         ):
             return None
@@ -134,7 +146,7 @@ class Templates:
             job.priority,
             job.timeout_ms,
             job.version,
-            job.delay_ms,
+            job.delay_ms if job.recurrence is None else _RECURRING,
             execution.attempts_used,
             attempt.lease_ms,
             attempt.number,
@@ -184,8 +196,11 @@ class Packer:
             and execution.job.queue == self._queue
         )
 
-    def add(self, execution: Execution, template: Template) -> None:
-        """Append the row of an execution, filling the holes in the order of the layouts."""
+    def add(self, execution: Execution, template: Template, schedule: object) -> None:
+        """Append the row of an execution, filling the holes in the order of the layouts.
+
+        `schedule` is the result of `Recurrence.stored_for_run`, or None.
+        """
         job, attempt, out, parts = execution.job, execution.latest, self._body, template.parts
         lag, duration = lag_ms(execution, attempt), duration_ms(attempt)
         _write_int(out, parts[0], self._position + self._count)
@@ -201,6 +216,9 @@ class Packer:
         if template.before_limits is not None:
             out.write(template.before_limits)
             out.write(rows.encode(job.options.limits))
+        if schedule is not None:
+            out.write(parts[22])
+            out.write(rows.encode(schedule))
         _write_int(out, parts[10], job.id)
         _write_int(out, parts[11], execution.nominal_ms)
         _write_int(out, parts[12], execution.due_ms)

@@ -78,7 +78,7 @@ class Group(msgspec.Struct, array_like=True, gc=False):
 
 @dataclass(slots=True)
 class Pack:
-    """Consecutive successes of one-shot jobs in one queue, which are stored without being decoded.
+    """Consecutive successes in one queue. Those of one-shot jobs are stored without being decoded.
 
     It exists only between a node and its archive's process. It is no struct, because msgspec
     cannot tell two untagged structs apart.
@@ -151,3 +151,12 @@ def unpack(items: Sequence[Item]) -> list[Row]:
 def as_body(fields: object) -> msgspec.Raw:
     """Encode the body of a row."""
     return msgspec.Raw(encode(fields))
+
+
+def unpack_recurring(items: Iterable[Item]) -> list[Item]:
+    """Replace the packs that have runs of schedules by their rows, which are indexed one by one."""
+    found: list[Item] = []
+    for item in items:
+        recurs = type(item) is Pack and any(group.row.recurring for group in item.groups)
+        found += unpack([item]) if recurs else [item]
+    return found

@@ -45,6 +45,7 @@ from timeball.cluster.archive.rows import (
     end_of,
     last_position,
     unpack,
+    unpack_recurring,
 )
 from timeball.cluster.archive.storage import erasures, statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position
@@ -249,7 +250,7 @@ class ArchiveWriter:
         progress = self.progress
         self._now_ms = write.now_ms
         self._retention.configure(write.queues)
-        rows: Sequence[Item] = list(
+        rows: Sequence[Item] = unpack_recurring(
             chain.from_iterable([_received(decode_items, chunk) for chunk in write.chunks])
         )
         if rows and self._follows_lost_rows(rows[0].position):

@@ -9,12 +9,21 @@ from timeball.bench.archive.searches import succeeded
 from timeball.cluster.archive import commands, packing, rows
 from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.queries import Filter, StatisticsQuery
+from timeball.cluster.archive.storage.contents import decode_body
 from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.search.terms import Term
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import ExecutionState, Job, JobState, Runs
+from timeball.cluster.state.model.records import (
+    ExecutionState,
+    Job,
+    JobState,
+    Origin,
+    Recurrence,
+    Runs,
+)
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
-from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.definitions import Cron, Options, Timetable
+from timeball.cluster.state.schema.named_limits import LimitUse
 
 NOW_MS = 1_800_000_000_000
 COUNT = 1_500
@@ -85,6 +94,41 @@ def test_packs_give_the_same_answers_as_single_rows_until_they_expire(engines):
         later = commands.Write(0, 0, 0, 0, now_ms=NOW_MS + 2 * DAY_MS)
         assert engine.change(later).executions == 900
     assert answers(engines[1]) == answers(engines[0])
+
+
+def run_of_schedule(number):
+    """Runs differ in all that a schedule stores for one, and every fourth job does not recur."""
+    limited = Options(task="call", limits=(LimitUse("api", str(number)),))
+    execution = ended(number, options=limited if number % 5 == 0 else None)
+    job, at_ms = execution.job, execution.nominal_ms
+    job.executions = execution
+    if number % 4:
+        job.state, job.executions = JobState.ACTIVE, Runs()
+        job.executions.add(execution)
+        job.recurrence = Recurrence(Timetable((Cron(f"{number % 60} 9 * * *"),)), at_ms, number)
+        job.recurrence.name = f"user-{number}"
+        if number % 7 == 0:
+            job.recurrence.set_origin(at_ms, Origin.TRIGGER)
+        if number % 2:
+            job.recurrence.set_previous(at_ms, at_ms - number)
+    return execution
+
+
+def test_packed_runs_of_schedules_are_stored_like_single_rows(engines):
+    executions = [run_of_schedule(number) for number in range(COUNT)]
+    single, packed = items_of(executions, None), items_of(executions, packing.Templates())
+    assert len(packed) < COUNT / 4
+
+    def decoded(items):
+        found = rows.unpack(items)
+        return [msgspec.structs.replace(row, body=decode_body(row.body)) for row in found]
+
+    assert decoded(packed) == decoded(single)
+    for engine, items in zip(engines, (single, packed), strict=True):
+        assert engine.change(write_of(items)).executions == COUNT
+    assert answers(engines[1]) == answers(engines[0])
+    last = executions[-1]
+    assert engines[1].read(commands.Lookup(last.job.id, last.nominal_ms)).rows
 
 
 def test_write_that_is_repeated_from_within_a_pack_stores_each_row_once(engines):
