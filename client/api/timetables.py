@@ -287,14 +287,15 @@ class TimetableCalls(JobCalls, QueueWarnings):
         of_task: messages.OfTask,
         *,
         cursor: str = "",
+        job_id: str = "",
         consistency: Consistency = "applied",
         timeout_ms: Duration | None = None,
     ) -> messages.TaskSchedules:
         """Return a task's schedules of one name, or a page of all; see `Task.get_schedule`.
 
-        `timeout_ms` replaces the client's.
+        `job_id` selects one, even if it has ended. `timeout_ms` replaces the client's.
         """
-        body = encode_request(messages.TaskScheduleQuery(of_task, cursor))
+        body = encode_request(messages.TaskScheduleQuery(of_task, cursor, job_id))
         path = f"/v1/schedules/find?consistency={segment(consistency)}"
         call = HttpCall("POST", path, messages.TaskSchedules, body, writes=False)
         return await self._call(call, timeout_ms)

@@ -25,7 +25,7 @@ class MovingSchedules:
 
     def __init__(self, client: Client, code: NewCode) -> None:
         self._client, self._code = client, code
-        self._follows: dict[tuple[str, str], dict[str, tuple[bool, str]]] = {}
+        self._follows: dict[tuple[str, str], dict[str, tuple[bool, str]] | None] = {}
         self.moving: set[str] = set()
         """The ids of the jobs that were found to move."""
 
@@ -36,14 +36,9 @@ class MovingSchedules:
         if (task := self._code.task_named(name)) is None:
             return None, otherwise
         app = "" if task.app is None else task.app.name
-        if (queue, name) not in self._follows:
-            self._follows[queue, name] = found = {}
-            with suppress(Conflict):  # an older cluster
-                async for view in views_of(self._client, OfTask(name, queue, app=app)):
-                    found[view.job_id] = view.follows_queue, view.app_queue
-        if job_id not in self._follows[queue, name]:
+        if (found := await self._find(OfTask(name, queue, app=app), job_id)) is None:
             return None, otherwise
-        follows, deployment = self._follows[queue, name][job_id]
+        follows, deployment = found
         is_own = deployment == app_queue(task) and self._code.declared_app(queue, name) in (
             app,
             None,
@@ -59,3 +54,17 @@ class MovingSchedules:
         )
         detail = f"the new code has this task only in queue {task.queue!r}, and its schedules stay"
         return None, Verdict("error", f"{detail}; {remedy}")
+
+    async def _find(self, of_task: OfTask, job_id: str) -> tuple[bool, str] | None:
+        """Return `follows_queue` and `app_queue` of a job, if it is a schedule of the task."""
+        if (key := (of_task.queue, of_task.task)) not in self._follows:
+            self._follows[key] = None
+            with suppress(Conflict):  # an older cluster
+                views = views_of(self._client, of_task)
+                self._follows[key] = {x.job_id: (x.follows_queue, x.app_queue) async for x in views}
+        if (found := self._follows[key]) is None:
+            return None
+        if job_id not in found:  # the list lacks a schedule whose last run has come due
+            page = await self._client.find_schedules(of_task, job_id=job_id)
+            found.update({x.job_id: (x.follows_queue, x.app_queue) for x in page.schedules})
+        return found.get(job_id)

@@ -30,10 +30,14 @@ class OfTask(Request, frozen=True, omit_defaults=True):
 
 
 class TaskScheduleQuery(Request, frozen=True, omit_defaults=True):
-    """A request for a task's schedules of one name, or without a name for a page of all."""
+    """A request for a task's schedules of one name, or without a name for a page of all.
+
+    With `job_id`, the page has only that schedule, also if it has had its last time.
+    """
 
     of_task: OfTask
     cursor: Annotated[str, Meta(max_length=64)] = ""
+    job_id: Annotated[str, Meta(pattern=r"^[0-9]{0,18}$")] = ""
 
 
 class TaskScheduleView(Answer, frozen=True):

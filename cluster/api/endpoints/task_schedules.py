@@ -18,6 +18,7 @@ from timeball.cluster.api.writes.task_schedules.lookups import (
 )
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.task_schedules import can_follow
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.wire.query import MAX_PAGE_BYTES
@@ -46,6 +47,10 @@ async def find_task_schedules(call: ApiCall) -> messages.TaskSchedules:
     await call.wait_until_fresh()
     services, task = call.services, CallersTask(call, body.of_task)
     index, follows = services.applied_index, services.state.level >= feature_levels.TASK_SCHEDULES
+    if body.job_id:
+        job = call.job(int(body.job_id))
+        views = [_view(call, job)] if job is not None and can_follow(job) and task.owns(job) else []
+        return messages.TaskSchedules(views, None, index, follows_tasks=follows)
     if not body.of_task.name:
         views, cursor = await _page(call, task, body.cursor)
         return messages.TaskSchedules(views, cursor, index, follows_tasks=follows)

@@ -3,6 +3,8 @@
 The leader decides what each schedule should be (decision 0053). A schedule keeps its id, its name,
 its times and its runs. It also keeps its version, which counts edits: an outbox row that was
 written before a deploy must still apply after it.
+
+A schedule that has had its last time only moves, so that its unfinished runs find a worker.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from timeball.cluster.state.hooks import Feature
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.model.task_schedules import changes_place, home_of, must_wait
+from timeball.cluster.state.model.task_schedules import can_follow, changes_place, must_wait
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import FollowTasks, Redefinition, UpdateJob
@@ -35,7 +37,7 @@ def follow_tasks(store: Store, operation: FollowTasks) -> list[ChangeStatus]:
 
 def _follow(store: Store, item: Redefinition) -> ChangeStatus:
     job, options = store.job_to_change(item.job), item.change.options
-    if job is None or job.recurrence is None or job.recurrence.ended or not home_of(job):
+    if job is None or job.recurrence is None or not can_follow(job):
         return ChangeStatus.UNKNOWN
     if options is None or not _is_valid(item, options):
         return ChangeStatus.INVALID
@@ -48,6 +50,8 @@ def _follow(store: Store, item: Redefinition) -> ChangeStatus:
         if item.queue != job.queue and (refusal := _refusal(store, job, item.queue)):
             return refusal
         _move(store, job, item, options)
+    if job.recurrence.ended:
+        return ChangeStatus.UNCHANGED
     status = update_job(store, UpdateJob(job.id, 0, item.change)).status
     job.version = item.version
     return status
@@ -82,14 +86,16 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
         store.durable.clear_debt(run)
         store.durable.discard_paused(run)
     store.unplan(job)
-    store.recurring.count_home(job, -1)
+    if not job.recurrence.ended:
+        store.recurring.count_home(job, -1)
     _count(store, source, job, -1)
 
     job.queue, job.partition_key = target.name, item.partition_key
     job.options = replace(job.options, concurrency_key=options.concurrency_key, put=options.put)
 
     _count(store, target, job, 1)
-    store.recurring.count_home(job, 1)
+    if not job.recurrence.ended:
+        store.recurring.count_home(job, 1)
     store.plan(job)
     store.recharge_job(job)
     for run in live:

@@ -14,9 +14,10 @@ from typing import Final
 
 import msgspec
 
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Job, JobState, Recurrence, Runs
 from timeball.cluster.state.model.sizes import job_bytes
-from timeball.cluster.state.model.task_schedules import differences, settings_of
+from timeball.cluster.state.model.task_schedules import differences, home_of, settings_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import NewJob
 
@@ -29,6 +30,8 @@ class EndedSchedules:
     def __init__(self) -> None:
         self.by_name: OrderedDict[str, Job] = OrderedDict()
         self.by_id: dict[int, Job] = {}
+        self.homes: dict[str, dict[str, int]] = {}
+        """Counts the schedules of tasks, by app and by `home_of`."""
         self.size = 0
 
     def remember(self, job: Job) -> None:
@@ -49,13 +52,20 @@ class EndedSchedules:
         """Add a copy whose name is free."""
         assert copy.recurrence is not None
         self.by_name[copy.recurrence.name] = self.by_id[copy.id] = copy
-        self.size += job_bytes(copy)
+        self._count(copy, 1)
 
     def forget(self, name: str) -> None:
         """Drop the copy with this name, if there is one."""
         if (copy := self.by_name.pop(name, None)) is not None:
             del self.by_id[copy.id]
-            self.size -= job_bytes(copy)
+            self._count(copy, -1)
+
+    def _count(self, copy: Job, one: int) -> None:
+        self.size += one * job_bytes(copy)
+        if home := home_of(copy):
+            add_count(homes := self.homes.setdefault(copy.options.app, {}), home, one)
+            if not homes:
+                del self.homes[copy.options.app]
 
     def forget_job(self, job_id: int) -> None:
         """Drop the copy of this job, if there is one."""

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from timeball.cluster.state.model.records import ExecutionState, Job
+from timeball.cluster.state.model.records import ExecutionState, Job, JobState
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import NewJob, Options
 from timeball.cluster.state.schema.operations import Change
@@ -28,6 +28,13 @@ def home_of(job: Job) -> str:
     if recurrence is None or not recurrence.name or not has_task_owner(job.options):
         return ""
     return job.queue if put is None else put.home
+
+
+def can_follow(job: Job) -> bool:
+    """Return whether a job is a task's schedule that has runs to come or to finish."""
+    recurrence = job.recurrence
+    has_runs = recurrence is not None and (not recurrence.ended or bool(recurrence.live))
+    return has_runs and job.state is JobState.ACTIVE and bool(home_of(job))
 
 
 def settings_of(job: Job | NewJob) -> dict[str, Any]:

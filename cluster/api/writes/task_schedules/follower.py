@@ -17,7 +17,7 @@ from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Execution, Job
-from timeball.cluster.state.model.task_schedules import changes_place, home_of, must_wait
+from timeball.cluster.state.model.task_schedules import can_follow, changes_place, must_wait
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.operations import Change, FollowTasks, Redefinition
@@ -62,7 +62,8 @@ class ScheduleFollower:
         if self._changes != state.declarations.tasks.changes:
             self._changes = state.declarations.tasks.changes
             self._following = Following(self._services)
-            self._after = "" if state.recurring.has_task_schedules else None
+            has_any = state.recurring.has_task_schedules or state.ended_schedules.homes
+            self._after = "" if has_any else None
         if state.recurring.defined:
             self._due.update(dict.fromkeys(state.recurring.defined))
         for record in touched if self._waiting else ():
@@ -108,13 +109,17 @@ class ScheduleFollower:
         if self._after is not None and len(self._due) < STEP_SCHEDULES:
             jobs = state.recurring.after(self._after, STEP_SCHEDULES)
             self._after = listing_key(jobs[-1]) if jobs else None
-            self._due.update(dict.fromkeys(job.id for job in jobs))
+            # The pass ends with the schedules that have ended, whose last runs may be waiting.
+            self._due.update(dict.fromkeys([x.id for x in jobs] or state.ended_schedules.by_id))
         changes, runs, size = [], 0, 0
         for _ in range(min(STEP_SCHEDULES, len(self._due))):
             job = state.job(self._due.popitem()[0])
-            if job is None or job.timetable_ended or (new := self._wanted(job)) is None:
+            if job is None or not can_follow(job) or (new := self._wanted(job)) is None:
                 continue
             assert new.options is not None
+            moves = changes_place(job, new.queue, new.partition_key, new.options)
+            if job.timetable_ended and not moves:
+                continue
             if must_wait(job, new.queue, new.partition_key, new.options):
                 self._waiting.add(job.id)
                 continue
@@ -126,7 +131,7 @@ class ScheduleFollower:
 
     def _wanted(self, job: Job) -> NewJob | None:
         try:
-            return self._following.wanted(job) if home_of(job) else None
+            return self._following.wanted(job)
         except Exception:  # noqa: BLE001 — one schedule must not block the others
             _log.exception("job %d cannot follow its task", job.id)
             return None

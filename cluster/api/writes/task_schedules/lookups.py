@@ -154,6 +154,8 @@ class CallersTask:
     def owns(self, job: Job) -> bool:
         """Return whether a job is a schedule of this task. Other programs may use its name."""
         of_task, task, app, put = self._of_task, self.declaration, job.options.app, job.options.put
+        if job.timetable_ended and task is not None and followed_by(self._state, job) is task:
+            return bool(home_of(job))  # no deploy renames it, so it may have any former name
         deployment = (app, put.app_queue) if app and put is not None else None
         return owner_of(job.options.tags) in self._owners and (
             job.queue == of_task.queue
@@ -182,9 +184,11 @@ class CallersTask:
             if is_reachable and (has_moved or queue in (job.queue, home_of(job))):
                 assert job.recurrence is not None
                 return job.recurrence.name
-        moved = (task.queue, *lineage_of(task).former_queues) if follows and task else ()
-        for name in (schedule_job_name(x, self._of_task.name) for x in (queue, *moved)):
-            if (ended := call.ended_schedule(name)) is not None and self.owns(ended):
+        homes = self._state.ended_schedules.homes if follows and task else {}
+        for home in (queue, *sorted({*homes.get("", ()), *homes.get(self._of_task.app, ())})):
+            ended = call.ended_schedule(name := schedule_job_name(home, self._of_task.name))
+            is_meant = ended is not None and (home == queue or follows_queue(self._state, ended))
+            if ended is not None and is_meant and self.owns(ended):
                 return name
         if follows and task is not None and call.may_use(task.queue):
             queue = task.queue

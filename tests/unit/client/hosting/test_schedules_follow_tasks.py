@@ -14,6 +14,7 @@ from timeball.client import (
     App,
     Cron,
     Ending,
+    Every,
     NonRetryable,
     PermissionDenied,
     Retry,
@@ -258,6 +259,35 @@ async def test_schedule_stays_with_the_version_of_its_pinned_run_until_that_ends
         await asyncio.sleep(30)
     job = await job_of(api, new)
     assert (job.queue, job.execution_counts["succeeded"]) == ("mail", 1)
+
+
+async def test_last_run_of_a_schedule_moves_too(api):
+    async def body(run):
+        if len(ran) == 1:
+            raise ConnectionError
+
+    options = {"ran": (ran := []), "body": body, "retry": Retry(initial_ms=60_000)}
+    old, new = release(**options), release(**options, queue="mail")
+    await old.aput_schedule("retried", Every(10_000, max_runs=1), "retried")
+    await old.aput_schedule("due", Every(20_000, max_runs=1), "due")
+    await work(api, old, seconds=15)
+    await asyncio.sleep(10)  # between the old workers and the new
+    assert await findings(api, new) == ""
+    await work(api, new, seconds=90)
+    assert [(user, queue) for user, _, queue in ran[1:]] == [("due", "mail"), ("retried", "mail")]
+
+
+@pytest.mark.parametrize("seconds", [1, 60], ids=["ends after the rename", "ends before it"])
+async def test_ended_schedule_stays_ended_through_a_rename_and_a_move(api, seconds):
+    old, once = release(ran := []), Cron("* * * * *", max_runs=1)
+    await old.aput_schedule("ann", once, "ann")
+    await work(api, old, seconds=seconds)
+    for aliases in (["remind"], []):
+        await work(
+            api, new := release(ran, name="nudge", aliases=aliases, queue="mail"), seconds=60
+        )
+        assert (await new.aput_schedule("ann", once, "ann")).status == "unchanged"
+    assert len(ran) == 1
 
 
 async def test_schedule_waits_until_its_new_queue_stops_draining(api):
