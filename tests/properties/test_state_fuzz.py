@@ -128,11 +128,15 @@ def hostile(kind: msgspec.inspect.Type, rng: random.Random, wrong: float) -> obj
             return [hostile(item, rng, wrong) for _ in range(rng.randrange(4))]
         case msgspec.inspect.UnionType(types=types):
             return hostile(rng.choice(types), rng, wrong)
-        case msgspec.inspect.StructType(fields=fields, tag=tag):
+        case (
+            msgspec.inspect.StructType(fields=fields)
+            | msgspec.inspect.NamedTupleType(fields=fields)
+        ):
             # Fields at the end may be missing, as from an older release.
             required_count = sum(field.required for field in fields)
             given_fields = fields[: rng.randint(required_count, len(fields))]
             values = [hostile(field.type, rng, wrong) for field in given_fields]
+            tag = getattr(kind, "tag", None)
             return values if tag is None else [tag, *values]
     raise AssertionError(f"no values for {kind}")
 

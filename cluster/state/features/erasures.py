@@ -36,7 +36,7 @@ _DEAD: Final = ExecutionState.DEAD
 def erase(store: Store, operation: Erase) -> list[bool]:
     """Erase each record, unless it or what it belongs to is unfinished."""
     retention.settle_finished(store)
-    results = [not _is_in_use(store, item) for item in operation.executions]
+    results = [_fits(item) and not _is_in_use(store, item) for item in operation.executions]
     items = list(
         dict.fromkeys(x for x, ok in zip(operation.executions, results, strict=True) if ok)
     )
@@ -63,6 +63,12 @@ def erase(store: Store, operation: Erase) -> list[bool]:
     store.erasures.add(erasure)
     store.erasures.shrink(min(store.memory.limit // _PART, _MAX_BYTES))
     return results
+
+
+def _fits(item: ErasedItem) -> bool:
+    """MessagePack also has unsigned 64-bit numbers, which no record has and no list can hold."""
+    numbers = (item.job, item.nominal_ms, item.workflow, *(item.parent or ()), *item.messages)
+    return max(numbers) < 2**63
 
 
 def _execution_of(store: Store, item: ErasedItem) -> Execution | None:
