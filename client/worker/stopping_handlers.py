@@ -21,7 +21,7 @@ from timeball.client.api.client import Client
 from timeball.client.compatibility.older_servers import ReportFallback
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
-from timeball.client.handlers.run_hooks import STORED, deadline_error
+from timeball.client.handlers.run_hooks import OBSERVED, STORED, deadline_error
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
 from timeball.client.transport.failover import Backoff
@@ -178,13 +178,15 @@ class StoppingHandlers:
         error: BaseException | None = lease.context.error
         timed_out = isinstance(error, AttemptTimedOut)
         if first:
+            # Nothing was raised here, so the stack gets the heading that `logging` gives to one.
+            stack = stack_of(lease.context, lease.task).replace("Traceback", "Stack", 1)
             log.error(
                 "%s is stuck: it is still running %.0f s after it was interrupted; %s",
                 self._shared.describe(lease),
                 (self._keeper.now_ms() - entry.since_ms) / 1_000,
                 ("it keeps its slot" if self.on_stuck is None else _REPLACING)
-                + f"\n{stack_of(lease.context, lease.task)}".rstrip(),
-                extra=STORED if timed_out else None,
+                + f"\n{stack}".rstrip(),
+                extra=OBSERVED if timed_out else None,
             )
         if not timed_out:  # without `on_stuck`, an overdue handler may yet succeed
             error = None if self.on_stuck is None else deadline_error(lease.context)
