@@ -150,7 +150,8 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         sent = await self._call(call, timeout_ms)
         for row, result in zip(rows, sent.results, strict=True):
             if result.job is not None and result.job.queue_lacks:
-                job = msgspec.msgpack.decode(encode_request(row))["job"]  # it may be encoded
+                content = msgspec.msgpack.decode(encode_request(row))  # it may be encoded
+                job = (content.get("message") or content)["job"]
                 origin = f"task {job.get('task')!r} was enqueued through the outbox"
                 self._warn_of(job.get("queue", "default"), result.job.queue_lacks, origin)
         return sent
