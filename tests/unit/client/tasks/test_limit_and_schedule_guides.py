@@ -2,6 +2,7 @@
 
 import sys
 from collections import Counter
+from itertools import pairwise
 from types import ModuleType
 
 import pytest
@@ -33,7 +34,11 @@ def test_schedules_of_the_guide_fire(load, capsys):
         cluster.working(lambda x: Worker(x, tasks=tasks.app, lease_ms=120_000, wait_ms=60_000)),
     ):
         cluster.advance(hours=7)
-    assert capsys.readouterr().out.splitlines() == ["report for Monday", "digest for eu"]
+    lines = capsys.readouterr().out.splitlines()
+    hours = [f"2026-03-02 {hour:02}:00:00+00:00" for hour in range(1, 9)]
+    orders = [f"orders from {since} until {until}" for since, until in pairwise(hours)]
+    assert [line for line in lines if line in orders] == orders
+    assert [line for line in lines if line not in orders] == ["report for Monday", "digest for eu"]
 
 
 def test_an_upgraded_customer_has_a_new_rate_and_the_same_concurrency(load):
