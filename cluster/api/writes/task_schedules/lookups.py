@@ -153,15 +153,19 @@ class CallersTask:
 
     def owns(self, job: Job) -> bool:
         """Return whether a job is a schedule of this task. Other programs may use its name."""
-        of_task, task, app, put = self._of_task, self.declaration, job.options.app, job.options.put
+        of_task, task, app = self._of_task, self.declaration, job.options.app
         if job.timetable_ended and task is not None and followed_by(self._state, job) is task:
             return bool(home_of(job))  # no deploy renames it, so it may have any former name
-        deployment = (app, put.app_queue) if app and put is not None else None
         return owner_of(job.options.tags) in self._owners and (
             job.queue == of_task.queue
-            or deployment == (of_task.app, of_task.app_queue)
+            or self._is_of_deployment(job)
             or (task is not None and app in ("", of_task.app) and _has_had(task, job.queue))
         )
+
+    def _is_of_deployment(self, job: Job) -> bool:
+        app, put = job.options.app, job.options.put
+        deployment = (app, put.app_queue) if app and put is not None else None
+        return deployment == (self._of_task.app, self._of_task.app_queue)
 
     def namesakes(self) -> list[Job]:
         """Return the task's schedules of the caller's name. The caller may not see them all."""
@@ -179,7 +183,7 @@ class CallersTask:
         call, queue, task = self._call, self._of_task.queue, self.declaration
         follows = "queue" not in self._of_task.given
         for job in self.namesakes():
-            has_moved = follows and task is not None and self._follows(job, task)
+            has_moved = follows and self._follows(job, task)
             is_reachable = call.may_see(job) or call.may_use(home_of(job))
             if is_reachable and (has_moved or queue in (job.queue, home_of(job))):
                 assert job.recurrence is not None
@@ -194,5 +198,7 @@ class CallersTask:
             queue = task.queue
         return schedule_job_name(queue, self._of_task.name)
 
-    def _follows(self, job: Job, task: TaskDeclaration) -> bool:
-        return followed_by(self._state, job) is task and follows_queue(self._state, job)
+    def _follows(self, job: Job, task: TaskDeclaration | None) -> bool:
+        """Before any worker has declared the task, the puts alone say that it is the same."""
+        is_same = followed_by(self._state, job) is task if task else self._is_of_deployment(job)
+        return is_same and follows_queue(self._state, job)

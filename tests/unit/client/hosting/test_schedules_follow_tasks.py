@@ -100,6 +100,14 @@ async def test_schedules_move_to_the_tasks_new_queue_and_can_be_edited_and_delet
     assert [view.state async for view in api.schedules()] == ["paused"]
 
 
+async def test_put_in_a_new_queue_edits_the_schedule_before_any_worker_has_declared_the_task(api):
+    old, new = release(), release(queue="mail")
+    first = await old.aput_schedule("ann", YEARLY, "ann")
+    assert (await new.aput_schedule("ann", MINUTELY, "ann")).job_id == first.job_id
+    await work(api, new)
+    assert [(x.name, x.queue) for x in await new.alist_schedules()] == [("ann", "mail")]
+
+
 async def test_schedules_follow_each_option_except_those_that_the_put_gave(api):
     old = release(retry=Retry(max_attempts=5), priority=3, tags=["old"])
     await old.aput_schedule("ann", YEARLY, "ann")
