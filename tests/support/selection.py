@@ -81,6 +81,16 @@ TIERS = {
         *_in("properties", "state_model timetable_model wheel_model workflow_model"),
         *_in("unit/cluster/dispatch", "dispatch_nights"),
         "unit/cluster/bulk/test_reactions_on_nodes.py::test_bulk_cancel_of_100_000",
+        # Large cases of what cheaper tests also cover.
+        "compatibility/golden/test_golden.py::test_tracked_state_size",
+        "unit/client/agents/test_deploys.py::test_an_incompatible_deploy_fails_until",
+        "unit/client/agents/test_langgraph.py::test_200_turns",
+        "unit/client/agents/test_pydantic_ai.py::test_200_turns",
+        "unit/client/durable/test_foreign_time_limits.py::test_a_limit_that_has_passed_ends",
+        "unit/client/store/test_store_outages.py::test_small_jobs_go_on",
+        "unit/cluster/api/durable/test_durable_archive_copy.py::test_a_full_table_and_mailbox",
+        "unit/cluster/api/durable/test_released_memory.py::test_a_node_frees_the_values",
+        "unit/cluster/state/test_state_outage.py::test_retries_after_a_mass_failure",
         # These need other versions of Python.
         "unit/client/durable/test_code_digest.py::test_the_digest_is_the_same_in_every_release",
         "unit/client/durable/test_introspection.py",
