@@ -46,7 +46,7 @@ async def test_each_state_has_a_count_and_selected_rows_are_acted_on(admin, clie
     ]
 
     await admin.go("executions")
-    counts = page.get_by_role("navigation", name="Executions by state")
+    counts = page.get_by_role("navigation", name="Counts")
     await expect(counts).to_contain_text(
         re.compile(r"Scheduled 153.*Running 0.*Succeeded 120.*Dead 3", re.S)
     )

@@ -108,7 +108,7 @@ export function StateCounts({ search: { state = "", q = "", ...others }, names }
       aria-current=${name === current}>
       ${names[name]} <b>${more && !amount ? "?" : `${count(amount)}${more ? "+" : ""}`}</b>
     </a>`;
-  return html`<nav class="segments counts" aria-label="Executions by state">
+  return html`<nav class="segments counts" aria-label="Counts">
     <a href=${href("executions", "", filter)} aria-current=${!current}>All</a>
     ${Object.entries(data).map(item)}
   </nav>`;
