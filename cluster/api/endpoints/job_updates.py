@@ -437,7 +437,7 @@ async def _pause_or_resume_job(
     summary="Pause an execution",
     description="""
     The execution gets no further lease until it is resumed. A lease that it has goes on, but its
-    worker is told: a durable task suspends, and a prefetched lease is released. A second pause
+    worker is notified: a durable task suspends, and a prefetched lease is released. A second pause
     keeps the time and the reason of the first. A cancellation or the end of the execution ends the
     pause.
 
