@@ -15,8 +15,7 @@ from timeball.client.cli.options import flag, option
 from timeball.client.outbox import table
 from timeball.client.outbox.outbox import Outbox, outboxes_of
 from timeball.client.outbox.table import StoredRow
-from timeball.client.runtime import django_project
-from timeball.client.worker.hosting.discovery import WorkerStartError, discover
+from timeball.client.worker.hosting.discovery import WorkerStartError, discover, set_up_django
 
 _OVERDUE_MS = 60_000
 _ALL = 1_000_000
@@ -55,8 +54,7 @@ def _find(module: str | None, database: str | None) -> list[Outbox]:
     if database:
         return [Outbox(database)]
     tasks = discover([module] if module else [], allow_empty=True).tasks
-    if not django_project.is_ready() and (settings := django_project.settings_module()):
-        django_project.set_up(settings)
+    set_up_django(required=True)
     if found := outboxes_of(tasks):
         return found
     raise click.UsageError(

@@ -200,7 +200,7 @@ def _import_in_project(name: str) -> ModuleType:
     those of `manage.py`.
     """
     if os.environ.get(django_project.SETTINGS_VARIABLE):
-        _set_up_django(required=False)
+        set_up_django(required=False)
     try:
         module = import_module(name)
     except WorkerStartError as error:
@@ -211,13 +211,13 @@ def _import_in_project(name: str) -> ModuleType:
                 f"{error}; set {django_project.SETTINGS_VARIABLE}, or start the worker in the "
                 "directory of manage.py"
             ) from error.__cause__
-        _set_up_django(required=True)
+        set_up_django(required=True)
         module = import_module(name)
-    _set_up_django(required=False)
+    set_up_django(required=False)
     return module
 
 
-def _set_up_django(*, required: bool) -> None:
+def set_up_django(*, required: bool) -> None:
     """Set Django up if there is a project. Modules that do not need it run also if that fails."""
     if django_project.is_ready() or (settings := django_project.settings_module()) is None:
         return

@@ -1,11 +1,13 @@
 """`timeball worker`, `schedule declare` and `manage.py timeball_worker` in a Django project."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
 import sys
 import time
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 
@@ -85,6 +87,17 @@ def test_worker_command_sets_up_the_django_project_and_uses_its_cluster(
         job = client.create(queue="django-commands", payload={"task": "count", "args": {}})
         assert client.wait(job.execution_id, wait_ms=30_000).result == 1
         client.cancel(daily["job_id"])
+
+
+def test_outbox_commands_find_the_project_in_the_current_directory(project):
+    with (project / "mysite/settings.py").open("a") as settings:
+        settings.write("INSTALLED_APPS += ['timeball.client.django.outbox']\n")
+    run = partial(subprocess.run, cwd=project, capture_output=True, text=True, timeout=100)
+    run([sys.executable, "manage.py", "migrate"], env={**os.environ, "PYTHONPATH": "."}, check=True)
+    # Like the installed command, and unlike `python -c`, it does not import from the directory.
+    status = run(timeball("outbox", "status", "--json"), env={**os.environ, "PYTHONSAFEPATH": "1"})
+    assert status.returncode == 0, status.stderr
+    assert [each["pending"] for each in json.loads(status.stdout)] == [0]
 
 
 CALLED_TASKS = """
