@@ -14,6 +14,8 @@ from collections.abc import Iterator, Sequence
 from datetime import date
 from typing import Any, Final, cast
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.client.definitions.cron_dialects import canonical_expression, canonical_zone
 from timeball.client.definitions.schedule_validation import check_combination
@@ -67,6 +69,10 @@ _After: Final = messages.After
 _AT_ONCE: Final = SchedulePlan(("now",))
 _NEVER_MS = -1
 """A time that the state machine rejects."""
+_CLOCK_LEAD_MS = 10_000
+"""How far a caller's clock may be ahead of the leader's."""
+_MIN_LONG_INTERVAL_MS = 60_000
+"""From this interval on, two runs within `_CLOCK_LEAD_MS` are not what the caller means."""
 _DATES = re.compile(r"\A(\d{4}-\d\d-\d\d)(?:/(\d{4}-\d\d-\d\d))?\Z", re.ASCII)
 _FIRST_DAY = date(1970, 1, 1).toordinal()
 _WIRE_NAMES = {
@@ -151,6 +157,8 @@ class _TimetableParser:
         timetable = definitions.Timetable(_anchored(spec, start_ms, now_ms, former), *bounds)
         first_ms = self._first(timetable, now_ms, after_ms)
         meaning = ("timetable", spec, *canonical_settings(timetable)[1:])
+        if timetable.immediately and first_ms == now_ms:
+            timetable = _without_double_start(timetable, now_ms, former)
         if first_ms is not None:
             return SchedulePlan(meaning, first_ms, 0, timetable)
         field = f"{self._field}{self._limiting(timetable)}"
@@ -305,6 +313,26 @@ def _default_anchor(
         return former_ms
     # Nothing runs before its anchor. A future one would outlast an edit that removes the start.
     return max(now_ms - (now_ms - start_ms) % interval_ms, start_ms % interval_ms)
+
+
+def _without_double_start(
+    timetable: definitions.Timetable, now_ms: int, former: definitions.Timetable | None
+) -> definitions.Timetable:
+    """Leave out the run at a start that is only moments away, because the immediate run is for it.
+
+    Such a start is the present on a caller's clock that is ahead. An edit leaves the same run out.
+    """
+    rule = cast("definitions.Interval", timetable.rules[0])
+    start_ms = timetable.start_ms or rule.anchor_ms
+    if rule.after_end or 0 < rule.interval_ms < _MIN_LONG_INTERVAL_MS:
+        return timetable
+    if start_ms > now_ms + _CLOCK_LEAD_MS or start_ms == timetable.until_ms:
+        return timetable
+    if former is None:
+        is_double = time_after(timetable, now_ms) == start_ms
+    else:
+        is_double = former.start_ms == start_ms + 1
+    return replace(timetable, start_ms=start_ms + 1) if is_double else timetable
 
 
 def _zone(name: str, field: str) -> str:

@@ -226,6 +226,22 @@ async def test_immediate_run_precedes_the_start_and_counts_as_a_run(cluster, syn
     assert sync.times == [0, 5]
 
 
+@pytest.mark.parametrize("field", ["start", "anchor"])
+async def test_immediate_run_replaces_the_one_at_a_start_from_a_clock_that_is_ahead(
+    cluster, sync, field
+):
+    schedule = Every(months=1, immediately=True, **{field: NOW + 2 * SECOND})
+    assert await local_times(cluster, schedule, 2) == ["2027-01-04T12:00", "2027-02-04T12:00"]
+    sync.takes_s = 0
+    await put(cluster, schedule)
+    await cluster.advance(seconds=1)
+    assert (await put(cluster, schedule)).status == "unchanged"
+    await put(cluster, schedule, priority=9)
+    await cluster.advance(days=32)
+    assert sync.times == [0, 31 * 86_400 + 2]
+    assert (await put(cluster, schedule, priority=9)).status == "unchanged"
+
+
 async def test_immediate_run_respects_an_exclusion(cluster):
     schedule = Every(DAY, immediately=True, exclude=[DatesExcluded(["2027-01-04"])])
     assert await local_times(cluster, schedule, 1) == ["2027-01-05T12:00"]
