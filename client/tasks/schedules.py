@@ -13,6 +13,7 @@ from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.headers import APP_HEADER
 from timeball.client.definitions.job_names import schedule_job_name, task_owner
+from timeball.client.definitions.schedule_validation import validate_schedule
 from timeball.client.definitions.times import spelling_hint
 from timeball.client.errors import (
     Conflict,
@@ -53,7 +54,10 @@ _NoneInTransaction: TypeAlias = Any
 _ENDED = "ended:"
 """Marks the id of a schedule that has had its last time, also in a durable task's log."""
 _CHECK_MS = 2_000
-"""How long a transaction waits for the cluster to check a change that goes through an outbox."""
+"""How long a transaction waits for the cluster to check a change that goes through an outbox.
+
+A failover wait replaces it: only a call that has taken that long spares the later ones their wait.
+"""
 
 
 class DeclaredSchedule(NamedTuple):
@@ -250,14 +254,17 @@ def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bo
 
     client, alias = current_sync_client().stepped, alias_in_transaction()
     seen: TaskSchedules | None = None
+    schedule = None if job is None else job["schedule"]
+    timeout_ms = _CHECK_MS if alias and client._policy.breaker is None else None
     try:
-        schedule = None if job is None else job["schedule"]
-        seen = run_sync(_find(client, task, name, schedule, _CHECK_MS if alias else None))
+        seen = run_sync(_find(client, task, name, schedule, timeout_ms))
         if alias and not run_sync(schedule_changes.takes_schedule_rows(client)):
             alias = None
     except (Unavailable, NotCaughtUp, OutcomeUnknown):
         if alias is None:
             raise
+    if seen is None and schedule is not None:
+        validate_schedule(schedule)
     if alias is not None:
         run_sync(_write(adapters.borrow(adapter.choose_outbox()), task, name, job, seen))
     elif waits_for := django_transactions():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from random import Random
 
@@ -63,6 +63,7 @@ class Redirect(Guard):
         self._awaited = Route(awaited, policy, environment)
         self._spares_named = spares_named
         self._pid = os.getpid()
+        self._postponed: list[Callable[[], object]] | None = None
         middleware, clock = configured_middleware(), environment.wall_clock_ms
         self.client = Client(
             URL, middleware=middleware, now_ms=clock, transport=awaited, surroundings=environment
@@ -80,6 +81,24 @@ class Redirect(Guard):
             treat_atomic_as_commit()
         with guards.guarding(self), use_client(self.client, self.sync_client), separating_loops():
             yield
+
+    @contextmanager
+    def postponing(self) -> Iterator[None]:
+        """Call the actions that `when_reachable` gets only after the block."""
+        outer = self._postponed
+        postponed = self._postponed = []
+        try:
+            yield
+        finally:
+            self._postponed = outer
+        for action in postponed:
+            self.when_reachable(action)
+
+    def when_reachable(self, action: Callable[[], object]) -> None:
+        if self._postponed is None:
+            action()
+        else:
+            self._postponed.append(action)
 
     def route(self, own: Route, named_by_test: bool) -> Route | None:
         if named_by_test and self._spares_named:

@@ -82,13 +82,13 @@ class SyncVirtualCluster:
             self._run(self._cluster.__aenter__())
             stack.callback(lambda: self._run(self._cluster.__aexit__(None, None, None)))
             stack.enter_context(pausing(self._loop.loop, partial(self._may_wait, get_ident())))
-            redirect = Redirect(
+            self._redirect = Redirect(
                 blocking_transport(self._cluster.way, self._run),
                 DirectTransport(self._cluster.way, self._await),
                 self._cluster._environment,
                 spares_named=True,
             )
-            guards.enter_context(redirect.applied())
+            guards.enter_context(self._redirect.applied())
             if tasks := tasks_for_worker(self._tasks):
                 stack.enter_context(self.working(partial(Worker, tasks=tasks)))
             self._stack = stack.pop_all()
@@ -146,10 +146,11 @@ class SyncVirtualCluster:
             cut.__enter__()
 
         self._run(begin())
-        try:
-            yield
-        finally:
-            cut.__exit__(None, None, None)
+        with self._redirect.postponing():
+            try:
+                yield
+            finally:
+                cut.__exit__(None, None, None)
 
     @property
     def now(self) -> datetime:

@@ -51,6 +51,10 @@ class Guard:
         """Keep the jobs that a block creates from running inline until it has ended."""
         return nullcontext()
 
+    def when_reachable(self, action: Callable[[], object]) -> None:
+        """Call `action` now, or at the end of the outage that a test is simulating."""
+        action()
+
 
 ACTIVE: list[Guard] = [Guard()] if os.environ.get(FORBID_VARIABLE, "0") not in ("", "0") else []
 """The guards of this process, innermost last."""
@@ -86,6 +90,11 @@ def note_outbox(*, is_relayed: bool) -> None:
 def holding_jobs() -> AbstractContextManager[None]:
     """Apply `Guard.holding_jobs` of the innermost guard, if there is one."""
     return ACTIVE[-1].holding_jobs() if ACTIVE else nullcontext()
+
+
+def when_reachable(action: Callable[[], object]) -> None:
+    """Apply `Guard.when_reachable` of the innermost guard, if there is one."""
+    (ACTIVE[-1] if ACTIVE else Guard()).when_reachable(action)
 
 
 @contextmanager

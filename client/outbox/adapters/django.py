@@ -24,6 +24,7 @@ from timeball.client.outbox.adapters.base import (
 )
 from timeball.client.runtime.django_project import backend_options
 from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.transport import guards
 
 APP = "timeball.client.django.outbox"
 SETTING = "TIMEBALL_OUTBOX_DATABASES"
@@ -100,7 +101,10 @@ class _Connection(Borrowed):
         return await self._run(lambda: connections[self._alias].connection)
 
     async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:
-        await self._run(partial(_after_commit, self._alias, lambda: relay(shared(self._alias))))
+        def send() -> None:
+            guards.when_reachable(lambda: relay(shared(self._alias)))
+
+        await self._run(partial(_after_commit, self._alias, send))
 
     async def _run(self, function: Callable[[], Any]) -> Any:
         return await sync_to_async(function)() if self.is_async else function()

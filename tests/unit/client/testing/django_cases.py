@@ -40,9 +40,11 @@ from timeball.client import (  # noqa: E402
     App,
     Cron,
     InvalidRequest,
+    SyncClient,
     Unavailable,
     current_execution,
     current_sync_client,
+    use_client,
 )
 from timeball.client.django import limited  # noqa: E402
 from timeball.client.django.outbox import outboxes  # noqa: E402
@@ -54,6 +56,7 @@ from timeball.client.testing import (  # noqa: E402
     VirtualCluster,
     forbid_real_clusters,
 )
+from timeball.client.testing.cluster import URL  # noqa: E402
 from timeball.cluster.state.schema import feature_levels  # noqa: E402
 
 django_task = __import__(API, fromlist=["task"]).task
@@ -338,6 +341,36 @@ class InTransaction(TestCase):
             with unittest.mock.patch(check, side_effect=Unavailable("no leader")):
                 view(partial(count.put_schedule, "ann", Cron("0 7 * * *")), commit=True)
             assert [each.name for each in cluster.client().schedules()] == ["default.ann"]
+
+    def test_invalid_schedule_raises_although_the_cluster_is_down(self):
+        with SyncVirtualCluster() as cluster, cluster.unreachable(), transaction.atomic():
+            for invalid in (Cron("0 7 * * *", "Europe/Nowhere"), Cron("0 25 * * *")):
+                self.assertRaises(InvalidRequest, count.put_schedule, "ann", invalid)  # noqa: PT027
+
+    def test_only_the_first_schedule_change_of_an_outage_takes_the_failover_wait(self):
+        with SyncVirtualCluster() as cluster:
+            client = SyncClient(
+                URL,
+                failover_wait_ms=3_000,
+                monotonic_ms=lambda: cluster.now_ms,
+                transport=cluster.client().stepped._transport,
+            )
+            with cluster.unreachable(), use_client(client), transaction.atomic():
+                count.put_schedule("ann", Cron("0 7 * * *"))
+                began = cluster.now
+                count.put_schedule("bob", Cron("0 7 * * *"))
+                count.delete_schedule("ann")
+                assert cluster.now - began < timedelta(seconds=1)
+                transaction.set_rollback(True)
+
+    def test_rows_that_commit_while_a_test_cluster_is_unreachable_are_relayed_afterwards(self):
+        with SyncVirtualCluster(tasks=[count]) as cluster:
+            with cluster.unreachable(), transaction.atomic():
+                count.enqueue()
+                count.put_schedule("ann", Cron("0 7 1 1 *"))
+            cluster.run_due()
+            assert len(list(cluster.client().executions(state="succeeded"))) == 1
+            assert count.get_schedule("ann") is not None
 
     def test_direct_delete_follows_a_put_that_is_still_in_the_outbox(self):
         as_in_production = unittest.mock.patch(
