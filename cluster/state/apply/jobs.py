@@ -430,6 +430,8 @@ def delete_job(store: Store, job_id: int, force: bool, spared_ms: int | None) ->
         return cancel_job(store, job_id, force)
     job = spared.job
     store.end_timetable(job)
+    if job.recurrence is not None:
+        job.recurrence.deleted = True
     job.state = JobState.CANCELLED  # for the moment, so that no run is given the turn of another
     for run in store.executions_of(job):
         if run is not spared and run.state not in TERMINAL:

@@ -522,6 +522,7 @@ RecurrenceRecord: Any = layout(
     ("failures", "int", 0),
     ("successes", "list[int]", []),  # feature level 18
     ("previous", "dict[int, int]", {}),
+    ("deleted", "bool", False),
 )
 RunDetails = tuple[Origin | None, Definition | None, int | None]
 """What `asked`, `begun` and `previous` of a `Recurrence` hold for one execution."""
@@ -595,6 +596,8 @@ class Recurrence:
         """How long after its nominal time each occurrence is due; see `jitter_offset`."""
         self.ended = False
         """No further occurrence will be created."""
+        self.deleted = False
+        """One of its runs has deleted it. The job is not cancelled, so that this run can finish."""
         self.after_end = False
         self.allows_overlap = False
         self.follow(timetable, job_id)
@@ -677,6 +680,8 @@ class Recurrence:
             successes,
             previous,
         )
+        if self.deleted:
+            return (*fields, True)
         if successes or previous:
             return fields
         if self.succeeded_ms or self.failures:
@@ -706,6 +711,7 @@ class Recurrence:
         recurrence.failures = record.failures
         recurrence.successes = record.successes or _EMPTY_LIST
         recurrence.previous = record.previous or _EMPTY_DICT
+        recurrence.deleted = record.deleted
         return recurrence
 
     @property

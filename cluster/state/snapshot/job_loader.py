@@ -124,7 +124,7 @@ class JobLoader:
         recurrence = job.recurrence
         if recurrence is not None:
             self._check_time(recurrence.planned_ms)
-            if recurrence.name and recurrence.name in self._store.names:
+            if not recurrence.ended and recurrence.name in self._store.names:
                 refuse(f"the name {recurrence.name!r} appears twice")
             if not recurrence.ended and job.state is not _ACTIVE:
                 refuse(f"job {job.id} has ended, but its schedule has not")

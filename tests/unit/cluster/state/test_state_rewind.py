@@ -12,6 +12,8 @@ from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Cron, Every, KeyRule, Options, Timetable
 from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
+    CancelJobs,
+    CancelOverdue,
     Change,
     ConfigureQueue,
     CreateJobs,
@@ -54,7 +56,8 @@ def repair(log):
     restored.apply(log.index, encode_entry(log.now_ms, [RewindLogTime(log.now_ms)]))
     assert log.machine.log_time_ms == log.now_ms
     assert restored.digest() == log.machine.digest()
-    StateMachine().load(log.machine.dump())
+    restored.load(log.machine.dump())
+    assert restored.queues == log.machine.queues
     return rewound_ms
 
 
@@ -314,6 +317,44 @@ def test_time_repair_does_not_reopen_a_replaced_or_cancelled_schedule(log):
     repair(log)
     assert log.machine.named("report") is successor.job
     assert (ended.job.state, cancelled.job.state) == (JobState.COMPLETED, JobState.CANCELLED)
+
+
+@pytest.mark.parametrize("keep", [0, 1_000])
+def test_time_repair_does_not_reopen_a_schedule_that_its_own_run_has_deleted(log, keep):
+    log.apply(RaiseLevel(1, feature_levels.SPARED_RUNS))
+    log.settings(keep_finished=keep)
+    schedule = Schedule(log, name="report")
+    hold = schedule.job.id, schedule.job.planned_ms
+    token = log.claim_when_due(hold)
+    schedule.step()
+    log.apply(CancelJobs([hold[0]], spared_ms=hold[1]))
+    if keep:
+        log.succeed(hold, token)
+    jump(log, 10_000)
+    repair(log)
+    schedule.run(3)
+    assert (log.machine.named("report"), schedule.ran) == (None, [])
+
+
+def test_snapshot_loads_after_a_time_repair_has_given_a_name_back_to_an_older_schedule(log):
+    older = Schedule(log, name="report", until_ms=log.now_ms + 3 * MINUTE_MS, catch_up="none")
+    jump(log)
+    older.step()
+    log.cancel((Schedule(log, name="report").job.id,))
+    repair(log)
+    assert log.machine.named("report") is older.job
+
+
+def test_time_repair_takes_a_run_that_missed_its_deadline_off_the_count_of_cancelled_runs(log):
+    log.apply(RaiseLevel(1, feature_levels.DEADLINES))
+    schedule = Schedule(log)
+    log.apply(UpdateJob(schedule.job.id, 0, Change(deadline_ms=1_000)))
+    jump(log, 90_000)
+    log.apply(CancelOverdue([(schedule.job.id, schedule.job.planned_ms)]))
+    counts = log.machine.queues["mail"]
+    assert (counts.cancelled, counts.skipped) == (1, 0)
+    repair(log)
+    assert (counts.cancelled, counts.skipped) == (0, 0)
 
 
 def test_time_repair_resets_the_times_of_pauses_and_triggers(log):
