@@ -242,7 +242,7 @@ class Follower:
                 if self._holds(message) or engine.leadership is not None:
                     self._end_installation()  # the snapshot is no longer needed
                     return
-                storage.lower_mark(snapshot.position.index)  # last step that may raise DiskFull
+                storage.clear_mark()  # last step that may raise DiskFull
                 remains = loading.finish()
             except NotImplementedError as error:
                 raise Halted(f"the leader's snapshot cannot be loaded: {error}") from error

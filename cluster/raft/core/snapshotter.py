@@ -79,7 +79,7 @@ class Snapshotter:
     def begin(self, again: bool = False) -> None:
         """Start a snapshot of the applied state, unless one exists or is in progress.
 
-        With `again`, it is taken even if one exists, which then becomes its fallback.
+        With `again`, it is taken even if one exists, and then becomes the fallback of that one.
         """
         known = self._engine.applied_index == self._engine.storage.position.index and not again
         if not known and self._task is None and self._engine.halted is None:

@@ -78,6 +78,7 @@ def recover_from_survivor(
         for name in sorted(directories, key=lambda name: name == survivor):
             metadata = replace(
                 before, node=name, term=position.term, vote=None,
+                acked_index=0,  # see `Storage.clear_mark`
                 incarnation=founders[name], founders=founders, added_index=added_index,
             )  # fmt: skip
             # A snapshot of a later term than the metadata's would count as corruption.

@@ -8,7 +8,7 @@
 All numbers are big-endian. A chunk's CRC covers its length and data; the trailer's CRC covers the
 rest of the trailer. A snapshot appears atomically: it is written under a temporary name, synced and
 renamed, and then the directory is synced. The previous snapshot is kept as a fallback, with the
-journal between the two. If both have the same index, the earlier is `snapshot-copy-<index>`. A
+journal between the two. If both have the same index, the fallback is `snapshot-copy-<index>`. A
 leader sends the file unchanged, in pieces, and the receiver verifies all of it.
 
 If the cluster's members have ever changed, the first chunk holds them.
@@ -289,8 +289,8 @@ class SnapshotStore:
 
     def _publish(self, path: Path, index: int) -> None:
         target = self._directory / snapshot_name(index)
-        if (index, target) in self._stored():
-            self._disk.replace(target, self._directory / f"{_COPY_PREFIX}{index:020d}")
+        if (index, target) in self._stored():  # it keeps its name: a leader may be opening it
+            target = self._directory / f"{_COPY_PREFIX}{index:020d}"
         self._disk.replace(path, target)
         self._disk.sync_directory(self._directory)
 

@@ -24,8 +24,8 @@ Each fault has one outcome (decision 0013). A node that *refuses* exits with cod
 - The directory is empty: the node rejoins, and neither votes nor leads until it has caught up.
 
 The high-water mark of the durable log is written with every term and vote, after a segment's first
-batch, periodically (`mark_after_s`), and at shutdown. It is lowered before a conflict is truncated
-or a snapshot replaces the log.
+batch, periodically (`mark_after_s`), and at shutdown. It is lowered before a conflict is truncated,
+and cleared before a snapshot replaces the log.
 """
 
 from __future__ import annotations
@@ -242,14 +242,14 @@ class Storage:
         if self.unmarked:
             self._save(self.metadata)
 
-    def lower_mark(self, index: int) -> None:
-        """Lower the high-water mark before a snapshot replaces the log.
+    def clear_mark(self) -> None:
+        """Clear the high-water mark before a snapshot replaces the log. DiskFull changes nothing.
 
-        DiskFull changes nothing.
+        The journal is then deleted segment by segment, so a crash may leave any first part of it.
         """
         self.wait()
-        if self.metadata.acked_index > index:
-            self._replace(msgspec.structs.replace(self.metadata, acked_index=index))
+        if self.metadata.acked_index:
+            self._replace(msgspec.structs.replace(self.metadata, acked_index=0))
 
     def probe(self) -> None:
         """Test for disk space by writing. Raises DiskFull if there is none."""
@@ -390,7 +390,7 @@ class Storage:
         """Publish a received snapshot and restart the log after it."""
         position = snapshot.position
         assert position.index > self.position.index
-        self.lower_mark(position.index)
+        self.clear_mark()
         self.snapshots.incoming_publish(position.index)
         self.position = position
         self._loaded_members = snapshot.members

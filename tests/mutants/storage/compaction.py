@@ -5,7 +5,7 @@ from mutants.mutant import Mutant
 RULES = (
     Mutant(
         "compaction-leaves-no-fallback",
-        "A second snapshot of the same index keeps the first as its fallback.",
+        "A second snapshot of the same index is kept beside the first, as its fallback.",
         "cluster/raft/storage/snapshots.py::SnapshotStore._publish",
         "(index, target) in self._stored()",
         "False",

@@ -8,7 +8,7 @@ DURABLE = "cluster/raft/core/follower.py::Follower.durable"
 AFTER_THE_NEXT = "test_entries_that_arrive_during_a_sync_are_acknowledged_after_the_next_sync"
 ANY_STEP = "test_nothing_is_acknowledged_until_the_writer_thread_finishes_its_sync"
 USES = (
-    *("save_vote", "save_status", "mark", "lower_mark", "probe", "sync"),
+    *("save_vote", "save_status", "mark", "clear_mark", "probe", "sync"),
     *("entries_from", "entry", "truncate_from", "adopt"),
 )
 

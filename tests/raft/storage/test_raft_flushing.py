@@ -119,7 +119,7 @@ USES: dict[str, Callable[[Storage], object]] = {
     "save_vote": lambda storage: storage.save_vote(2, "c"),
     "save_status": lambda storage: storage.save_status(VOTER, {}),
     "mark": Storage.mark,
-    "lower_mark": lambda storage: storage.lower_mark(0),
+    "clear_mark": Storage.clear_mark,
     "probe": Storage.probe,
     "sync": Storage.sync,
     "entries_from": lambda storage: from_the_journal(storage).entries_from(1, 1, 100),

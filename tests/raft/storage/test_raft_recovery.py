@@ -12,6 +12,7 @@ from raft.storage.test_raft_storage import (
     crash_at_every_change,
     everything,
     filled,
+    opened,
 )
 from support.raft_harness import ListMachine, SimDisk
 from timeball.cluster.raft.storage.metadata import MetadataStore
@@ -60,6 +61,18 @@ def test_power_loss_during_forced_recovery_leaves_no_partial_cluster():
         check_all_agree(disk)
 
     crash_at_every_change(lost_power, check)
+
+
+def test_survivor_that_crashes_in_its_first_start_after_a_recovery_starts_again():
+    def prepare(disk: SimDisk) -> Callable[[], object]:
+        filled(disk, last=10)[0].mark()
+        recover(disk)
+        return lambda: opened(disk)
+
+    def check(disk: SimDisk, _done: bool) -> None:
+        assert everything(*opened(disk)) == ENTRIES[:10]
+
+    crash_at_every_change(prepare, check)
 
 
 def test_a_disk_keeps_its_first_id():

@@ -196,6 +196,40 @@ def test_a_stored_or_received_snapshot_is_durable_on_return(seed: int):
     assert list(store.newest().chunks()) == [b"state"]
 
 
+def test_follower_that_crashes_while_a_snapshot_replaces_its_segments_starts_again():
+    donor = SimDisk()
+    filled(donor, 30)
+    raw = bytes(donor.files[newest_snapshot(donor)].written)
+
+    def prepare(disk: SimDisk) -> Callable[[], object]:
+        storage, _ = filled(disk, last=10)
+        storage.mark()
+        storage.snapshots.incoming_start()
+        storage.snapshots.incoming_append(raw)
+        storage.snapshots.incoming_sync()
+        return lambda: storage.install(storage.snapshots.incoming_snapshot())
+
+    def check(disk: SimDisk, done: bool) -> None:
+        assert len(everything(*opened(disk))) in ([30] if done else [10, 30])
+
+    crash_at_every_change(prepare, check)
+
+
+def test_second_snapshot_of_an_index_never_takes_the_name_from_the_first():
+    """A leader may list and open its newest snapshot while another thread publishes one."""
+
+    class Listed(SimDisk):
+        def replace(self, source: Path, target: Path) -> None:
+            before = {path for path in self.files if path.name.startswith("snapshot-")}
+            super().replace(source, target)
+            assert before <= self.files.keys()
+
+    store = SnapshotStore(Listed(), DIR)
+    for _ in range(3):
+        write_snapshot(store, SnapshotPosition(7, 1), [b"state"])
+    assert [list(one.chunks()) for one in store.candidates()] == [[b"state"]] * 2
+
+
 def newest_snapshot(disk: SimDisk) -> Path:
     return max(path for path in disk.files if path.name.startswith("snapshot-"))
 
