@@ -19,8 +19,6 @@ from timeball.client.transport.flow import HttpCall, encode_request
 
 _PAGE_MS = 60_000
 """The cluster may need this long to find the relatives of a page's matches."""
-_IN_FLIGHT_MS = 2_000
-"""The time for a submit of an equal value to arrive, if it relies on a copy that is retired."""
 
 
 class EraseFilterKeywords(CommonFilters, total=False):
@@ -114,7 +112,7 @@ class ErasureCalls(StoreCalls):
             raise errors.InvalidRequest(f"no worker of this cluster uses the store {store.name}")
         retired = {x: await copies.retire(access, x, info) for x in await self._unused(hashes)}
         if retired:
-            await self._pause(_IN_FLIGHT_MS)
+            await self._pause(copies.IN_FLIGHT_MS)
         unused = await self._unused([one for one, keys in retired.items() if keys])
         for one in unused:
             for key in retired[one]:

@@ -647,6 +647,25 @@ async def test_an_erase_keeps_a_value_whose_submit_was_in_flight(store):
         assert await echo.result(client, created.execution_id) == LARGE
 
 
+async def test_a_submit_that_outlasts_an_erase_of_an_equal_value_keeps_it(store, monkeypatch):
+    send, erased = BaseClient._call, asyncio.Event()
+
+    async def delayed(client, call, *limit):
+        if call.path == "/v1/jobs":
+            await erased.wait()
+        return await send(client, call, *limit)
+
+    async with running([]) as (cluster, client):
+        await client.cancel((await echo.submit(client, LARGE, 7)).job_id)
+        monkeypatch.setattr(BaseClient, "_call", delayed)
+        submitting = asyncio.create_task(client.create(payload=echo.envelope(LARGE, 8)))
+        await cluster.advance(seconds=1)
+        assert (await client.erase_jobs(args={"order": 7})).stored_values == 1
+        erased.set()
+        payload = (await client.job((await submitting).job_id)).payload
+        assert await client.load(payload["args"]["value"]) == LARGE
+
+
 async def test_an_erase_without_the_store_says_that_values_remain(store, monkeypatch):
     async with running() as (_, client):
         await (await echo.submit(client, LARGE, 7)).result()
