@@ -19,6 +19,7 @@ from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.interface import Application
 from timeball.cluster.http.parser import RequestParser
 from timeball.cluster.http.tls import ServerTls, TlsLayer
+from timeball.cluster.runtime.listeners import close_listeners
 from timeball.cluster.runtime.resources import raise_open_files_limit
 
 _log = logging.getLogger(__name__)
@@ -131,8 +132,7 @@ class HttpServer(ConnectionOwner):
     async def stop_accepting(self) -> None:
         """Stop accepting connections. Requests in flight are still served."""
         self.draining = True
-        for listener in self._listeners:
-            listener.close()
+        await close_listeners(self._listeners)
         self._listeners.clear()
         if self._socket is not None:
             self._socket.close()

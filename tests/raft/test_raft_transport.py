@@ -541,3 +541,14 @@ async def test_receiver_is_notified_of_a_long_message_before_it_is_complete(net:
     assert a.send("b", Append(1, 0, 0, 0, [(1, bytes(2_000_000))]))  # more than one read returns
     await until(lambda: heard.messages)
     assert set(heard.receiving) == {"a"}
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_stop_closes_a_connection_that_has_just_been_accepted(net: Net, iterations: int):
+    network = await net.start("a")
+    with socket.create_connection(net.members["a"], timeout=10) as dialler:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await network.stop()
+        with suppress(ConnectionResetError):
+            assert dialler.recv(1) == b""

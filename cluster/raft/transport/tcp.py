@@ -35,6 +35,7 @@ from timeball.cluster.raft.transport.handshake import (
 from timeball.cluster.raft.transport.interface import Receiver
 from timeball.cluster.raft.transport.messages import Message, RemovalNotice
 from timeball.cluster.raft.transport.tls import PeerTls
+from timeball.cluster.runtime.listeners import close_listeners
 
 _logger = logging.getLogger(__name__)
 
@@ -134,7 +135,7 @@ class TcpNetwork:
         self._tasks.clear()
         self._diallers.clear()
         if self._server is not None:
-            self._server.close()
+            await close_listeners([self._server])
         for connection in self._all():
             connection.abort()
         await asyncio.sleep(0)  # aborted connections are closed in the next loop iteration

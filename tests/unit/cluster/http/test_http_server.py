@@ -762,6 +762,18 @@ async def test_draining_server_finishes_requests_in_flight_and_closes_idle_conne
     assert await served.server.wait_idle(LIMIT_S)
 
 
+@pytest.mark.parametrize("iterations", range(4))
+async def test_stopping_the_server_closes_a_connection_that_it_has_just_accepted(
+    served: Served, iterations: int
+) -> None:
+    with socket.create_connection((LOOPBACK, served.port), timeout=LIMIT_S) as client:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await served.server.stop()
+        with contextlib.suppress(ConnectionResetError):
+            assert client.recv(1) == b""
+
+
 async def test_stopping_the_server_cancels_requests_in_flight(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(get("/wait"))
