@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import random
 import re
-import time
 
 import aiohttp
 import msgspec
@@ -27,6 +26,7 @@ from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 GROWN = ("0.1.0", "0.4.0")
 """Releases whose cluster also gets a new node: the first, and the first with an archive."""
+STEP_MS = 10
 
 
 class Cluster:
@@ -36,18 +36,24 @@ class Cluster:
         self.nodes = {}
         self.runs = []
         self._config = config
-        self._offset_ms = stopped_ms - time.time_ns() // 1_000_000
+        self._now_ms = stopped_ms
         self._session = session
+
+    async def keep_time(self):
+        """Advance the nodes' clocks in steps, so that no stall of the host starts an election."""
+        while True:
+            await asyncio.sleep(STEP_MS / 1_000)
+            self._now_ms += STEP_MS
 
     async def start(self, name):
         settings = load_settings(self._config)
         node = Node(
             settings,
             name,
-            wall_clock_ms=lambda: time.time_ns() // 1_000_000 + self._offset_ms,
-            clock=time.monotonic,
+            wall_clock_ms=lambda: self._now_ms,
+            clock=lambda: self._now_ms / 1_000,
             rng=random.Random(name),
-            # The leader must survive a busy machine, so that no request needs to be repeated.
+            # The leader must survive a slow disk, so that no request needs to be repeated.
             raft=RaftSettings(
                 cluster=settings.name,
                 leader_fallback_s=60.0,
@@ -91,6 +97,7 @@ async def running(config, stopped_ms):
     )
     async with aiohttp.ClientSession() as session:
         cluster = Cluster(config, stopped_ms, session)
+        keeping_time = asyncio.create_task(cluster.keep_time())
         try:
             for member in load_settings(config).nodes:
                 await cluster.start(member.name)
@@ -100,6 +107,7 @@ async def running(config, stopped_ms):
             for node in cluster.nodes:
                 node.request_stop()
             await asyncio.gather(*cluster.runs)
+            keeping_time.cancel()
 
 
 def restricted(value, recorded):
