@@ -372,6 +372,14 @@ async def test_attention_list_does_not_ask_to_resume_a_draining_version(api):
     assert await unapplied(api) == []
 
 
+async def test_attention_list_does_not_call_the_new_code_ineffective_after_a_deploy(api):
+    old = release("1", 1)
+    await run_workers(api, old, release("2", 2), old)
+    assert {title.partition(" of ")[0] for title in await unapplied(api)} == {
+        "An earlier deploy's declaration"
+    }
+
+
 async def test_rollback_ends_the_findings_about_what_it_has_restored(api):
     old = release("1", 1)
     await run_workers(api, old, release("2", 2), old)
