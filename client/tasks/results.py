@@ -542,7 +542,8 @@ async def find_job(task: Any, given: str, blocking: bool) -> Any:
             return bind(client, partial(task._result, client), lambda: False, created)
     raise NotFound(
         f"task {task.name!r} has no job {clip(given, 80)!r} in queue {task.queue!r}, or it is no "
-        "longer retained"
+        "longer retained. For a job in another queue, such as one that the task has left, use "
+        "with_options(queue=...).job(...)"
     )
 
 

@@ -157,6 +157,12 @@ def test_task_finds_the_jobs_of_its_alias_and_of_a_copy_in_another_queue(cluster
     assert urgent.job(urgent.enqueue("a").job_id).state() == "scheduled"
 
 
+def test_error_says_how_to_find_a_job_in_a_queue_that_its_task_has_left(cluster):
+    job = ingest.with_options(queue="former").enqueue("a")
+    with pytest.raises(NotFound, match=r"with_options\(queue="):
+        ingest.job(job.id)
+
+
 def test_task_with_a_name_too_long_for_the_cluster_finds_its_job(cluster):
     long = task(name="n" * 300)(secret.function)
     assert long.job(long.enqueue().id).state() == "scheduled"
