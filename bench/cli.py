@@ -10,6 +10,7 @@ import click
 from timeball.bench.archive.commands import archive
 from timeball.bench.batches import batches
 from timeball.bench.bulk import bulk
+from timeball.bench.callers import callers
 from timeball.bench.chaos.commands import chaos
 from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
@@ -37,7 +38,7 @@ from timeball.cluster.dev.timeouts import in_time
 __all__ = ["bench", "demo"]
 
 _FAULTS = (batches, bulk, capacity, chaos, hangups, history, limits, members, restore, timetables)
-_COSTS = (archive, durable, growth, round_trip, schedule_apply, ui, workflow)
+_COSTS = (archive, callers, durable, growth, round_trip, schedule_apply, ui, workflow)
 for _command in (*_FAULTS, *_COSTS):
     bench.add_command(_command)
 

@@ -1,4 +1,4 @@
-"""`timeball bench workflow`, `schedule-apply` and `round-trip`, small. Speed is not asserted."""
+"""The benchmarks that print ratios or times, small. Speed is not asserted."""
 
 import json
 
@@ -30,3 +30,12 @@ def test_the_round_trip_has_the_time_of_each_stage():
     stages = sum(times[f"{stage}_ms"] for stage in ("enqueue", "delivery", "report"))
     assert times["result_ms"] == pytest.approx(stages, abs=0.03)
     assert times["child_ms"] > 0
+
+
+def test_callers_enqueue_jobs_that_all_run():
+    result = CliRunner().invoke(bench, "callers --callers 2 --seconds 0.5")
+    assert result.exit_code == 0, result.output
+    figures = json.loads(result.stdout)
+    assert figures["jobs"] >= 2
+    assert figures["jobs_per_s"] <= figures["jobs"] / 0.5
+    assert min(figures["enqueue_ms"], figures["nodes_cpu_us"]) > 0
