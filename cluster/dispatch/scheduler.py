@@ -117,6 +117,10 @@ class Scheduler(SchedulerHooks):
         """Whether due executions may still be missing from the ready queues."""
         return bool(self._to_load or self._to_refile) or self._firing_to_ms is not None
 
+    def count_items(self) -> int:
+        """Count the loaded executions, and once more those that have left the wheel."""
+        return 2 * len(self._places) - len(self._wheel)
+
     def start(self) -> None:
         """Rebuild from the state in bounded steps: leases first, then work that is due soon."""
         self.rosters.reload()

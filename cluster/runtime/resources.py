@@ -6,7 +6,7 @@ import contextlib
 import gc
 import os
 import resource
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, Self
 
@@ -25,6 +25,7 @@ _MAPPED_BYTES: Final = 4 * MIB
 """A buffer of this size is returned to the system as soon as it is freed."""
 YOUNG_OBJECTS, YOUNG_TO_MIDDLE, MIDDLE_TO_OLD = 10_000, 50, 100_000
 """The thresholds of the three generations."""
+ITEMS_PER_COLLECTION = 100_000
 _WANTED: Final = (65_536, 10_240)
 """The second value is the most that macOS may grant, regardless of its hard limit."""
 
@@ -143,6 +144,28 @@ def configure_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS, YOUNG_TO_MIDDLE, MIDDLE_TO_OLD)
+
+
+class GrowthCollector:
+    """Moves containers of records to the oldest generation before they are large.
+
+    Adding a record starts no collection, so a new container could reach a million items while it
+    is young. Visiting a few of those takes as long as an election timeout. Collecting at fixed
+    intervals would make more short-lived cycles old, and those are never freed.
+    """
+
+    def __init__(self, count_items: Callable[[], int]) -> None:
+        self._count_items = count_items
+        self._lowest = 0
+        """The lowest count since the latest collection."""
+
+    def check(self) -> None:
+        """Collect the young generations if the count has grown by `ITEMS_PER_COLLECTION`."""
+        count = self._count_items()
+        self._lowest = min(self._lowest, count)
+        if count - self._lowest >= ITEMS_PER_COLLECTION:
+            self._lowest = count
+            gc.collect(1)
 
 
 def raise_open_files_limit() -> int:

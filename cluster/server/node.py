@@ -45,7 +45,7 @@ from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
-from timeball.cluster.runtime.resources import UNLIMITED, MemoryPlan, configure_gc
+from timeball.cluster.runtime.resources import UNLIMITED, GrowthCollector, MemoryPlan, configure_gc
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.server.exit_codes import EXIT_HALTED, EXIT_REMOVED
 from timeball.cluster.server.group import RaftGroup
@@ -227,6 +227,8 @@ class Node:
             await self._close()
             raise
         configure_gc()
+        collector = GrowthCollector(self._count_items)
+        self.stalls.observe_ms.append(lambda _: collector.check())
         if self.tls is not None:
             self.tls.start()
         if self.signing_keys is not None:
@@ -244,6 +246,11 @@ class Node:
         )
         if self._exposure is not None:
             _log.warning("%s", self._exposure)
+
+    def _count_items(self) -> int:
+        """Count the items of the containers that a backlog or a burst makes large."""
+        scheduler = self.group.dispatcher.scheduler
+        return len(self.group.state.pending) + (0 if scheduler is None else scheduler.count_items())
 
     def watch_load(self) -> None:
         """Report from now on if the node falls behind. This reads the real process's CPU time."""
