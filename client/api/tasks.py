@@ -72,7 +72,7 @@ class TaskCalls(QueueWarnings):
     @facts.changes()
     async def declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         """Declare a program's tasks, as workers do. Only the definitions that are new are sent."""
-        optional = "versions", "own_queues", "former_queues", "watched"
+        optional = "versions", "own_queues", "former_queues", "watched", "app_queues"
         return await without_unknown(self._confirm_then_define, declarations, *optional)
 
     async def _confirm_then_define(self, declarations: TaskDeclarations) -> list[DeclarationResult]:

@@ -22,7 +22,7 @@ from timeball.client.messages import (
     ScheduleDeclaration,
     TaskDeclarations,
 )
-from timeball.client.tasks.declarations import own_queues, task_declarations
+from timeball.client.tasks.declarations import app_queues, own_queues, task_declarations
 from timeball.client.tasks.queues import declaring_versions, queue_declarations
 from timeball.client.worker.hosting.discovery import Discovered, located_errors, periodic_tasks
 
@@ -90,6 +90,7 @@ class Deploy:
         versions = declaring_versions(self.application.tasks, self.application.modules)
         request = TaskDeclarations(tasks, True, self.prune, self.dry_run, versions)
         request = replace(request, own_queues=own_queues(self.application.tasks))
+        request = replace(request, app_queues=app_queues(self.application.tasks))
         if self.prune and self.queues:
             request = replace(request, former_queues=self.queues)
         try:
@@ -119,7 +120,8 @@ class _Checker:
 
     async def declare_tasks(self, request: TaskDeclarations) -> list[DeclarationResult]:
         tasks = tuple(replace(each, definition=None) for each in request.tasks)
-        request = replace(request, tasks=tasks, own_queues=UNSET)  # an older cluster rejects it
+        # An older cluster rejects the two maps.
+        request = replace(request, tasks=tasks, own_queues=UNSET, app_queues=UNSET)
         return await self._check(DeclarationsCheck(tasks=request))
 
 

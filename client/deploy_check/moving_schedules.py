@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.deploy_check.new_code import NewCode
 from timeball.client.deploy_check.report import Verdict
 from timeball.client.errors import Conflict
-from timeball.client.messages import OfTask, TaskScheduleView
+from timeball.client.messages import OfTask
 from timeball.client.tasks import Task
-from timeball.client.tasks.schedule_lookups import views_of
+from timeball.client.tasks.schedule_lookups import app_queue, views_of
 
 KEEPS_ITS_KEY = Verdict(
     "error",
@@ -20,23 +20,12 @@ KEEPS_ITS_KEY = Verdict(
 )
 
 
-class _Follows(NamedTuple):
-    """Whether a schedule can move with its task, and between which queues it does so unasked."""
-
-    on_request: bool
-    queues: tuple[str, ...]
-
-
-def _follows(view: TaskScheduleView) -> _Follows:
-    return _Follows(view.follows_queue, view.task_queues)
-
-
 class MovingSchedules:
     """Asks the cluster once for each task that has left a queue."""
 
     def __init__(self, client: Client, code: NewCode) -> None:
         self._client, self._code = client, code
-        self._follows: dict[tuple[str, str], dict[str, _Follows] | None] = {}
+        self._follows: dict[tuple[str, str], dict[str, tuple[bool, str]] | None] = {}
         self.moving: set[str] = set()
         """The ids of the jobs that were found to move."""
 
@@ -49,29 +38,33 @@ class MovingSchedules:
         app = "" if task.app is None else task.app.name
         if (found := await self._find(OfTask(name, queue, app=app), job_id)) is None:
             return None, otherwise
-        if found.on_request and task.queue in found.queues:
+        follows, deployment = found
+        is_own = deployment == app_queue(task) and self._code.declared_app(queue, name) in (
+            app,
+            None,
+        )
+        if follows and app and is_own:
             self.moving.add(job_id)
             return task, None
         remedy = (
-            "unless they are another deployment's, move them before the new code starts, with "
-            f"`timeball deploy apply MODULE --prune --queue {queue}`"
-            if found.on_request
+            f"deploy with `timeball deploy apply MODULE --prune --queue {queue}`, which moves them"
+            if follows
             else f"keep a worker for them, or delete them with_options(queue={queue!r}) and put "
             "them again"
         )
         detail = f"the new code has this task only in queue {task.queue!r}, and its schedules stay"
         return None, Verdict("error", f"{detail}; {remedy}")
 
-    async def _find(self, of_task: OfTask, job_id: str) -> _Follows | None:
-        """Return None if the job is not a schedule of the task."""
+    async def _find(self, of_task: OfTask, job_id: str) -> tuple[bool, str] | None:
+        """Return `follows_queue` and `app_queue` of a job, if it is a schedule of the task."""
         if (key := (of_task.queue, of_task.task)) not in self._follows:
             self._follows[key] = None
             with suppress(Conflict):  # an older cluster
                 views = views_of(self._client, of_task)
-                self._follows[key] = {x.job_id: _follows(x) async for x in views}
+                self._follows[key] = {x.job_id: (x.follows_queue, x.app_queue) async for x in views}
         if (found := self._follows[key]) is None:
             return None
         if job_id not in found:  # the list lacks a schedule whose last run has come due
             page = await self._client.find_schedules(of_task, job_id=job_id)
-            found.update({x.job_id: _follows(x) for x in page.schedules})
+            found.update({x.job_id: (x.follows_queue, x.app_queue) for x in page.schedules})
         return found.get(job_id)

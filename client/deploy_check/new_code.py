@@ -50,6 +50,10 @@ class NewCode:
         """Return the task that has a name or an alias, in whichever queue."""
         return self._tasks.get((self._queue_of.get(name, ""), name))
 
+    def declared_app(self, queue: str, name: str) -> str | None:
+        """Return the app that has declared a task in a queue: "" for none, None if nothing has."""
+        return self._declared_apps.get((queue, name))
+
     def judge_reaction(self, reaction: Reaction) -> Verdict | None:
         """Judge the job that a job's ending will create."""
         if (task := self.task(reaction.queue, reaction.task)) is None:

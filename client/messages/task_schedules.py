@@ -16,7 +16,7 @@ class OfTask(Request, frozen=True, omit_defaults=True):
 
     `queue` is the queue that the caller would put the schedule in, and `task_queue` that of the
     task itself, if it differs. `given` names the options that the caller states for this schedule.
-    All others follow the task's declaration.
+    All others follow the task's declaration. `app_queue` is the default queue of the task's app.
     """
 
     task: Annotated[str, Meta(min_length=1)]
@@ -26,6 +26,7 @@ class OfTask(Request, frozen=True, omit_defaults=True):
     aliases: Annotated[tuple[str, ...], Meta(max_length=MAX_BATCH)] = ()
     task_queue: NamedQueue | None = None
     given: Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=32)] = ()
+    app_queue: NamedQueue = "default"
 
 
 class TaskScheduleQuery(Request, frozen=True, omit_defaults=True):
@@ -51,8 +52,8 @@ class TaskScheduleView(Answer, frozen=True):
     next_at: str | None
     follows_queue: bool = False
     """Whether it moves with its task to another queue."""
-    task_queues: tuple[str, ...] = ()
-    """The queue of its task, and those that the task has left. A deploy may return to those."""
+    app_queue: str = ""
+    """The default queue of the app whose deploys it follows."""
 
 
 class SchedulePlace(Answer, frozen=True):

@@ -78,7 +78,8 @@ class TaskDeclarations(Request, frozen=True):
     `force` applies superseded declarations too. `prune` removes the other tasks of the same apps.
     `own_queues` has, by name, the queue that each task's own code names. The schedules that were
     put for a task follow its declaration in that queue, and come to it from `former_queues`.
-    Those in any other queue stay there, because they may be another deployment's.
+    `app_queues` has each app's default queue, unless it is `default`. An app of the same name with
+    another one is another deployment, and keeps its own schedules.
     """
 
     tasks: Annotated[tuple[DeclaredTask, ...], Meta(max_length=10 * MAX_BATCH)]
@@ -90,6 +91,7 @@ class TaskDeclarations(Request, frozen=True):
     former_queues: Annotated[tuple[QueueName, ...], Meta(max_length=MAX_BATCH)] | UnsetType = UNSET
     watched: Annotated[tuple[TaskName, ...], Meta(max_length=10 * MAX_BATCH)] | UnsetType = UNSET
     """The tasks for `SchedulesDeclared.unserved`, which the program need not serve."""
+    app_queues: dict[Annotated[str, Meta(max_length=64)], QueueName] | UnsetType = UNSET
 
 
 class TaskView(Answer, frozen=True):

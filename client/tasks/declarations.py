@@ -26,6 +26,7 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.validation import validated
 from timeball.client.tasks.definition import Task
+from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.schemas import schema_of
 from timeball.client.transport.flow import encode_request
 
@@ -56,6 +57,11 @@ def own_queues(tasks: Iterable[Task[..., Any]]) -> dict[str, str]:
         for name in (task.name, *task.aliases)
         if len(name) <= MAX_TASK_NAME
     }
+
+
+def app_queues(tasks: Iterable[Task[..., Any]]) -> dict[str, str]:
+    """Return the field of `TaskDeclarations`."""
+    return {x.app.name: app_queue(x) for x in tasks if x.app and app_queue(x) != "default"}
 
 
 def _definition(task: Task[..., Any]) -> TaskDefinition:

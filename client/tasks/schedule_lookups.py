@@ -51,7 +51,13 @@ def of_task(task: Any, name: str = "") -> OfTask:
         task.aliases,
         None if own_queue == task.queue else own_queue,
         tuple(sorted(task._given_options & DECLARABLE)),
+        app_queue(task),
     )
+
+
+def app_queue(task: Any) -> str:
+    """Return the default queue of a task's app."""
+    return "default" if task.app is None else str(task.app._defaults.get("queue", "default"))
 
 
 async def find(client: Client, described: OfTask, timeout_ms: int | None = None) -> TaskSchedules:

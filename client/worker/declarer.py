@@ -20,7 +20,7 @@ from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.errors import Conflict, OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.client.messages import DeclarationResult, TaskDeclarations
 from timeball.client.tasks import Task
-from timeball.client.tasks.declarations import own_queues, task_declarations
+from timeball.client.tasks.declarations import app_queues, own_queues, task_declarations
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
 from timeball.client.tasks.queues import declaring_versions, queue_declarations
 
@@ -144,6 +144,7 @@ class Declarer:
             versions=versions,
             own_queues=own_queues(self.tasks),
             watched=tuple(own_queues(self.program or self.tasks)),
+            app_queues=app_queues(self.tasks),
         )
         logged = set[str]()
         while request.tasks or request.watched:

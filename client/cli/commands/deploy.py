@@ -42,8 +42,7 @@ def deploy() -> None:
 )
 @repeatable(
     "--queue",
-    "With --prune: also prune this queue, and move the schedules of `put_schedule` out of it, for "
-    "the tasks that have left it.",
+    "With --prune: also prune this queue, which no task of the modules uses now.",
     to="queues",
 )
 @repeatable("--reset", "Undo edits of this schedule, and start it again if it has ended.")

@@ -11,10 +11,9 @@ from timeball.cluster.api.views.jobs import job_size, marked_call, masked_call
 from timeball.cluster.api.views.schedules import render_exact, render_fires, render_timetable
 from timeball.cluster.api.writes.task_schedules.lookups import (
     CallersTask,
-    followed_by,
+    deployment_of,
     follows_queue,
     name_given,
-    queues_of,
     require_reachable,
 )
 from timeball.cluster.state.indexes.listings import listing_key
@@ -98,7 +97,7 @@ async def _page(
 
 def _view(call: ApiCall, job: Job) -> messages.TaskScheduleView:
     assert job.recurrence is not None
-    timetable, task = job.recurrence.timetable, followed_by(call.services.state, job)
+    timetable = job.recurrence.timetable
     return messages.TaskScheduleView(
         name=name_given(job),
         job_id=str(job.id),
@@ -108,5 +107,5 @@ def _view(call: ApiCall, job: Job) -> messages.TaskScheduleView:
         paused=bool(job.recurrence.paused_ms),
         next_at=next(iter(render_fires(job, call.services.now_ms(), 1)), None),
         follows_queue=follows_queue(call.services.state, job),
-        task_queues=() if task is None else tuple(filter(call.may_use, queues_of(task))),
+        app_queue=deployment_of(call.services.state, job),
     )

@@ -22,11 +22,11 @@ class TaskPut(msgspec.Struct, frozen=True, array_like=True, gc=False):
     given: tuple[str, ...] = ()
     """The options that do not follow the task, by their names in the API, sorted."""
     declared_in: str = ""
-    """The queue of the task's declaration; "" stands for the job's queue."""
+    """The queue of the task's declaration; "" if the put's API key may use any."""
     name: str = ""
     """The name that the put gave, unless the job's name shows it."""
     app_queue: str = ""
-    """Not used."""
+    """As in `Lineage`."""
 
     def is_valid(self) -> bool:
         """Check the limits."""
@@ -46,10 +46,10 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_copy: bool = False
     """Whether its queue is not that of the task's decorator. No schedule follows a copy."""
     former_queues: tuple[str, ...] = ()
-    """The queues that a request has said the task has left, latest first."""
+    """The queues that the task has left, latest first."""
     baseline: tuple[str, bytes] | None = None
     """The queue and the definition with which schedules without a `TaskPut` were put."""
     takes_over: str = ""
     """The name that the task had until a rollback."""
     app_queue: str = ""
-    """Not used."""
+    """The default queue of its app, which tells deployments of one app apart; "" if not known."""

@@ -26,10 +26,9 @@ def release(queue):
     return App("shop").task(name="remind", queue=queue)(remind)
 
 
-async def deploy(client, task, *left):
-    declared, own = tuple(task_declarations([task])), own_queues([task])
-    request = messages.TaskDeclarations(declared, prune=True, own_queues=own, former_queues=left)
-    await client.declare_tasks(request)
+async def deploy(client, task):
+    declared = tuple(task_declarations([task]))
+    await client.declare_tasks(messages.TaskDeclarations(declared, own_queues=own_queues([task])))
 
 
 def named_job(task, user):
@@ -68,7 +67,7 @@ async def test_new_queue_of_a_task_with_many_schedules_loses_no_run_and_no_leade
             )
         term = (await cluster.view(await cluster.leader())).term
         began_s = time.monotonic()
-        await deploy(worker, new, "default")  # which has no worker, so its runs wait to be moved
+        await deploy(worker, new)  # the old queue has no worker, so its runs wait to be moved
         working = asyncio.create_task(work(worker, "mail", ran))
         while (await reader.queue("default")).scheduled:  # noqa: ASYNC110
             await asyncio.sleep(0.5)

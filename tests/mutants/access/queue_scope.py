@@ -316,7 +316,7 @@ RULES = (
         "schedule-follows-into-any-queue",
         "A schedule that a limited key has put follows no task of another queue.",
         "cluster/api/writes/task_schedules/following.py::_put_of",
-        " and call.may_use(of_task.task_queue)",
+        "call.scope is None and ",
         "",
         ["test_limited_keys_move_schedules_only_between_their_own_queues"],
     ),

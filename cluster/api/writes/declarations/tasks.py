@@ -19,7 +19,11 @@ from timeball.client.messages import DeclarationResult, DeclarationStatus
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.writes.declarations.precedence import Precedence, Wanted, precedence_for
-from timeball.cluster.api.writes.task_schedules.lookups import definition_in, lineage_of, queues_of
+from timeball.cluster.api.writes.task_schedules.lookups import (
+    app_queue_of,
+    definition_in,
+    lineage_of,
+)
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import REMOVED, TaskDeclaration
@@ -76,12 +80,13 @@ def _plan(
     new = TaskDeclaration(declared.name, declared.queue, declared.app, declared.fingerprint)
     own_queues = body.own_queues or {}
     is_copy = own_queues.get(new.name, new.queue) != new.queue
+    app_queue = (body.app_queues or {}).get(new.app, "default") if own_queues else ""
     if rule.call.services.state.level >= feature_levels.TASK_SCHEDULES:
-        new = replace(new, lineage=Lineage(is_copy=is_copy))
+        new = replace(new, lineage=Lineage(is_copy=is_copy, app_queue=app_queue))
     known = predecessor(rule.call, new)
     if known is not None and (known.queue, known.fingerprint) == (new.queue, new.fingerprint):
         rule.confirm(_wanted(known))
-        return DeclarationResult(new.name, "unchanged"), _end_takeover(known, own_queues)
+        return DeclarationResult(new.name, "unchanged"), _new_lineage(known, new, own_queues)
     if rejection := rule.rejection(_wanted(replace(new, queue=(known or new).queue)), new.name):
         return rejection, None
     if (definition := declared.definition) is not None:
@@ -93,7 +98,7 @@ def _plan(
         new = replace(new, definition=packed, sensitive=tuple(sorted(set(definition.sensitive))))
     elif not rule.preview:
         return DeclarationResult(new.name, "undeclared", detail="send its definition"), None
-    return plan_task_change(rule.call, known, new, own_queues, body.former_queues or ())
+    return plan_task_change(rule.call, known, new, own_queues)
 
 
 def plan_task_change(
@@ -101,16 +106,14 @@ def plan_task_change(
     known: TaskDeclaration | None,
     new: TaskDeclaration,
     own_queues: Collection[str] = (),
-    former_queues: Collection[str] = (),
 ) -> _Step:
     """Plan to replace the declaration in effect. Without a fingerprint, `new` removes it.
 
-    The lineage of `new` has only what its code says: `is_copy`.
+    The lineage of `new` has only what its code says: `is_copy` and `app_queue`.
     `own_queues` names all tasks of the program, if its client can find schedules that have moved.
-    `former_queues` are those that the program says it has left.
     """
     if new.definition and call.services.state.level >= feature_levels.TASK_SCHEDULES:
-        new = replace(new, lineage=_lineage(call, known, new, own_queues, former_queues))
+        new = replace(new, lineage=_lineage(call, known, new, own_queues))
     if known is None:
         return DeclarationResult(new.name, "created"), DeclareTask(new, new.queue, REMOVED)
     status: DeclarationStatus = "changed" if new.fingerprint else "removed"
@@ -121,29 +124,48 @@ def _lineage(
     call: ApiCall,
     known: TaskDeclaration | None,
     new: TaskDeclaration,
-    tasks: Collection[str] = (),
-    former_queues: Collection[str] = (),
+    tasks: Collection[str],
 ) -> Lineage:
-    """The first change by a newer client sets the baseline: older ones have used what it ends."""
     own = replace(lineage_of(new), scope=() if call.scope is None else call.scope.stored)
     if known is None:
         return own
     before = lineage_of(known)
-    renamed_to = definition_in(known.definition).alias_of or before.takes_over
-    if renamed_to not in tasks and not definition_in(new.definition).alias_of:
-        own = replace(own, takes_over=renamed_to)
-    if new.queue not in queues_of(known) and known.queue not in former_queues:
-        return own  # it gets the calls by name, but the schedules may be another deployment's
+    if new.queue in (known.queue, *before.former_queues):
+        own = replace(own, app_queue=own.app_queue or before.app_queue)
+    elif app_queue_of(new) != app_queue_of(known):
+        return own  # it gets the calls by name, but none of the other deployment's schedules
+    return _continued(own, known, new, tasks)
+
+
+def _continued(
+    own: Lineage, known: TaskDeclaration, new: TaskDeclaration, tasks: Collection[str]
+) -> Lineage:
+    """The first change by a newer client sets the baseline: older ones have used what it ends."""
+    before = lineage_of(known)
     baseline = before.baseline or ((known.queue, known.definition) if tasks else None)
-    return replace(own, former_queues=_former_queues(new, *queues_of(known)), baseline=baseline)
+    renamed_to = definition_in(known.definition).alias_of or before.takes_over
+    is_rollback = renamed_to not in tasks and not definition_in(new.definition).alias_of
+    queues = _former_queues(new, known.queue, *before.former_queues)
+    takes_over = renamed_to if is_rollback else ""
+    return replace(own, former_queues=queues, baseline=baseline, takes_over=takes_over)
 
 
-def _end_takeover(known: TaskDeclaration, tasks: Collection[str]) -> DeclareTask | None:
-    """The name that a rollback has ended may come back as a task of its own."""
-    if (lineage := lineage_of(known)).takes_over not in tasks:
-        return None
-    changed = replace(known, lineage=replace(lineage, takes_over=""))
-    return DeclareTask(changed, known.queue, known.fingerprint)
+def _new_lineage(
+    known: TaskDeclaration, new: TaskDeclaration, tasks: Collection[str]
+) -> DeclareTask | None:
+    """Record what a program tells about a declaration that it does not change.
+
+    An older client has not named its deployment, and the name that a rollback has ended may come
+    back as a task of its own.
+    """
+    before = lineage_of(known)
+    after = replace(
+        before,
+        app_queue=before.app_queue or lineage_of(new).app_queue,
+        takes_over="" if before.takes_over in tasks else before.takes_over,
+    )
+    change = DeclareTask(replace(known, lineage=after), known.queue, known.fingerprint)
+    return None if after == before else change
 
 
 def _former_queues(task: TaskDeclaration, *queues: str) -> tuple[str, ...]:
@@ -153,8 +175,8 @@ def _former_queues(task: TaskDeclaration, *queues: str) -> tuple[str, ...]:
 async def _leave_former_queues(rule: Precedence, body: messages.TaskDeclarations) -> None:
     """Make each task the successor of its namesakes in the queues that the program has left.
 
-    This is for a task that has not replaced its declaration there in this request: a new worker
-    was first, or the task has no app.
+    That is not known of a task without an app, of one whose app has another default queue now, or
+    of one whose worker's key lacks the old queue.
     """
     call, tasks = rule.call, rule.call.services.state.declarations.tasks
     call.services.require_level(feature_levels.TASK_SCHEDULES, "moving a task's schedules")
@@ -181,17 +203,17 @@ def _as_heir(
     body: messages.TaskDeclarations,
 ) -> Lineage | None:
     """Return the lineage with which a task gets the schedules in `former`; None if it may not."""
-    before, own = lineage_of(new), _lineage(call, old, new, body.own_queues or (), [former])
+    before, own = lineage_of(new), _lineage(call, None, new, ())
     if old is not None:
         if old.app not in ("", new.app):
             return None
+        own = _continued(own, old, new, body.own_queues or ())
     elif not new.app or former in before.former_queues:
         return None
     else:  # `new` has replaced the declaration there, if there was one
-        baseline = before.baseline
-        if former in call.services.state.recurring.homes_of(new.name):
-            baseline = former, (new.definition if baseline is None else baseline[1])
-        own = replace(own, baseline=baseline)
+        has_schedules = former in call.services.state.recurring.homes_of(new.name)
+        baseline = before.baseline or ((former, new.definition) if has_schedules else None)
+        own = replace(own, baseline=baseline, takes_over=before.takes_over)
     return replace(
         own, former_queues=_former_queues(new, former, *own.former_queues, *before.former_queues)
     )
@@ -231,5 +253,7 @@ def _wanted(task: TaskDeclaration) -> Wanted:
 
 def _recorded(task: TaskDeclaration) -> tuple[object, ...]:
     """Return a declaration without what depends on those before it."""
-    lineage = task.lineage and Lineage(is_copy=task.lineage.is_copy)
+    lineage = task.lineage and Lineage(
+        is_copy=task.lineage.is_copy, app_queue=task.lineage.app_queue
+    )
     return replace(task, superseded=(), lineage=lineage).stored()

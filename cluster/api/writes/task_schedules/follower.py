@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from timeball.cluster.api.writes.task_schedules.following import Following
-from timeball.cluster.api.writes.task_schedules.lookups import duplicates_of
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.listings import listing_key
@@ -21,7 +20,7 @@ from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.task_schedules import can_follow, changes_place, must_wait
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import NewJob
-from timeball.cluster.state.schema.operations import CancelJobs, Change, FollowTasks, Redefinition
+from timeball.cluster.state.schema.operations import Change, FollowTasks, Redefinition
 from timeball.cluster.state.schema.results import ChangeStatus
 
 _log = logging.getLogger(__name__)
@@ -37,7 +36,7 @@ _DONE = (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED, ChangeStatus.UNKNOWN, Cha
 
 
 class ScheduleFollower:
-    """Proposes `FollowTasks`, and cancels duplicates. Call `check` only on the active leader."""
+    """Proposes `FollowTasks`. Call `check` only on the active leader."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -96,33 +95,26 @@ class ScheduleFollower:
         while self._due or self._after is not None:
             await self._services.time_slice.begin()
             began_s = loop.time()
-            changes, duplicates = self._next_changes()
-            if duplicates:
-                await self._propose(CancelJobs(sorted(duplicates)))
-            if changes:
+            if changes := self._next_changes():
                 await self._apply(changes)
-            if changes or duplicates:
                 took_s = loop.time() - began_s
                 await asyncio.sleep(min(max(took_s, STEP_INTERVAL_S - took_s), RETRY_S))
         if self._refused and self._timer is None:
             _log.warning("%d schedules cannot follow their task yet: no room", len(self._refused))
             self._timer = loop.call_later(REFUSED_RETRY_S, self._retry_refused)
 
-    def _next_changes(self) -> tuple[list[tuple[Job, NewJob]], set[int]]:
-        """Compare a bounded number of schedules. Return what can change now, and the duplicates."""
+    def _next_changes(self) -> list[tuple[Job, NewJob]]:
+        """Compare a bounded number of schedules, and return those that can change now."""
         state = self._services.state
         if self._after is not None and len(self._due) < STEP_SCHEDULES:
             jobs = state.recurring.after(self._after, STEP_SCHEDULES)
             self._after = listing_key(jobs[-1]) if jobs else None
             # The pass ends with the schedules that have ended, whose last runs may be waiting.
             self._due.update(dict.fromkeys([x.id for x in jobs] or state.ended_schedules.by_id))
-        changes, duplicates, runs, size = [], set[int](), 0, 0
+        changes, runs, size = [], 0, 0
         for _ in range(min(STEP_SCHEDULES, len(self._due))):
             job = state.job(self._due.popitem()[0])
-            if job is None or not can_follow(job):
-                continue
-            duplicates.update(each.id for each in duplicates_of(state, job))
-            if job.id in duplicates or (new := self._wanted(job)) is None:
+            if job is None or not can_follow(job) or (new := self._wanted(job)) is None:
                 continue
             assert new.options is not None
             moves = changes_place(job, new.queue, new.partition_key, new.options)
@@ -135,7 +127,7 @@ class ScheduleFollower:
             runs, size = runs + len(state.executions_of(job)), size + job.size
             if runs >= STEP_RUNS or size >= STEP_BYTES:
                 break
-        return changes, duplicates
+        return changes
 
     def _wanted(self, job: Job) -> NewJob | None:
         try:
@@ -167,10 +159,12 @@ class ScheduleFollower:
             elif status not in _DONE:
                 self._refused.add(item.job)
 
-    async def _propose(self, operation: FollowTasks | CancelJobs) -> Any:
+    async def _propose(self, operation: FollowTasks) -> list[ChangeStatus]:
         """Propose until the outcome is known. A repeat changes nothing."""
         while True:
             try:
-                return await self._services.propose(operation)
+                statuses: list[ChangeStatus] = await self._services.propose(operation)
             except ConsensusError:
                 await asyncio.sleep(RETRY_S)
+            else:
+                return statuses

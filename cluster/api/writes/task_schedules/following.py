@@ -85,7 +85,7 @@ class Following:
             put = _put_of(call, name, job, of_task, task)
         elif job is not None and job.options.put is not None:
             app = options.app or job.options.app
-            task = present(call.services.state, options.task, app, anchor_of(job))
+            task = present(call.services.state, options.task, app, *anchor_of(job))
             edited = differences(settings_of(new), settings_of(job)) & self._unlike_baseline(new)
             put = with_given(job.options, edited).put or job.options.put
         else:
@@ -126,7 +126,8 @@ class Following:
         )
         if task.name != options.task:
             payload = _renamed(payload, task.name)
-        put = replace(put, declared_in=put.declared_in and task.queue)
+        app_queue = lineage_of(task).app_queue or put.app_queue
+        put = replace(put, declared_in=put.declared_in and task.queue, app_queue=app_queue)
         options = replace(options, **settings, task=task.name, app=task.app, put=put)
         new = job if isinstance(job, NewJob) else NewJob("", b"")
         return replace(new, payload=payload, options=options, **of_job)
@@ -176,20 +177,20 @@ def _put_of(
     of_task: messages.OfTask,
     task: TaskDeclaration | None,
 ) -> TaskPut:
-    task_queue = of_task.queue if task is None else task.queue
+    declared_in = of_task.queue if task is None else task.queue
     home = "" if job is None else home_of(job)
     if not home:
-        home = task_queue if job_name.startswith(f"{task_queue}.") else of_task.queue
-    if task is None and of_task.task_queue and call.may_use(of_task.task_queue):
-        task_queue = of_task.task_queue
+        home = declared_in if job_name.startswith(f"{declared_in}.") else of_task.queue
     name = of_task.name
     if job_name == f"{home}.{name}":  # or it is the stand-in for a name that is not stored
         name = job.options.put.name if job is not None and job.options.put else ""
+    may_leave = call.scope is None and bool(of_task.app)
     return TaskPut(
         home,
         tuple(sorted(set(of_task.given))),
-        task_queue if "queue" in of_task.given else "",
+        "" if may_leave else declared_in,
         name if len(name) <= MAX_NAME_CHARS else "",
+        of_task.app_queue,
     )
 
 

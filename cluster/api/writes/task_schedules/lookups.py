@@ -4,13 +4,14 @@ A schedule follows a declaration of its own app, in the queue where it was put o
 task has moved to. Only an API key that may use both queues can move a task, so no key reaches the
 schedules of other queues by declaring a task, or another queue by putting a schedule.
 
-Several deployments of one app may share a cluster, each with the task in a queue of its own. They
-look exactly like old and new code, so a task has moved only if a request has said so.
+Staging and production may run one app on one cluster, each in its own queues. The app's default
+queue tells such *deployments* apart, and no task moves from one to another except on request.
 """
 
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterator
 
 import msgspec
 
@@ -39,22 +40,39 @@ def lineage_of(task: TaskDeclaration) -> Lineage:
     return task.lineage or Lineage(scope=(task.queue,))
 
 
-def declared(state: StateMachine, name: str, app: str, queue: str) -> TaskDeclaration | None:
-    """Return the declaration of the task that an app had in a queue, even if it is an alias."""
-    candidates = (
+def app_queue_of(task: TaskDeclaration) -> str:
+    """Return a declaration's deployment. An older client's task is taken to name no queue."""
+    return lineage_of(task).app_queue or task.queue
+
+
+def declared(
+    state: StateMachine, name: str, app: str, queue: str, app_queue: str = ""
+) -> TaskDeclaration | None:
+    """Return the declaration of the task that an app had in a queue, even if it is an alias.
+
+    One that an unlimited key has declared for `app_queue` counts, whichever queues it has had.
+    """
+    candidates = [
         one
         for one in state.declarations.tasks.named(name).values()
-        if app in ("", one.app) and not lineage_of(one).is_copy and queue in queues_of(one)
-    )
-    return min(candidates, key=lambda one: (one.queue != queue, one.queue), default=None)
+        if app in ("", one.app) and not lineage_of(one).is_copy
+    ]
+    candidates.sort(key=lambda one: (one.queue != queue, not _has_had(one, queue), one.queue))
+    for one in candidates:
+        is_of_deployment = app and app_queue == app_queue_of(one)
+        if _has_had(one, queue) or (is_of_deployment and not lineage_of(one).scope):
+            return one
+    return None
 
 
-def present(state: StateMachine, name: str, app: str, queue: str) -> TaskDeclaration | None:
+def present(
+    state: StateMachine, name: str, app: str, queue: str, app_queue: str = ""
+) -> TaskDeclaration | None:
     """Like `declared`, after the task's renames and their rollbacks."""
     for one in state.declarations.tasks.taking_over(name):
-        if app in ("", one.app) and queue in queues_of(one):
+        if app in ("", one.app) and _has_had(one, queue):
             return one
-    task = declared(state, name, app, queue)
+    task = declared(state, name, app, queue, app_queue)
     for _ in range(_MAX_RENAMES):
         if task is None or not (new_name := definition_in(task.definition).alias_of):
             return task
@@ -62,20 +80,27 @@ def present(state: StateMachine, name: str, app: str, queue: str) -> TaskDeclara
     return None
 
 
-def queues_of(task: TaskDeclaration) -> tuple[str, ...]:
-    """Return the queues whose schedules follow a task: its own, then those that it has left."""
-    return task.queue, *lineage_of(task).former_queues
+def _has_had(task: TaskDeclaration, queue: str) -> bool:
+    return queue == task.queue or queue in lineage_of(task).former_queues
 
 
-def anchor_of(job: Job) -> str:
-    """Return a queue of the declaration that a task's schedule follows."""
-    put = job.options.put
-    return (put and put.declared_in) or job.queue
+def anchor_of(job: Job) -> tuple[str, str]:
+    """Return `queue` and `app_queue` for the declaration that a task's schedule follows."""
+    if (put := job.options.put) is None:
+        return job.queue, ""
+    return (put.declared_in, "") if put.declared_in else (job.queue, put.app_queue)
 
 
 def followed_by(state: StateMachine, job: Job) -> TaskDeclaration | None:
     """Return the declaration that a task's schedule follows."""
-    return present(state, job.options.task, job.options.app, anchor_of(job))
+    return present(state, job.options.task, job.options.app, *anchor_of(job))
+
+
+def deployment_of(state: StateMachine, job: Job) -> str:
+    """Return the default queue of the app whose deploys a task's schedule follows."""
+    if (task := followed_by(state, job)) is not None:
+        return app_queue_of(task)
+    return "" if job.options.put is None else job.options.put.app_queue
 
 
 def follows_queue(state: StateMachine, job: Job) -> bool:
@@ -96,26 +121,6 @@ def name_given(job: Job) -> str:
     return (put and put.name) or job.recurrence.name.removeprefix(f"{home_of(job)}.")
 
 
-def duplicates_of(state: StateMachine, job: Job) -> list[Job]:
-    """Return the surplus schedules of a job's task and name, which may include the job.
-
-    New code that puts a schedule before the move is recorded does not find the one in the old
-    queue. The one that was put in the task's latest queue stays.
-    """
-    if (task := followed_by(state, job)) is None or not lineage_of(task).former_queues:
-        return []
-    name = name_given(job)
-    jobs = {queue: state.named(schedule_job_name(queue, name)) for queue in queues_of(task)}
-    return [
-        one
-        for queue, one in jobs.items()
-        if one is not None
-        and home_of(one) == queue
-        and followed_by(state, one) is task
-        and (one.options.put is None or "queue" not in one.options.put.given)
-    ][1:]
-
-
 def require_reachable(call: ScopedCall, job: Job) -> None:
     """Raise PermissionDenied if the caller's schedule has left the caller's queues."""
     if not call.may_see(job):
@@ -131,32 +136,36 @@ class CallersTask:
     def __init__(self, call: ScopedCall, of_task: OfTask) -> None:
         self._call, self._state, self._of_task = call, call.services.state, of_task
         self._own_queue = of_task.task_queue or of_task.queue
-        self.declaration = self._declaration()
+        self.declaration = next(filter(None, self._declarations()), None)
         self.names = {of_task.task, *of_task.aliases}
         if self.declaration is not None:
             self.names |= {self.declaration.name, lineage_of(self.declaration).takes_over} - {""}
         self._owners = set(map(task_owner, self.names))
 
-    def _declaration(self) -> TaskDeclaration | None:
+    def _declarations(self) -> Iterator[TaskDeclaration | None]:
         """The caller may run new code before any worker has declared it."""
-        of_task, queue = self._of_task, self._own_queue
-        names = (of_task.task, *of_task.aliases) if self._call.may_use(queue) else ()
-        return next(
-            filter(None, (present(self._state, x, of_task.app, queue) for x in names)), None
-        )
+        call, app, app_queue = self._call, self._of_task.app, self._of_task.app_queue
+        for name in (self._of_task.task, *self._of_task.aliases):
+            named = self._state.declarations.tasks.named(name)
+            queues = [x for x in sorted(named) if app and app_queue_of(named[x]) == app_queue]
+            for queue in filter(call.may_use, [self._own_queue, *queues]):
+                yield present(self._state, name, app, queue)
 
     def owns(self, job: Job) -> bool:
         """Return whether a job is a schedule of this task. Other programs may use its name."""
-        if job.timetable_ended and self._is_followed(job):
+        of_task, task, app = self._of_task, self.declaration, job.options.app
+        if job.timetable_ended and task is not None and followed_by(self._state, job) is task:
             return bool(home_of(job))  # no deploy renames it, so it may have any former name
-        if owner_of(job.options.tags) not in self._owners:
-            return False
-        is_of_app = job.options.app in ("", self._of_task.app)
-        return (
-            job.queue == self._of_task.queue
-            or (is_of_app and self._own_queue in (anchor_of(job), home_of(job)))
-            or self._is_followed(job)
+        return owner_of(job.options.tags) in self._owners and (
+            job.queue == of_task.queue
+            or self._is_of_deployment(job)
+            or (task is not None and app in ("", of_task.app) and _has_had(task, job.queue))
         )
+
+    def _is_of_deployment(self, job: Job) -> bool:
+        app, put = job.options.app, job.options.put
+        deployment = (app, put.app_queue) if app and put is not None else None
+        return deployment == (self._of_task.app, self._of_task.app_queue)
 
     def namesakes(self) -> list[Job]:
         """Return the task's schedules of the caller's name. The caller may not see them all."""
@@ -174,7 +183,7 @@ class CallersTask:
         call, queue, task = self._call, self._of_task.queue, self.declaration
         follows = "queue" not in self._of_task.given
         for job in self.namesakes():
-            has_moved = follows and self._is_followed(job) and follows_queue(self._state, job)
+            has_moved = follows and self._follows(job, task)
             is_reachable = call.may_see(job) or call.may_use(home_of(job))
             if is_reachable and (has_moved or queue in (job.queue, home_of(job))):
                 assert job.recurrence is not None
@@ -189,5 +198,7 @@ class CallersTask:
             queue = task.queue
         return schedule_job_name(queue, self._of_task.name)
 
-    def _is_followed(self, job: Job) -> bool:
-        return self.declaration is not None and followed_by(self._state, job) is self.declaration
+    def _follows(self, job: Job, task: TaskDeclaration | None) -> bool:
+        """Before any worker has declared the task, the puts alone say that it is the same."""
+        is_same = followed_by(self._state, job) is task if task else self._is_of_deployment(job)
+        return is_same and follows_queue(self._state, job)

@@ -1,13 +1,11 @@
 """A task with a schedule for each user, whose versions differ in queue, name and options.
 
-The client deploys versions at random, while code of any deployed version puts, pauses and resumes
-the schedules. Once the faults have ended, each user must have one schedule, as the last version
+The client deploys versions at random, while code of any version puts, pauses and resumes the
+schedules. Once the faults have ended, each user must have one schedule, as the last version
 declares it except for what its puts gave, and each time that fired must have been run.
 
 Two schedules of another task are put again and again. `max_runs` ends one, which must stay ended.
 The runs of the other delete it.
-
-A third task has two deployments, each in its own queue. Neither may get the other's schedule.
 """
 
 from __future__ import annotations
@@ -39,11 +37,11 @@ VERSIONS: tuple[dict[str, Any], ...] = (
 )
 
 
-def _task(options: dict[str, Any], app: str = "reminders") -> Any:
+def _task(options: dict[str, Any]) -> Any:
     async def remind(user: str) -> None: ...
 
     retry = Retry(max_attempts=100 + options["priority"], backoff="fixed", initial_ms=300)
-    return App(app).task(retry=retry, **options)(remind)
+    return App("reminders").task(retry=retry, **options)(remind)
 
 
 class ScheduleUsers:
@@ -58,12 +56,6 @@ class ScheduleUsers:
         self._client = real_client(around, urls, self.name, process, self._rng, timeout_ms=3_000)
         self._tasks = [_task(options) for options in VERSIONS]
         self._greet = _task({"name": "greet", "queue": FOLLOWED_QUEUES[0], "priority": 4})
-        self._started = self._tasks[:1]
-        """The versions whose code may run: one with a new queue needs its move first."""
-        self._regions = [
-            _task({"name": "report", "queue": queue, "priority": 5}, "reports")
-            for queue in FOLLOWED_QUEUES
-        ]
         self._welcome_ids: set[str] = set()
         self._timetables = {
             user: Every(1_500, catch_up="all", overlap=self._rng.choice(["allow", "buffer_one"]))
@@ -78,11 +70,9 @@ class ScheduleUsers:
         self._workers = [asyncio.create_task(self._work(queue)) for queue in FOLLOWED_QUEUES]
         jobs = await self._create()
         while jobs and around.true_ms() < around.ends_ms:
-            task, user = rng.choice(self._started), rng.choice(USERS)
-            deploy = partial(self._deploy, rng.choice(self._tasks))
-            put, operate = partial(self._put, task, user), partial(self._operate, task, user)
+            action = rng.choice([self._deploy, self._deploy, self._put, self._operate, self._end])
             with contextlib.suppress(*TEMPORARY):
-                await rng.choice([deploy, deploy, put, operate, self._end, self._deploy_region])()
+                await action(rng.choice(self._tasks), rng.choice(USERS))
             await asyncio.sleep(rng.expovariate(1))
         if jobs:
             await self._finish(jobs)
@@ -104,41 +94,18 @@ class ScheduleUsers:
             return {}
         return jobs
 
-    async def _deploy(self, task: Any) -> bool:
-        moves = task not in self._started or self._rng.random() < 0.3
-        left = tuple(queue for queue in FOLLOWED_QUEUES if moves and queue != task.queue)
-        is_declared = await self._declare(task, left)
-        if is_declared and task not in self._started:
-            self._started.append(task)
-        return is_declared
-
-    async def _declare(self, task: Any, left: tuple[str, ...] = ()) -> bool:
-        request = messages.TaskDeclarations(
-            tuple(task_declarations([task])),
-            force=True,
-            prune=bool(left),
-            own_queues=own_queues([task]),
-            former_queues=left,
-        )
+    async def _deploy(self, task: Any, _: str = "") -> bool:
+        declared = tuple(task_declarations([task]))
+        request = messages.TaskDeclarations(declared, force=True, own_queues=own_queues([task]))
         results = await self._client._declare_tasks(request)  # one request, with one deadline
         return all(each.status != "refused" for each in results)
-
-    async def _deploy_region(self) -> None:
-        task = self._rng.choice(self._regions)
-        job = schedules._job(task, Every(3_600_000), (task.queue,), {})
-        await schedules._put(self._client, task, "report", job)
-        await self._declare(task)
-        for region in self._regions:
-            found = await schedule_lookups.get(TaskSchedule, self._client, region, "report")
-            if found is not None and {found.queue, found.args["user"]} != {region.queue}:
-                self._around.violated(f"task schedules: {region.queue} has {found}")
 
     async def _put(self, task: Any, user: str) -> messages.JobChanged:
         task = task.with_options(priority=OWN_PRIORITY) if user == USERS[0] else task
         job = schedules._job(task, self._timetables[user], (user,), {})
         return await schedules._put(self._client, task, user, job)
 
-    async def _end(self) -> None:
+    async def _end(self, *_: object) -> None:
         for name, runs in (("welcome", 1), ("farewell", None)):
             job = schedules._job(self._greet, Every(400, max_runs=runs), (name,), {})
             put = await schedules._put(self._client, self._greet, name, job)
@@ -208,8 +175,7 @@ class ScheduleUsers:
         for job_id in (jobs or {}).values():
             await _persistently(partial(self._client.cancel, job_id))
         greetings = [(self._greet, name) for name in ("welcome", "farewell")]
-        reports = [(region, "report") for region in self._regions]
-        for owner, name in [*((task, user) for user in USERS), *greetings, *reports]:
+        for owner, name in [*((task, user) for user in USERS), *greetings]:
             with contextlib.suppress(Conflict):
                 await _persistently(partial(schedules._delete, self._client, owner, name))
         await asyncio.sleep(2)

@@ -7,9 +7,7 @@ import pytest
 
 from timeball import App, Cron, Every, Retry, current_execution
 from timeball.client import InvalidRequest, Worker
-from timeball.client.cli.declarations import Deploy
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker.hosting.discovery import Discovered
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
@@ -100,8 +98,6 @@ async def test_deploy_does_not_make_a_repeat_a_change(cluster, deploy):
     old, new = release(), release(**deploy)
     await old.aput_schedule("ann", THRICE, "ann")
     await work(cluster, old, days=4)
-    if "queue" in deploy:
-        await Deploy(Discovered([new]), prune=True, queues=("default",)).send(cluster.client())
     await work(cluster, new, days=1)
     assert (await new.aput_schedule("ann", THRICE, "ann")).status == "unchanged"
     await new.adelete_schedule("ann")

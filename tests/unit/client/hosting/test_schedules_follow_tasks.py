@@ -65,14 +65,8 @@ async def work(api, *tasks, seconds=1):
         await asyncio.sleep(seconds)
 
 
-async def declare(client, *tasks, out_of=""):
-    await Deploy(Discovered(list(tasks)), bool(out_of), queues=(out_of,))._send_tasks(client)
-    await asyncio.sleep(1)
-
-
-async def move(client, *tasks, out_of="default"):
-    """Run `timeball deploy apply --prune --queue OLD`."""
-    await Deploy(Discovered(list(tasks)), prune=True, queues=(out_of,)).send(client)
+async def declare(client, *tasks):
+    await Deploy(Discovered(list(tasks)))._send_tasks(client)
     await asyncio.sleep(1)
 
 
@@ -93,8 +87,6 @@ async def test_schedules_move_to_the_tasks_new_queue_and_can_be_edited_and_delet
     await (await old.aget_schedule("paused")).pause()
     await work(api, old, seconds=60)
     await asyncio.sleep(60)  # a run comes due while no worker is there
-    assert "--prune --queue default`" in await findings(api, new)
-    await move(api, new)
     assert await findings(api, new) == ""
     await work(api, new, seconds=60)
     runs = [(1, "default"), (2, "mail"), (3, "mail")]
@@ -111,7 +103,6 @@ async def test_schedules_move_to_the_tasks_new_queue_and_can_be_edited_and_delet
 async def test_put_in_a_new_queue_edits_the_schedule_before_any_worker_has_declared_the_task(api):
     old, new = release(), release(queue="mail")
     first = await old.aput_schedule("ann", YEARLY, "ann")
-    await move(api, new)
     assert (await new.aput_schedule("ann", MINUTELY, "ann")).job_id == first.job_id
     await work(api, new)
     assert [(x.name, x.queue) for x in await new.alist_schedules()] == [("ann", "mail")]
@@ -127,7 +118,7 @@ async def test_schedules_follow_each_option_except_those_that_the_put_gave(api):
     options = {"timeout": hour, "deadline": hour, "expires_after": hour, "requires": ["eu"]}
     options |= {"concurrency_key": "k", "partition_key": "p", "queue": "mail", "retry": TWELVE}
     new = release(app=app, limits=[app.limit("smtp", max_concurrency=1).per("user")], **options)
-    await move(api, new)
+    await work(api, new)
     ann, bob = await job_of(api, new), await job_of(api, new, "bob")
     assert (ann.queue, ann.retry.max_attempts) == ("mail", 12)
     assert (bob.queue, bob.retry.max_attempts) == ("default", 5)
@@ -180,7 +171,6 @@ async def test_old_and_new_web_processes_share_one_schedule_during_a_deploy(api,
     old, new = release(), release(name="nudge", aliases=["remind"], queue="mail", retry=TWELVE)
     await work(api, old)
     await old.aput_schedule("ann", YEARLY, "ann")
-    await move(api, new)
     if first == "workers":
         await work(api, new)
     for name in ("ann", *NAMES):
@@ -215,7 +205,6 @@ async def test_rollback_takes_back_the_schedules_and_those_that_were_put_since(a
     new = release(version="2", name="nudge", aliases=["remind"], queue="mail", retry=TWELVE)
     await old.aput_schedule("ann", YEARLY, "ann")
     await work(api, old)
-    await move(api, new)
     await work(api, new)
     await new.aput_schedule(NAMES[1], YEARLY, "bob")
     if by == "resume":
@@ -253,8 +242,7 @@ async def test_schedule_moves_after_its_running_run_with_its_dead_and_sleeping_o
     old, new = release(ran := [], body=body), release(ran, body=body, queue="mail")
     await old.aput_schedule("ann", Cron("* * * * *", overlap="allow"), "ann")
     async with Worker(api, tasks=[old]):
-        await asyncio.sleep(154)
-        await move(api, new)
+        await asyncio.sleep(155)
         async with Worker(api, tasks=[new]):
             await asyncio.sleep(5)
             assert (await job_of(api, new)).queue == "default"
@@ -274,7 +262,7 @@ async def test_schedule_stays_with_the_version_of_its_pinned_run_until_that_ends
     await old.aput_schedule("ann", MINUTELY, "ann")
     async with Worker(api, tasks=[old]):
         await asyncio.sleep(45)
-        await move(api, new)
+        await work(api, new)
         assert (await job_of(api, new)).queue == "default"
         await asyncio.sleep(30)
     job = await job_of(api, new)
@@ -292,7 +280,6 @@ async def test_last_run_of_a_schedule_moves_too(api):
     await old.aput_schedule("due", Every(20_000, max_runs=1), "due")
     await work(api, old, seconds=15)
     await asyncio.sleep(10)  # between the old workers and the new
-    await move(api, new)
     assert await findings(api, new) == ""
     await work(api, new, seconds=90)
     assert [(user, queue) for user, _, queue in ran[1:]] == [("due", "mail"), ("retried", "mail")]
@@ -303,7 +290,6 @@ async def test_ended_schedule_stays_ended_through_a_rename_and_a_move(api, secon
     old, once = release(ran := []), Cron("* * * * *", max_runs=1)
     await old.aput_schedule("ann", once, "ann")
     await work(api, old, seconds=seconds)
-    await move(api, release(ran, name="nudge", aliases=["remind"], queue="mail"))
     for aliases in (["remind"], []):
         await work(
             api, new := release(ran, name="nudge", aliases=aliases, queue="mail"), seconds=60
@@ -316,7 +302,7 @@ async def test_schedule_waits_until_its_new_queue_stops_draining(api):
     await work(api, old := release())
     await old.aput_schedule("ann", YEARLY, "ann")
     await api.drain_queue("mail")
-    await move(api, release(queue="mail"))
+    await work(api, release(queue="mail"))
     assert (await job_of(api, old)).queue == "default"
     await api.resume_queue("mail")
     await asyncio.sleep(follower.REFUSED_RETRY_S)
@@ -332,7 +318,7 @@ async def test_worker_that_serves_a_task_in_another_queue_takes_no_schedules(api
 
 
 @pytest.mark.parametrize("workers_first", [False, True])
-async def test_task_without_an_app_takes_its_schedules_along(api, workers_first):
+async def test_task_without_an_app_takes_its_schedules_along_on_request(api, workers_first):
     def version(**options):
         return task(name="remind", **options)(release().function)
 
@@ -360,9 +346,6 @@ async def test_deploy_check_finds_the_schedules_that_stay_or_do_not_fit(api):
     @App("shop").task(name="remind", queue="mail")
     async def new(user: str, text: str) -> None: ...
 
-    await move(api, new)
-    await Deploy(Discovered([old])).send(api)  # a rollback, after which the move needs no request
-    await asyncio.sleep(1)
     found = await report(api, new)
     stays, misfit = found.findings
     assert "delete them with_options(queue='default')" in stays.detail
@@ -381,7 +364,7 @@ async def test_step_changes_a_bounded_number_of_schedules(api, monkeypatch):
     await work(api, old := release())
     for number in range(10):
         await old.aput_schedule(str(number), YEARLY, "ann")
-    await move(api, release(queue="mail"))
+    await work(api, release(queue="mail"))
     assert (max(steps), sum(steps)) == (4, 10)
     await work(api, release(queue="mail", sensitive=["user"]))  # which changes no schedule
     assert sum(steps) == 10
@@ -406,9 +389,8 @@ async def test_older_clients_schedules_keep_what_differs_from_the_code_of_their_
     await put_as_released(api, old, NAMES[1])
     await put_as_released(api, old.with_options(priority=9), "urgent")
     await put_as_released(api, old.with_options(queue="eu"), "abroad")
-    found = await findings(api, release(queue="mail"), old.with_options(queue="eu"))
-    assert found.endswith("--prune --queue default`")
-    await move(api, release(queue="mail", priority=9))
+    assert await findings(api, release(queue="mail"), old.with_options(queue="eu")) == ""
+    await work(api, release(queue="mail", priority=9))
     await work(api, new := release(queue="mail", priority=1, retry=TWELVE))
     await put_as_released(api, old, "late")  # by a web process that is still running
     await put_as_released(api, old, NAMES[1], MINUTELY)
@@ -429,7 +411,7 @@ async def test_older_clients_schedules_keep_what_differs_from_the_code_of_their_
 async def test_first_repeat_of_an_older_clients_put_changes_nothing(api, name, options):
     await work(api, old := release())
     created = await put_as_released(api, old, name)
-    await move(api, new := release(**options))
+    await work(api, new := release(**options))
     repeat = await new.aput_schedule(name, YEARLY, name)
     assert (repeat.status, repeat.version) == ("unchanged", created.version)
     assert [each.name for each in await new.alist_schedules()] == [name]
@@ -467,62 +449,9 @@ async def test_deployments_of_one_app_keep_their_own_schedules(api, queue):
     assert [x.queue for x in await staging.alist_schedules()] == ["staging"]
     assert (await api.job(ours.job_id)).retry.max_attempts == 5
 
-    await move(api, prod := release(app=App("shop", queue=queue), queue="mail"), out_of=queue)
+    await work(api, prod := release(app=App("shop", queue=queue), queue="mail"))
     assert [x.queue for x in await prod.alist_schedules()] == ["mail", "mail"]
     assert [x.queue for x in await staging.alist_schedules()] == ["staging"]
-
-
-@pytest.mark.parametrize("first", [{"queue": "eu"}, {}], ids=["named", "default"])
-async def test_deployments_that_differ_only_in_the_tasks_queue_keep_their_schedules(api, first):
-    ran, own = [], first.get("queue", "default")
-    ours, theirs = release(ran, **first), release(ran, queue="us")
-    await ours.aput_schedule("ann", MINUTELY, "ours")
-    await theirs.aput_schedule("ann", MINUTELY, "theirs")  # before any worker has started
-    await put_as_released(api, ours, "bob")
-    await work(api, ours)
-    await work(api, theirs)  # like a deploy that stops the old workers first
-    async with Worker(api, tasks=[ours]):  # like a rolling one
-        await work(api, theirs, seconds=60)
-    assert sorted(ran) == [("ours", 1, own), ("theirs", 1, "us")]
-    await work(api, ours, seconds=HOLD_S + 20)  # like a rollback
-    await work(api, ours := release(**first, priority=1))
-    await Deploy(Discovered([theirs := release(queue="us", priority=2)]), prune=True).send(api)
-    await asyncio.sleep(1)
-    jobs = [await job_of(api, ours), await job_of(api, theirs)]
-    assert [(x.queue, x.priority) for x in jobs] == [(own, 1), ("us", 2)]
-    assert not await theirs.adelete_schedule("bob")
-    assert [x.queue for x in await theirs.alist_schedules()] == ["us"]
-
-    await move(api, theirs := release(queue="west"), out_of="us")
-    await work(api, release(**first, priority=3))
-    assert [x.queue for x in await ours.alist_schedules()] == [own, own]
-    assert await theirs.adelete_schedule("ann")
-
-
-async def test_rollback_of_a_rename_works_after_another_deployment_has_declared_the_task(api):
-    old, new = release(queue="eu"), release(queue="eu", name="nudge", aliases=["remind"])
-    await old.aput_schedule("ann", YEARLY, "ann")
-    for version in (new, release(queue="us"), old):
-        await declare(api, version)
-    assert (await job_of(api, old)).task == "remind"
-
-
-@pytest.mark.parametrize("as_released", [False, True])
-async def test_late_move_keeps_only_the_schedule_that_new_code_has_put_meanwhile(api, as_released):
-    await work(api, old := release())
-    for name in (*NAMES, "cy"):
-        await (
-            put_as_released(api, old, name)
-            if as_released
-            else old.aput_schedule(name, YEARLY, name)
-        )
-    await work(api, release(queue="mail"))
-    await work(api, new := release(queue="mail", priority=1))
-    ids = [(await new.aput_schedule(name, MINUTELY, name)).job_id for name in NAMES]
-    await move(api, new)
-    listed = await new.alist_schedules()
-    assert [(x.name, x.queue) for x in listed] == [(name, "mail") for name in (*NAMES, "cy")]
-    assert [x.job_id for x in listed[:2]] == ids
 
 
 @pytest.mark.parametrize("upgraded", ["prod", "staging"])
@@ -544,12 +473,12 @@ async def test_task_moves_between_two_queues_of_its_own_after_an_upgrade(api, mo
         await work(api, old := release(queue="mail"))
     created = await put_as_released(api, old, "ann")
     await work(api, old)
-    await move(api, release(queue="urgent"), out_of="mail")
+    await work(api, release(queue="urgent"))
     assert (await api.job(created.job_id)).queue == "urgent"
 
 
 @pytest.mark.parametrize("workers_first", [False, True])
-async def test_app_takes_its_schedules_to_a_new_default_queue(api, workers_first):
+async def test_app_takes_its_schedules_to_a_new_default_queue_on_request(api, workers_first):
     await work(api, old := release())
     await old.aput_schedule("ann", YEARLY, "ann")
     await put_as_released(api, old, "bob")
@@ -582,14 +511,12 @@ async def test_limited_keys_move_schedules_only_between_their_own_queues():
     await declare(nodes.client(), old)
     with use_client(clients["other"]):
         theirs = await stranger.aput_schedule("ann", YEARLY, "theirs")
-        copy = await old.with_options(queue="other").aput_schedule("cy", YEARLY, "cy")
     with use_client(clients["default"]):
         ours = await old.aput_schedule("ann", YEARLY, "ann")
-    await declare(clients["other"], stranger, out_of="default")
-    await declare(clients["default-mail"], new, out_of="default")
-    jobs = [await nodes.client().job(each.job_id) for each in (ours, theirs, copy)]
-    expected = [("mail", 5), ("other", 12), ("other", 12)]
-    assert [(x.queue, x.retry.max_attempts) for x in jobs] == expected
+    await declare(clients["other"], stranger)
+    await declare(clients["default-mail"], new)
+    jobs = [await nodes.client().job(each.job_id) for each in (ours, theirs)]
+    assert [(x.queue, x.retry.max_attempts) for x in jobs] == [("mail", 5), ("other", 12)]
     with use_client(clients["default"]):
         with pytest.raises(PermissionDenied, match="has moved with its task"):
             await old.adelete_schedule("ann")
@@ -609,8 +536,7 @@ async def test_new_leader_finishes_a_move(monkeypatch):
         await declare(client, old)
         for name in "abcdef":
             await old.aput_schedule(name, YEARLY, name)
-        deploy = Deploy(Discovered([release(queue="mail")]), prune=True, queues=("default",))
-        await deploy._send_tasks(client)
+        await Deploy(Discovered([release(queue="mail")]))._send_tasks(client)
         while "mail" not in leader.group.state.queues:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
         assert "default" in leader.group.state.queues

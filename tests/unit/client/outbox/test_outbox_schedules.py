@@ -115,17 +115,16 @@ def test_unchecked_row_leaves_the_schedule_of_another_task_alone(shop, number):
 @pytest.mark.parametrize("checked", [True, False])
 @pytest.mark.parametrize("number", [1, None])
 def test_rows_of_old_and_new_code_reach_a_schedule_that_a_deploy_has_moved(shop, number, checked):
-    def deploy(task, *left):
-        deploy = Deploy(Discovered([task]), prune=True, queues=left)
-        run_sync(deploy._send_tasks(shop.client.stepped))
+    def deploy(task):
+        run_sync(Deploy(Discovered([task]))._send_tasks(shop.client.stepped))
 
     app = App(shop.app.name, queue="mail")
     moved = app.task(name=shop.send.name, queue="bills")(shop.send.function)
     deploy(shop.send)
     shop.send.put_schedule("ann", HOURLY, 0)
     change(shop, 2, checked=checked)
-    deploy(moved, "mail")
     change(shop, number, checked=checked, task=moved)
+    deploy(moved)
     while moved.get_schedule("ann").queue != "bills":
         pass
     shop.outbox.relay()
