@@ -193,7 +193,7 @@ class Follower:
         if received < message.size:
             self._answer(peer, message, engine.storage.snapshots.incoming_size)
             return
-        if self._installation is None and not engine.snapshotter.publishing:
+        if self._installation is None:
             self._installation = engine.loop.create_task(self._install(peer, message))
         # The leader polls with empty chunks until it gets a reply.
 
@@ -239,6 +239,9 @@ class Follower:
                 for chunk in snapshot.chunks():
                     loading.add(chunk)
                     await self._yield_to_loop()
+                while engine.snapshotter.changing_files:
+                    await engine.snapshotter.ended()
+                    engine.cancel_if_halted()
                 if self._holds(message) or engine.leadership is not None:
                     self._end_installation()  # the snapshot is no longer needed
                     return

@@ -54,8 +54,8 @@ class Snapshotter:
         """Whether the last one could not be written."""
         self.grown_bytes = 0
         """Bytes of the entries applied since the last snapshot."""
-        self.publishing = False
-        """True while another thread renames snapshot files. Nothing else may do so then."""
+        self.changing_files = False
+        """True while another thread renames or deletes files. No snapshot is installed then."""
         self._offset = 0
         engine.stats.last_snapshot_index = engine.storage.position.index
 
@@ -151,7 +151,7 @@ class Snapshotter:
     def _clean_up(self, _task: asyncio.Task[None]) -> None:
         """Clean up after the task, even if it was cancelled before it started."""
         self._task = None
-        self.publishing = self._engine.stats.snapshot_under_way = False
+        self.changing_files = self._engine.stats.snapshot_under_way = False
         if self._dump is not None:
             self._dump.close()
             self._dump = None
@@ -205,6 +205,7 @@ class Snapshotter:
         engine.cancel_if_halted()
         with engine.guard():
             segments = storage.adopt(storage.position, self._retained_index())
+            self.changing_files = True
             try:
                 await storage.run_in_thread(lambda: storage.remove_old(segments, damaged_before))
             except OSError as error:
@@ -222,7 +223,7 @@ class Snapshotter:
                 await engine.before_snapshot()
                 self._engine.cancel_if_halted()
             self._sync_journal_to(position.index)
-            self.publishing = True
+            self.changing_files = True
             await engine.storage.run_in_thread(lambda: snapshots.publish(writing))
             self._engine.cancel_if_halted()
             return writing.size

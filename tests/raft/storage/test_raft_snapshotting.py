@@ -21,7 +21,7 @@ from timeball.cluster.raft.storage import storage as storage_module
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.storage.metadata import cluster_id
-from timeball.cluster.raft.storage.snapshots import SnapshotPosition
+from timeball.cluster.raft.storage.snapshots import SnapshotPosition, snapshot_name
 from timeball.cluster.raft.transport.messages import AppendReply, SnapshotChunk, SnapshotReply
 
 NEVER = 10**9
@@ -389,9 +389,50 @@ async def test_no_snapshot_is_installed_during_background_file_cleanup():
     assert puppet.heard(SnapshotReply) == []
     slow.set()
     await puppet.cluster.wait(lambda: not in_progress(puppet.node))
-    puppet.say("b", chunk)
     await puppet.installed()
     assert puppet.heard(SnapshotReply) == [SnapshotReply(9, at.index, len(raw), installed=True)]
+
+
+@pytest.mark.parametrize("cause", ["snapshot", "compaction"])
+@virtual
+async def test_an_installation_waits_for_a_deletion_that_began_while_it_loaded(cause):
+    raw, at = await donated()
+    puppet = await Puppet.start(snapshot_entries=NEVER)
+    storage, disk, index = puppet.node.engine.storage, puppet.node.disk, 10
+    puppet.follow(*[(1, b"%d" % n) for n in range(index)], commit=index)
+    await puppet.settle()
+    await puppet.cluster.wait(lambda: puppet.consensus.compact(index))
+    disk.create(Path(f"/data/{snapshot_name(1)}.damaged"))
+    remove, remove_old, deletions = disk.remove, storage.remove_old, []
+
+    async def run_in_thread(work: Callable[[], None]) -> None:
+        if work == storage.snapshots.incoming_sync:
+            await puppet.cluster.wait(lambda: deletions)
+            work()
+        else:
+            work()
+            await asyncio.sleep(0.02)
+            finish_deletions()
+
+    def finish_deletions() -> None:
+        while deletions:
+            remove_old(*deletions.pop())
+
+    def remove_after_the_thread(path: Path) -> None:
+        finish_deletions()
+        remove(path)
+
+    storage.run_in_thread, disk.remove = run_in_thread, remove_after_the_thread
+    storage.remove_old = lambda *arguments: deletions.append(arguments)
+    puppet.say("b", SnapshotChunk(9, at.index, at.term, len(raw), 0, raw))
+    await puppet.settle()
+    if cause == "snapshot":
+        puppet.node.engine.snapshotter.begin(again=True)
+    else:
+        assert not puppet.consensus.compact(index)
+    await puppet.cluster.wait(lambda: puppet.consensus.halted or puppet.heard(SnapshotReply))
+    assert puppet.consensus.halted is None
+    assert puppet.consensus.applied_index == at.index
 
 
 @virtual
