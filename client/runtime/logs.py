@@ -29,6 +29,8 @@ LogFormat = Literal["text", "json"]
 
 STANDARD_FIELDS = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"asctime"}
 _OWN_NAMES = ("time", "level", "node", "logger", "exception")
+_STACK = re.compile(r'\n(?=(?:Traceback|Stack) \(most recent call last\):|  File ")')
+"""The line break before a traceback or a stack that is part of a message."""
 
 
 def log_format_option(command: Callable[P, None]) -> Callable[P, None]:
@@ -131,8 +133,10 @@ class TextFormatter(_Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as text."""
         head = " ".join(filter(None, (self._time(record), self._node, record.levelname)))
-        lines = [f"{head} {record.name}: {record.getMessage()}{as_pairs(self._details(record))}"]
-        lines += [f"  | {line}" for line in self._traceback(record).splitlines()]
+        message, *stacks = _STACK.split(record.getMessage(), maxsplit=1)
+        stacks.append(self._traceback(record))
+        lines = [f"{head} {record.name}: {message}{as_pairs(self._details(record))}"]
+        lines += [f"  | {line}" for stack in stacks for line in stack.splitlines()]
         return "\n".join(map(printable, lines))
 
 

@@ -45,6 +45,15 @@ def test_json_log_has_the_documented_fields(in_india):
     }
 
 
+@pytest.mark.parametrize("heading", ["Traceback", "Stack", None])
+def test_stack_in_a_message_gets_its_own_lines_of_a_text_log(heading):
+    stack = [f"{heading} (most recent call last):"] if heading else []
+    stack += ['  File "tasks.py", line 7, in send', "    time.sleep(9)", FORGED]
+    first, *rest = TextFormatter("a").format(record("\n".join(["a", "b", *stack]))).splitlines()
+    assert first.endswith(r"got a\nb")
+    assert rest == [f"  | {line}" for line in stack]
+
+
 @pytest.mark.parametrize("separator", SEPARATORS, ids=ascii)
 def test_quoted_text_cannot_forge_a_text_log_record(separator):
     text = TextFormatter("a").format(record(separator + FORGED, with_traceback=True))
