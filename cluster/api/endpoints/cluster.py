@@ -30,6 +30,7 @@ from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.snapshot.writer import new_digest
 from timeball.cluster.wire.timestamps import render_optional
 
@@ -366,6 +367,7 @@ async def take_snapshot(call: ApiCall) -> HandlerResult:
 )
 async def compact(call: ApiCall) -> HandlerResult:
     services = call.services
+    services.require_level(feature_levels.COMPACTION, "compacting")
     index = await begin_compaction(services.state, services.propose, services.wall_clock_ms())
     await record_action(call)
     pending = [node.name for node in services.roster.nodes]

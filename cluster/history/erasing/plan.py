@@ -268,7 +268,7 @@ def _described(record: Execution | Job | Workflow) -> NotErased:
     if isinstance(record, Execution) and (
         job.timetable_ended or record.token or record.finished_ms
     ):
-        state = execution_state(record)
+        state = "suspended" if record.suspended else execution_state(record)
         return NotErased(id=_id_of(record), kind="job", state=state, name=job.options.task)
     assert job.recurrence is not None
     state = "ended" if job.timetable_ended else "paused" if job.recurrence.paused_ms else "active"

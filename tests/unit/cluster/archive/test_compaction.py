@@ -82,7 +82,7 @@ async def test_compaction_is_refused_until_every_node_is_upgraded(history_nodes)
     nodes = history_nodes("ab")
     nodes.levels["b"] = 17
     client = await nodes.ready()
-    with pytest.raises(Conflict, match="18"):
+    with pytest.raises(Conflict, match="compacting needs feature level 18"):
         await client.compact()
 
 

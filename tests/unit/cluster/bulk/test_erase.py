@@ -140,6 +140,14 @@ async def test_erase_names_what_is_unfinished_and_keeps_what_that_needs(history_
     assert (await client.erase_jobs(**BY_NAME, finished_after=0)).erased == []
 
 
+@virtual
+async def test_erase_names_a_run_that_waits_for_a_message_as_suspended(history_nodes):
+    client = await history_nodes().ready()
+    run = await Run.start(client, payload=call(NAME))
+    await run.wait_for("approval", "receive")
+    assert named(await client.erase_jobs(**BY_NAME)) == [("job", run.id, "suspended")]
+
+
 @pytest.mark.parametrize("keep", [0, 100])
 @virtual
 async def test_erase_by_id_takes_a_reaction_or_names_it_if_unfinished(history_nodes, keep):
