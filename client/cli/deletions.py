@@ -12,7 +12,7 @@ from timeball.client.cli.context import CliContext
 from timeball.client.cli.lookups import job_named, select_job
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, JobView
-from timeball.client.messages.schedule_list import CODE_OWNER, owner_of
+from timeball.client.messages.schedule_list import CODE_OWNER, TASK_OWNER_PREFIX, owner_of
 from timeball.client.runtime.logs import printable
 
 _MAX_KEYS_SHOWN = 5
@@ -59,7 +59,7 @@ def _warn_of_schedule(job: JobView) -> None:
     name = printable(job.timetable.name or job.job_id)
     if owner == CODE_OWNER:
         output.warn(f"code declares schedule {name}, so it starts again when that code changes")
-    else:
+    elif not owner.startswith(TASK_OWNER_PREFIX):
         output.warn(f"{owner!r} manages schedule {name}, and creates it again when it is applied")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from timeball.client.definitions.canonical import digest
-from timeball.client.messages.schedule_list import MAX_OWNER
+from timeball.client.messages.schedule_list import MAX_OWNER, TASK_OWNER_PREFIX
 
 _MAX_NAME = 64
 _SCHEDULE_HASH_CHARS = 16
@@ -29,7 +29,7 @@ def schedule_job_name(queue: str, name: str) -> str:
 
 def task_owner(task: str) -> str:
     """Return the owner of the schedules that are put for a task."""
-    owner = f"task:{task}"
+    owner = TASK_OWNER_PREFIX + task
     if len(owner) <= MAX_OWNER:
         return owner
     return f"{owner[: MAX_OWNER - 9]}-{digest(task.encode(errors='replace'))[:8]}"

@@ -25,6 +25,8 @@ OWNER_TAG = "managed-by:"
 """The prefix of the tag that names what manages a job: a schedule file, a crontab or code."""
 CODE_OWNER = "code"
 """The owner of the jobs that `@task(schedule=…)` declares."""
+TASK_OWNER_PREFIX = "task:"
+"""With a task's name, the owner of the jobs that its `put_schedule` creates."""
 MAX_OWNER = MAX_TAG - len(OWNER_TAG)
 MAX_KEPT_NAMES = 10 * MAX_BATCH
 

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from timeball.client.messages import Severity, clip, outage_warning, owner_of
+from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs
 from timeball.cluster.dispatch.claims.roster import Mismatch, Profile
 from timeball.cluster.dispatch.dispatcher import Dispatcher
@@ -374,7 +375,9 @@ class Diagnosis:
             yield from self._of_pause_or_tickets(execution)
         # A program pauses the schedules of its users for as long as they like.
         schedules = islice(self._state.paused_schedules(queue), 10 * MAX_EXAMINED)
-        listed = (job for job in schedules if not owner_of(job.options.tags).startswith("task:"))
+        listed = (
+            job for job in schedules if not owner_of(job.options.tags).startswith(TASK_OWNER_PREFIX)
+        )
         for job in islice(listed, MAX_EXAMINED):
             recurrence = job.recurrence
             if recurrence is not None and recurrence.pause_reason != FAILURE:

@@ -12,6 +12,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from timeball.client.messages import HealthStatus, owner_of
+from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.health.schedule_health import UNHEALTHY, Health, ScheduleJudge
 from timeball.cluster.monitoring.families import LEADER, gauge
@@ -40,7 +41,7 @@ class _Survey:
         if health.status in UNHEALTHY and len(self.unhealthy) < LABELLED_SCHEDULES:
             self.unhealthy[name or f"job {job.id}"] = health.status
         # The schedules that a program puts for each of its users would take all the labels.
-        listed = name and not owner_of(job.options.tags).startswith("task:")
+        listed = name and not owner_of(job.options.tags).startswith(TASK_OWNER_PREFIX)
         if listed and len(self.succeeded_ms) < LABELLED_SCHEDULES:
             self.succeeded_ms[name] = health.succeeded_ms
 

@@ -63,6 +63,8 @@ def backup(cli: CliContext, /, file: str, force: bool, archive: bool | None) -> 
     elif found is None and Path(name).is_dir():
         detail = f"{name} is a directory; name a file, or add a slash for a new name in it"
         raise click.BadParameter(detail, param_hint="FILE")
+    if found is None and not (directory := Path(name).parent).is_dir():
+        raise click.ClickException(f"there is no directory {directory}; create or mount it")
     info = _save(cli, name + options, name, force, archive)
     size = "" if found else f"{Path(name).stat().st_size:,} bytes, "
     cli.show(

@@ -43,10 +43,7 @@ _HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
 _UNKNOWN_REASON: Final = "A later release gave this reason. Upgrade this node to see what it means."
 _EXPLANATIONS: Final = {
     obstacles.RUNNING: "A worker has them. Cancelling them asks it to stop.",
-    obstacles.SCHEDULE: (
-        "They are runs of a schedule. Pause, trigger or cancel the schedule. One of"
-        " `put_schedule` moves with its task: `timeball deploy check` says if it does not."
-    ),
+    obstacles.SCHEDULE: "They are runs of a schedule. Pause, trigger or cancel the schedule.",
     obstacles.WORKFLOW_STEP: "They are steps of workflows. Retry or cancel the workflow.",
     obstacles.ALREADY_DONE: "They are already due, in that queue, or asked to stop.",
     obstacles.STATE_CHANGED: "They ended or changed before their turn.",
@@ -62,6 +59,12 @@ _EXPLANATIONS: Final = {
     obstacles.PAUSED: "They are paused. Resume them.",
     obstacles.SUSPENDED: (
         "They wait for a sleep, a message or a child. End the sleep, or send the message."
+    ),
+}
+_MOVE_EXPLANATIONS: Final = _EXPLANATIONS | {
+    obstacles.SCHEDULE: (
+        "They are runs of a schedule. A task's schedule moves with its task:"
+        " `timeball deploy check` says if it does not."
     ),
 }
 
@@ -113,7 +116,7 @@ async def preview_bulk(call: ApiCall) -> messages.BulkPreview:
         matched=reasons.total(),
         changed=reasons.pop("", 0),
         asked_to_stop=running,
-        left_alone=_left_alone(sorted(reasons.items())),
+        left_alone=_left_alone(request.kind, sorted(reasons.items())),
         cursor=None if position is None else encode_cursor(_CURSOR, (before, *position)),
     )
 
@@ -298,14 +301,15 @@ def _view(action: bulk.BulkAction) -> messages.BulkAction:
         matched=action.changed + sum(count for _, count in action.left_alone),
         changed=action.changed,
         asked_to_stop=action.asked_to_stop,
-        left_alone=_left_alone(action.left_alone),
+        left_alone=_left_alone(request.kind, action.left_alone),
     )
 
 
-def _left_alone(counts: Iterable[tuple[str, int]]) -> list[messages.LeftAlone]:
+def _left_alone(kind: str, counts: Iterable[tuple[str, int]]) -> list[messages.LeftAlone]:
     """A leader with a later release may have counted a reason that this one does not know."""
+    explanations = _MOVE_EXPLANATIONS if kind == bulk.MOVE else _EXPLANATIONS
     return [
-        messages.LeftAlone(why, count, _EXPLANATIONS.get(why, _UNKNOWN_REASON))
+        messages.LeftAlone(why, count, explanations.get(why, _UNKNOWN_REASON))
         for why, count in counts
     ]
 

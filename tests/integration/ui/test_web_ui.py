@@ -14,7 +14,16 @@ from yarl import URL
 
 from support.api_keys import real_worker
 from support.real_clusters import RealCluster
-from timeball.client import Client, Cron, NewJob, Retry, Workflow, current_execution, task
+from timeball.client import (
+    Client,
+    Cron,
+    NewJob,
+    Retry,
+    Workflow,
+    current_execution,
+    task,
+    use_client,
+)
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -130,6 +139,22 @@ async def test_a_steps_payload_explains_its_inputs(admin, client):
     (child,) = (step for step in steps.values() if step.after)
     await admin.go(f"executions/{child.execution_id}")
     await admin.shows("are filled from the results of this step's parents")
+
+
+async def test_dialogs_do_not_say_that_a_deploy_restores_the_schedule_of_a_user(admin, client):
+    @task(queue="reminders")
+    def remind() -> None: ...
+
+    with use_client(client):
+        job = await remind.aput_schedule("ann", YEARLY)
+    await admin.go(f"schedules/{job.job_id}")
+    dialog = admin.page.get_by_role("dialog")
+    await admin.click("Edit schedule")
+    await expect(dialog).to_contain_text("The next put_schedule of its name will undo your change.")
+    await admin.page.keyboard.press("Escape")
+    await admin.click("Cancel schedule")
+    await expect(dialog).to_contain_text("This ends the whole schedule")
+    await expect(dialog).not_to_contain_text("deploy")
 
 
 async def test_user_can_edit_a_schedule_and_see_why_it_did_not_run(admin, client):

@@ -3,7 +3,7 @@
 import pytest
 
 from support.commands_on_files import timeball
-from timeball.client import App, Every, Worker
+from timeball.client import App, Every, Worker, use_client
 from timeball.client.messages import NotificationJob
 
 
@@ -65,3 +65,24 @@ def test_cancelling_a_declared_schedule_says_what_starts_it_again(cluster, sched
     assert "'ops' manages schedule nightly" in run("job cancel --name nightly")
     schedule("apply s.toml", text)
     assert cluster.client().job_by_name("nightly").state == "active"
+
+
+def test_cancelling_the_schedule_of_a_user_does_not_claim_that_a_deploy_restores_it(cluster):
+    remind = App("shop").task(name="remind")(lambda: None)
+    with use_client(cluster.client()):
+        job_id = remind.put_schedule("ann", Every(3_600_000)).job_id
+    assert run(f"job cancel {job_id}") == f"job {job_id} is cancelled"
+
+
+def test_only_a_bulk_move_says_how_a_schedule_moves(cluster):
+    cluster.client().create(queue="mail", schedule=Every(3_600_000))
+    cancelled = run("job cancel --queue mail --dry-run")
+    assert "cancel the schedule" in cancelled
+    assert "moves" not in cancelled
+    assert "moves with its task" in run("job move --queue mail --to post --dry-run")
+
+
+@pytest.mark.usefixtures("cluster")
+def test_backup_into_a_missing_directory_says_to_create_it(tmp_path):
+    refused = run(f"cluster backup {tmp_path}/backups/", code=1)
+    assert f"there is no directory {tmp_path}/backups; create or mount it" in refused

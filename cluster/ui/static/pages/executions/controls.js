@@ -7,7 +7,7 @@ import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { can, canSteer } from "../../lib/session.js";
 import { eraseExecutionButton } from "../bulk/erase.js";
-import { trigger } from "../schedules/controls.js";
+import { isPutByTask, OWNER_TAG, trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
 import { moveDialog } from "../versions.js";
 import { askDialog, sendDialog } from "./messages.js";
@@ -211,7 +211,7 @@ export function cancelDialog({ job_id: id, timetable, tags }) {
     },
     html`<p>
       ${timetable && "This ends the whole schedule, with all future runs. To stop it for a while, pause it. "}
-      ${timetable && tags?.some((tag) => tag.startsWith("managed-by:")) && "Code or a file declares it, so a deploy can start it again. "}
+      ${timetable && tags?.some((tag) => tag.startsWith(OWNER_TAG)) && !isPutByTask(tags) && "Code or a file declares it, so a deploy can start it again. "}
       A worker that is running it will be asked to stop. This cannot be undone.
     </p>`,
   );

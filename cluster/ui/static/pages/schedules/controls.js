@@ -11,6 +11,14 @@ import { DAY, fromInput, now, toInput, zoneName } from "../../lib/time.js";
 /** Begins the tag that names the file or module that manages a schedule. */
 export const OWNER_TAG = "managed-by:";
 
+/**
+ * Whether a schedule comes from `put_schedule`, so that no deploy creates it or sets its times.
+ * @param {Api.JobView["tags"]} tags
+ */
+export function isPutByTask(tags) {
+  return Boolean(tags?.some((tag) => tag.startsWith(`${OWNER_TAG}task:`)));
+}
+
 /** @param {Api.JobView} job */
 export function nameOf(job) {
   return job.timetable?.name ?? job.job_id;

@@ -14,7 +14,7 @@ import { messageOf, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { DAY } from "../../lib/time.js";
 import { useCallback, useState } from "../../vendor/preact-hooks.js";
-import { nameOf, OWNER_TAG } from "./controls.js";
+import { isPutByTask, nameOf, OWNER_TAG } from "./controls.js";
 import { Preview } from "./preview.js";
 
 /** @typedef {Api.Cron | Api.Every | Api.Interval | Api.Union} Timetable */
@@ -134,9 +134,10 @@ export function editDialog(job, schedule) {
     return status === "unchanged" ? "Nothing was changed." : `Saved schedule ${nameOf(job)}.`;
   }
   const owner = ownerOf(job);
+  const update = isPutByTask(job.tags) ? "put_schedule of its name" : "apply or deployment";
   return formDialog(
     { title: `Edit schedule ${nameOf(job)}`, confirm: "Save", wide: true, submit },
-    html`${owner && notice("warning", `This schedule is managed by ${owner}. The next apply or deployment will undo your change.`)}
+    html`${owner && notice("warning", `This schedule is managed by ${owner}. The next ${update} will undo your change.`)}
       <${Editor} schedule=${schedule} />`,
   );
 }
