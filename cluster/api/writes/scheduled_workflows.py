@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import get_args
+from typing import cast, get_args
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
@@ -20,12 +20,13 @@ from timeball.cluster.api.writes.task_schedules.following import Following
 from timeball.cluster.api.writes.task_schedules.lookups import CallersTask
 from timeball.cluster.api.writes.workflow_graphs import parse_graph
 from timeball.cluster.http.messages import Format
+from timeball.cluster.schedule.timetable import first_after
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.ended_schedules import is_repeat
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import StoredWorkflow
+from timeball.cluster.state.schema.definitions import Interval, StoredWorkflow
 from timeball.cluster.state.schema.workflows import decode_steps, encode_steps
 
 MAX_EDGES = 20_000
@@ -98,7 +99,25 @@ def parse_put(
     ended = parser.call.ended_schedule(name) if job is None and body.of_task else None
     if ended is not None and (repeat := parse_repeat(parser.call, name, body, workflow, ended)):
         return repeat
-    return _parse_definition(parser, name, body, workflow, job)
+    parsed = _parse_definition(parser, name, body, workflow, job)
+    return parsed if ended is None else _without_second_immediate_run(parsed, ended)
+
+
+def _without_second_immediate_run(parsed: ParsedJob, ended: Job) -> ParsedJob:
+    """A put that takes up an ended schedule from the same start goes on at its next regular time.
+
+    Otherwise a subscription whose `until` is removed again would be billed twice for one period.
+    """
+    new, former = parsed.job.timetable, ended.timetable
+    if new is None or former is None or not (new.immediately and former.immediately):
+        return parsed
+    anchor_ms = cast("Interval", new.rules[0]).anchor_ms
+    if new.after_end or anchor_ms != cast("Interval", former.rules[0]).anchor_ms:
+        return parsed
+    if (first_ms := first_after(new, max(parsed.job.first_ms, anchor_ms))) is None:
+        raise InvalidRequest.at("schedule", "the schedule has no future run time")
+    job = replace(parsed.job, first_ms=first_ms)
+    return ParsedJob(job, parsed.weight, parsed.recurs, parsed.over, parsed.warnings)
 
 
 def parse_repeat(

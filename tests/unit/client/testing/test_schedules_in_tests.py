@@ -1,11 +1,12 @@
 """A schedule behaves in each test cluster as on a real node, or the test gets a warning."""
 
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 
 from timeball import App, Cron, Every, Workflow, current_execution
-from timeball.client import UsageWarning
+from timeball.client import InvalidRequest, UsageWarning
 from timeball.testing import ImmediateCluster, RecordingCluster, SyncVirtualCluster
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -59,6 +60,22 @@ def test_intervals_run_at_their_times(cluster, schedule, hours):
     remind.put_schedule("ann", schedule)
     cluster.advance(days=90)
     assert runs == [START + each * HOUR for each in hours]
+
+
+def test_immediate_run_is_repeated_after_an_end_only_for_another_start(cluster):
+    monthly = partial(Every, months=1, immediately=True)
+    for until in (None, START + 20 * DAY, None):  # subscribe, give notice, and withdraw it
+        remind.put_schedule("ann", monthly(start=START, until=until))
+        cluster.advance(days=1)
+    cluster.advance(days=30)
+    assert runs == [START, START + 31 * DAY]
+
+    remind.put_schedule("ann", monthly(start=START, until=START + 40 * DAY))
+    with pytest.raises(InvalidRequest, match="no future run time"):
+        remind.put_schedule("ann", monthly(start=START, until=START + 41 * DAY))
+    remind.put_schedule("ann", monthly(start=cluster.now))
+    cluster.run_due()
+    assert runs[2:] == [cluster.now]
 
 
 def test_interval_counts_from_the_end_of_a_run(cluster):
