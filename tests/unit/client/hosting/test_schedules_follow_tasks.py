@@ -8,6 +8,7 @@ import pytest
 
 from support.auth_nodes import AuthNodes
 from support.deploy_checks import findings, report
+from support.fixtures import set_release
 from support.raft_harness import virtual
 from support.sim.checks.sizes import check_sizes
 from timeball.client import (
@@ -32,6 +33,8 @@ from timeball.client.worker.hosting.discovery import Discovered
 from timeball.cluster.api.writes.task_schedules import follower
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.feature_levels import TASK_SCHEDULES
+from timeball.cluster.state.schema.operations import RaiseLevel
 
 MINUTELY, YEARLY = Cron("* * * * *"), Cron("0 0 1 7 *")
 TWELVE = Retry(max_attempts=12)
@@ -466,6 +469,30 @@ async def test_upgrade_of_one_deployment_leaves_the_others_schedules(api, monkey
     (other,) = jobs.keys() - {upgraded}
     assert [(await api.job(job_id)).queue for job_id in jobs.values()] == list(jobs)
     assert (await api.job(jobs[other])).priority == 5
+
+
+@pytest.mark.parametrize("queues", [("eu", "us"), ("default", "us"), ("us", "default")])
+async def test_regions_keep_their_schedules_if_the_upgrade_gives_each_app_its_tasks_queue(
+    monkeypatch, queues
+):
+    async with VirtualCluster(start="2026-03-02T09:00:30Z") as cluster:
+        set_release(cluster, TASK_SCHEDULES - 1)
+        api, group, jobs = cluster.client(), cluster._node.group, {}
+        with released_workers(monkeypatch):
+            for queue in queues:
+                await work(api, old := release(queue=queue))
+                jobs[queue] = (await put_as_released(api, old, "ann")).job_id
+        group.state.supported_level = TASK_SCHEDULES
+        await group.commit.propose(RaiseLevel(TASK_SCHEDULES - 1, TASK_SCHEDULES))
+        with use_client(api):
+            for priority, queue in enumerate(queues * 2):
+                new = deployed(queue, priority=priority)
+                assert (await new.aput_schedule("ann", YEARLY, queue)).job_id == jobs[queue]
+                await new.aput_schedule("bob", YEARLY, queue)
+                await work(api, new)
+            for queue in queues:
+                listed = await deployed(queue).alist_schedules()
+                assert [(x.queue, x.args["user"]) for x in listed] == [(queue, queue)] * 2
 
 
 async def test_task_moves_between_two_queues_of_its_own_after_an_upgrade(api, monkeypatch):
