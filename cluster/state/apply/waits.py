@@ -140,6 +140,14 @@ def steps_of(store: Store, run: Execution) -> Iterator[Execution | None]:
                 yield find(store, job_id, 0)
 
 
+def is_cancelling_steps(store: Store, run: Execution) -> bool:
+    """Return whether a cancellation has yet to reach a run's steps. It may then start others."""
+    if not run.cancel_requested or store.level < levels.CYCLES_AFTER_CANCEL:
+        return run.cancel_requested
+    workflow = store.workflows.get(workflow_id_of(run))
+    return workflow is None or not workflow.cancel or len(workflow.agenda) > 0
+
+
 def awaited_executions(store: Store, execution: Execution) -> list[Execution]:
     """Return the unfinished executions that one waits for directly."""
     others = dict.fromkeys(wait.other for wait in waits_of(store, execution))

@@ -173,6 +173,7 @@ ENDED_SCHEDULES: Final = 18  # a repeated put does not start one again
 SPARED_RUNS: Final = 18  # a run that deletes its own schedule goes on
 PREVIOUS_SUCCESS: Final = 18  # a run of a schedule knows it, as do the steps of a scheduled run
 REACTIONS: Final = 18  # the option `on_end`
+CYCLES_AFTER_CANCEL: Final = 18  # a deadlock is found through the last steps of a cancelled run
 INTERVAL_OPTIONS: Final = 18  # by the calendar, from the end of a run, or with a run at once
 
 TASK_SCHEDULES: Final = 18  # those of `put_schedule` follow their task's declaration

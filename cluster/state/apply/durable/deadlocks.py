@@ -180,7 +180,7 @@ class _Search:
 
     def _has_stuck_step(self, run: Execution) -> bool:
         steps = islice(waits.steps_of(self._store, run), max(_MAX_STEPS - self._steps, 0))
-        return not run.cancel_requested and any(map(self.is_stuck, steps))
+        return not waits.is_cancelling_steps(self._store, run) and any(map(self.is_stuck, steps))
 
     def _has_stuck_key(self, execution: Execution) -> bool:
         store, job = self._store, execution.job

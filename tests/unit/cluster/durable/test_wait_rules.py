@@ -22,6 +22,7 @@ from timeball.cluster.state.schema.durable import Activity, CheckpointKind, Chec
 from timeball.cluster.state.schema.requests import CLOSE, AwaitedReply
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.schema.settings import QueueChange
+from timeball.cluster.state.schema.workflows import ALWAYS, StepDefinition
 
 KEY = {"idempotency_key": "k", "key_rule": KeyRule(until_ended=True)}
 LIMITED = Options(deadline_ms=5_000)
@@ -267,6 +268,22 @@ def test_step_that_waits_for_the_run_of_its_own_workflow_gets_an_error(driver):
         wait_for(driver, waiter, run)
         driver.suspend(waiter, "wait")
     assert (status(outsider), status(step)) == (CheckpointStatus.PENDING, CheckpointStatus.FAILED)
+
+
+def test_cycle_through_a_step_that_runs_after_a_cancellation_is_noticed(driver):
+    graph = [StepDefinition("a", JOB), StepDefinition("last", JOB, (0,), ALWAYS)]
+    template = StoredWorkflow(steps=msgspec.msgpack.encode(graph), queues=("q",), step_count=2)
+    run = driver.submit(
+        options=Options(workflow=template), timetable=Timetable((Every(HOUR_MS, 0),))
+    )
+    driver.apply(op.StartWorkflowRuns([identity(run)]))
+    (driver.id,) = driver.machine.workflows.by_id
+    driver.apply(op.CancelJobs([run.job.id]))
+    assert run.cancel_requested
+    step = driver.execution("last")
+    wait_for(driver, step, run)
+    driver.suspend(step, "wait")
+    assert status(step) is CheckpointStatus.FAILED
 
 
 def test_cycle_that_a_lowered_limit_closes_is_noticed(driver):
