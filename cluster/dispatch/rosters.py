@@ -6,7 +6,7 @@ draining version has other code or two apps share a task name, are in `ReadyWork
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -52,7 +52,8 @@ class Rosters:
         self._plain = Roster((), (), state.draining_versions, {})
         self._misfiled: set[str] = set()
         """The queues whose due executions may not require the tags of their apps yet."""
-        self._known: dict[str, tuple[Profile, ...]] = {}
+        self._known: dict[str, dict[str | None, list[Profile]]] = {}
+        """By queue and tag; None has all profiles of the queue."""
         self._check_ms = 0
 
     def of(self, queue: str) -> Roster:
@@ -61,12 +62,18 @@ class Rosters:
         stored = self._stored.get(queue, ())
         return Roster(current, stored, self._state.draining_versions, self._latest)
 
-    def known(self, queue: str) -> tuple[Profile, ...]:
-        """Return what a queue's workers can run, also those that have stopped or are draining."""
-        if queue not in self._known:
+    def known(self, queue: str, tag: str | None = None) -> Sequence[Profile]:
+        """Return what a queue's workers can run, also those that have stopped or are draining.
+
+        With a tag, return only the profiles that have it.
+        """
+        if (by_tag := self._known.get(queue)) is None:
             current, roster = [x.profile for x in self._workers.of_queue(queue)], self.of(queue)
-            self._known[queue] = tuple({*current, *roster.active, *roster.draining})
-        return self._known[queue]
+            by_tag = self._known[queue] = {}
+            for profile in {*current, *roster.active, *roster.draining}:
+                for key in (None, *profile.tags):
+                    by_tag.setdefault(key, []).append(profile)
+        return by_tag.get(tag, ())
 
     def able(self, queue: str, needs: Needs) -> list[Presence]:
         """Return the current workers that take an execution, without the quiet ones."""

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from timeball.client.messages import Unserved
+from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
@@ -19,15 +20,20 @@ def missing_worker(services: Services, queue: str, task: str, tags: Sequence[str
         return "worker"
     if not ((task or tags) and services.serving()):
         return ""
-    lacks = ""
-    for one in services.dispatcher.rosters().known(queue):
-        if not task or one.tasks is None or task in one.tasks:
-            if not tags or one.tags.issuperset(tags):
-                return ""
-            lacks = "tags " + ",".join(tags)
-        elif not lacks:
-            lacks = f"task {task}"
-    return lacks
+    rosters = services.dispatcher.rosters()
+    everyone = candidates = rosters.known(queue)
+    if tags:  # every worker may have a tag of its own, so search only those with the rarest one
+        candidates = min((rosters.known(queue, tag) for tag in tags), key=len)
+    for one in candidates:
+        if _has_task(one, task) and one.tags.issuperset(tags):
+            return ""
+    if any(_has_task(one, task) for one in everyone):
+        return "tags " + ",".join(tags)
+    return f"task {task}" if everyone else ""
+
+
+def _has_task(profile: Profile, task: str) -> bool:
+    return not task or profile.tasks is None or task in profile.tasks
 
 
 def _has_never_had_worker(services: Services, queue: str) -> bool:
