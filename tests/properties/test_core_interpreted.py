@@ -42,6 +42,8 @@ from timeball.cluster.state.schema.operations import (
 )
 from timeball.cluster.state.schema.settings import ClusterSettings
 
+pytestmark = pytest.mark.timeout(600)  # the first test's fixtures run the workload twice
+
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = ("client", "wheel", "cluster")
 STEPS = 400
