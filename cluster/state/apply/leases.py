@@ -248,7 +248,10 @@ def _start(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult
             store.touched.append(execution)  # the leader counts `timeout_ms` from now
         store.events.of_execution(execution, EventKind.STARTED)
         return _ACCEPTED
-    store.counters.stale += 1
+    # A quick job's report often comes before the start that the leader proposes for it.
+    has_reported = 0 < token == execution.token and execution.latest.outcome not in _LATE_OUTCOMES
+    if not (has_reported and store.level >= feature_levels.LATE_STARTS):
+        store.counters.stale += 1
     return _stale_or_finished(execution, token)
 
 

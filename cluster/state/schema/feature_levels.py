@@ -174,6 +174,7 @@ SPARED_RUNS: Final = 18  # a run that deletes its own schedule goes on
 PREVIOUS_SUCCESS: Final = 18  # a run of a schedule knows it, as do the steps of a scheduled run
 REACTIONS: Final = 18  # the option `on_end`
 CYCLES_AFTER_CANCEL: Final = 18  # a deadlock is found through the last steps of a cancelled run
+LATE_STARTS: Final = 18  # one after its attempt's report does not count as stale
 INTERVAL_OPTIONS: Final = 18  # by the calendar, from the end of a run, or with a run at once
 
 TASK_SCHEDULES: Final = 18  # those of `put_schedule` follow their task's declaration

@@ -208,6 +208,16 @@ def test_success_ends_the_execution_and_its_job(log):
     assert execution in log.applied.touched
 
 
+@pytest.mark.parametrize(("level", "counted"), [(17, 3), (18, 1)])
+def test_start_after_the_report_of_its_attempt_does_not_count_as_stale(log, level, counted):
+    log.apply(RaiseLevel(1, level))
+    for end in (log.succeed, log.fail, log.expire):
+        hold, token = log.claimed()
+        end(hold, token)
+        assert log.start(hold, token) is not ItemResult.ACCEPTED
+    assert log.machine.counters.stale == counted
+
+
 def test_stale_token_cannot_end_the_attempt_of_the_next_worker(log):
     hold, slow = log.claimed()
     log.expire(hold, slow)
