@@ -64,8 +64,8 @@ def _note(call: ApiCall, subject: Subject, status: str, detail: str) -> None:
     if status == "ended" and not detail:  # as it is declared
         known.pop(subject, None)
     elif status in _SEVERITIES:
-        whose = "An earlier deploy's" if status == "superseded" else "The"
-        title = f"{whose} declaration of {kind} {name} is not in effect"
+        which = "Outdated" if status == "superseded" else "The"
+        title = f"{which} declaration of {kind} {name} is not in effect"
         detail = clip(f"{detail[:1].upper()}{detail[1:]}.", 500)
         id_ = name if kind in ("queue", "limit") else None
         finding = Finding(_SEVERITIES[status], title, detail, _PAGES[kind], id_)

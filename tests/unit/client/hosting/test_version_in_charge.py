@@ -376,7 +376,7 @@ async def test_attention_list_does_not_call_the_new_code_ineffective_after_a_dep
     old = release("1", 1)
     await run_workers(api, old, release("2", 2), old)
     assert {title.partition(" of ")[0] for title in await unapplied(api)} == {
-        "An earlier deploy's declaration"
+        "Outdated declaration"
     }
 
 
