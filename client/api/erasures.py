@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any, Unpack, cast
@@ -11,18 +10,15 @@ from timeball.client import errors, messages
 from timeball.client.api import facts
 from timeball.client.api.base import paginate
 from timeball.client.api.bulk import BulkFilterKeywords, CommonFilters, filter_fields
-from timeball.client.api.stored_values import StoreCalls
+from timeball.client.api.stored_values import MAX_SEARCH_MS, StoreCalls
 from timeball.client.messages import EndedStateName, ErasePage, Erasure, NotErased
 from timeball.client.store import copies
 from timeball.client.store.access import GiveUpPolicy, StoreHealth
 from timeball.client.store.objects import HOW_TO_SET
-from timeball.client.store.sweep import max_delay_ms, may_be_in_flight
 from timeball.client.transport.flow import HttpCall, encode_request
 
 _PAGE_MS = 60_000
 """The cluster may need this long to find the relatives of a page's matches."""
-_RERUN_MS = 2_000
-"""The time for a rerun to reach the log, if the leader had read its original before the erase."""
 
 
 class EraseFilterKeywords(CommonFilters, total=False):
@@ -42,8 +38,7 @@ class ErasureCalls(StoreCalls):
 
         Their children, reactions, notifications and workflows go with them. A node that is down
         erases them when it returns. If the call is interrupted, repeat it. It needs an admin's key
-        that is not limited to queues. Stored values are left to the workers' clean-up, with a
-        warning, if they were written recently or if a node is down.
+        that is not limited to queues.
 
         Args:
             ids: The ids of jobs, executions or workflows.
@@ -74,9 +69,7 @@ class ErasureCalls(StoreCalls):
                     warnings[f"the search was incomplete: {page.incomplete}"] = None
         deleted = 0
         try:
-            if values and not dry_run:
-                deleted, remaining = await self._delete_values(sorted(values))
-                warnings |= dict.fromkeys(remaining)
+            deleted = await self._delete_values(sorted(values)) if values and not dry_run else 0
         except errors.TimeballError as error:
             later = "until a worker's clean-up deletes those that no other job uses"
             warnings[f"{len(values)} values may remain in the store {later}: {error}"] = None
@@ -105,10 +98,11 @@ class ErasureCalls(StoreCalls):
             kept += (await self._call(call)).kept
         return kept
 
-    async def _delete_values(self, hashes: list[str]) -> tuple[int, list[str]]:
-        """Delete the values that no node refers to, and that no request in flight can refer to.
+    async def _delete_values(self, hashes: list[str]) -> int:
+        """Delete the values that nothing else uses, and return their number.
 
-        Return their number, and a warning if other unused values are left to a sweep.
+        A submit of an equal value may be about to rely on a copy. So the copies are first retired,
+        and only deleted if the value is still unused a little later.
         """
         if (store := await self._find_store()) is None:
             raise errors.InvalidRequest(f"this process has no store: {HOW_TO_SET}")
@@ -116,36 +110,27 @@ class ErasureCalls(StoreCalls):
         access, info = self._access(store, give_up, StoreHealth()), await self._store_info()
         if info.ids and set(info.ids).isdisjoint(await copies.ids_of(access)):
             raise errors.InvalidRequest(f"no worker of this cluster uses the store {store.name}")
-        if unused := await self._unused(hashes):
-            await self._pause(_RERUN_MS)
-        own, deleted, delays_ms = await copies.own_clusters(access, info), 0, []
-        for one in await self._unused(unused):
-            entries = await copies.list_own(access, one, own)
-            # The time is from before the search, so the search has seen each request that ended.
-            if may_be_in_flight(entries, store.keep_ms, info.now_ms):
-                delays_ms.append(max_delay_ms(entries, store.keep_ms, info.now_ms))
-            elif entries:
-                for entry in entries:
-                    await access.delete(entry.key)
-                deleted += 1
-        return deleted, [_recent_values(delays_ms)] if delays_ms else []
+        retired = {x: await copies.retire(access, x, info) for x in await self._unused(hashes)}
+        if retired:
+            await self._pause(copies.IN_FLIGHT_MS)
+        unused = await self._unused([one for one, keys in retired.items() if keys])
+        for one in unused:
+            for key in retired[one]:
+                await access.delete(key)
+        return len(unused)
 
     async def _unused(self, hashes: list[str]) -> list[str]:
+        """Ask only one node, because another may be down."""
         digits, unused = 2 * messages.STORED_PREFIX_BYTES, set[str]()
         for start in range(0, len(hashes), messages.MAX_STORED_PREFIXES):
             prefixes = [
                 one[:digits] for one in hashes[start : start + messages.MAX_STORED_PREFIXES]
             ]
-            unused.update((await self._find_unused(prefixes)).prefixes)
+            body = encode_request({"prefixes": prefixes})
+            call = HttpCall("POST", "/v1/store/unused?local=true", messages.UnusedValues, body)
+            found = await self._call(call._replace(writes=False, wait_ms=MAX_SEARCH_MS))
+            unused.update(found.prefixes)
         return [one for one in hashes if one[:digits] in unused]
-
-
-def _recent_values(delays_ms: list[int]) -> str:
-    hours = max(2, math.ceil(max(delays_ms) / 3_600_000))
-    return (
-        f"recently written values remain in the store: {len(delays_ms)}. Another job may be about "
-        f"to use an equal one. If none does, a running worker deletes them within {hours} hours"
-    )
 
 
 def _filter_for(given: str) -> BulkFilterKeywords:

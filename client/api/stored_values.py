@@ -166,16 +166,10 @@ class StoreCalls(BaseClient):
 
     async def _sweep(self, sweep: Sweep, search_ms: int = MAX_SEARCH_MS) -> StoreCleaned:
         while prefixes := await sweep.next_prefixes():
-            await sweep.apply(await self._find_unused(prefixes, search_ms))
+            body = encode(messages.StoredPrefixes(prefixes))
+            call = HttpCall("POST", "/v1/store/unused", messages.UnusedValues, body, writes=False)
+            await sweep.apply(await self._call(call._replace(wait_ms=search_ms, once=True)))
         return sweep.result
-
-    async def _find_unused(
-        self, prefixes: list[str], search_ms: int = MAX_SEARCH_MS
-    ) -> messages.UnusedValues:
-        """Ask every node, because each archive has its own retention."""
-        body = encode(messages.StoredPrefixes(prefixes))
-        call = HttpCall("POST", "/v1/store/unused", messages.UnusedValues, body, writes=False)
-        return await self._call(call._replace(wait_ms=search_ms, once=True))
 
     @cached_property
     def _unwritten_notes(self) -> dict[str, int]:
@@ -186,16 +180,25 @@ class StoreCalls(BaseClient):
     async def _call(self, call: HttpCall[T], timeout_ms: Duration | None = None) -> T:
         # An outbox's row holds its values itself, and its relay moves them.
         if call.body and needs_store(call.body) and not self.is_transactional:
-            limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
-            by_ms = call_deadline.limit(self._policy.now_ms() + limit_ms)
-            fields = references.fields_of(call.body)
-            changed = await self._move_values(fields, call.lane is not Lane.LEASES, by_ms)
-            timeout_ms = by_ms - self._policy.now_ms()
-            if changed:
-                call = call._replace(body=encode(changed))
-                timeout_ms = min(timeout_ms, self._max_request_ms or timeout_ms)
-            timeout_ms = max(timeout_ms, 1)
+            return await self._call_with_values(call, timeout_ms)
         return await super()._call(call, timeout_ms)
+
+    async def _call_with_values(self, call: HttpCall[T], timeout_ms: Duration | None) -> T:
+        limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
+        began_ms = self._policy.now_ms()
+        by_ms = call_deadline.limit(began_ms + limit_ms)
+        fields = references.fields_of(call.body)
+        move = partial(self._move_values, fields, call.lane is not Lane.LEASES, by_ms)
+        changed = await move()
+        left_ms = by_ms - self._policy.now_ms()
+        if changed:
+            call = call._replace(body=encode(changed))
+            left_ms = min(left_ms, self._max_request_ms or left_ms)
+        reply = await super()._call(call, max(left_ms, 1))
+        if changed and self._policy.now_ms() >= began_ms + copies.IN_FLIGHT_MS:
+            with suppress(errors.TimeballError):  # the request has succeeded
+                await move()  # an erase of an equal value may have deleted a copy meanwhile
+        return reply
 
     async def _with_stored(self, item: Item) -> Item:
         """Move the values of a report or a checkpoint, so that they do not hold up its batch."""

@@ -28,6 +28,10 @@ EMPTY = memoryview(b"")
 PROBES = "0" * 16
 """In place of a cluster's id. Any sweep deletes what an interrupted probe has left."""
 
+IN_FLIGHT_MS = 2_000
+"""How long an erase waits for the requests that rely on a copy which it has retired. A submit that
+takes longer writes its values again."""
+
 _ID_FOLDER = "id"
 _ID = re.compile(rf"{_ID_FOLDER}/([0-9a-f]{{32}})")
 _KEY = re.compile(
@@ -70,7 +74,7 @@ async def write(
 
     Without `data`, the value is read from an older copy. Raises `StoredValueLost`.
     """
-    keep_s = min(access.store.keep_ms // 1_000, 0xFFFFFFFF)
+    keep_s = _keep_s(access)
     for copy in await _copies(access, digest):
         is_recent = copy.until_ms >= info.now_ms + keep_s * 750
         if copy.cluster == info.cluster and is_recent and copy.keep_ms >= keep_s * 1_000:
@@ -78,15 +82,34 @@ async def write(
             return copy.until_ms
     until_ms = info.now_ms + access.store.keep_ms
     data = await read(access, digest) if data is None else data
-    start = f"{digest.hex()}/{info.cluster}-0{until_ms}-{keep_s:08x}"
-    await access.put(lambda: start + secrets.token_hex(4), data)
+    await _put(access, digest, data, info.cluster, until_ms)
     return until_ms
 
 
-async def list_own(access: StoreAccess, name: str, clusters: set[str]) -> list[ListedObject]:
-    """List the copies that these clusters have of the value with this hash, and their notes."""
+async def _put(
+    access: StoreAccess, digest: bytes, data: memoryview, cluster: str, until_ms: int
+) -> None:
+    start = f"{digest.hex()}/{cluster}-0{until_ms}-{_keep_s(access):08x}"
+    await access.put(lambda: start + secrets.token_hex(4), data)
+
+
+def _keep_s(access: StoreAccess) -> int:
+    return min(access.store.keep_ms // 1_000, 0xFFFFFFFF)
+
+
+async def retire(access: StoreAccess, name: str, info: StoreInfo) -> list[str]:
+    """Replace the cluster's recent copies of a value by an expired one, which no submit reuses.
+
+    `name` is its hash. Return the keys of the cluster's expired copies, and of their notes.
+    """
+    digest, own = bytes.fromhex(name), await own_clusters(access, info)
+    copies = [copy for copy in await _copies(access, digest) if copy.cluster in own]
+    if recent := [copy for copy in copies if copy.until_ms > info.now_ms]:
+        await _put(access, digest, await read(access, digest), info.cluster, info.now_ms)
+    for copy in recent:
+        await access.delete(copy.key)
     entries = filter(None, map(entry_of, await access.keys(name)))
-    return [entry for entry in entries if entry.cluster in clusters]
+    return [one.key for one in entries if one.cluster in own and one.until_ms <= info.now_ms]
 
 
 async def own_clusters(access: StoreAccess, info: StoreInfo) -> set[str]:

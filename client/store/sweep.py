@@ -27,8 +27,6 @@ Two assumptions remain. A client is not frozen for longer than `keep` between ch
 sending its request. And a value's only reference is not on its way from an expiring record to a new
 job at the moment of every sweep during `keep`.
 
-An erase skips the second wait, but not the first: see `may_be_in_flight`.
-
 If the store is too full for a note, a running worker keeps it in memory, and still frees the space.
 """
 
@@ -51,7 +49,6 @@ from timeball.client.store.access import GiveUpPolicy, StoreAccess, StoreUnavail
 from timeball.client.store.backends import PAGE_KEYS
 from timeball.client.store.copies import EMPTY, PROBES, UNUSED, ListedObject, entry_of, own_clusters
 
-SWEEPS_PER_KEEP = 4
 _NOTE_MS = 5_000
 _MAX_FAILED_NOTES = 3
 """After this many in a row, a pass writes no more."""
@@ -85,22 +82,6 @@ class _Value(NamedTuple):
     @property
     def prefix(self) -> str:
         return self.copies[-1].hash[: 2 * STORED_PREFIX_BYTES]
-
-
-def may_be_in_flight(entries: list[ListedObject], keep_ms: int, now_ms: int) -> bool:
-    """Return whether a request that relies on one of a value's objects may not have ended yet.
-
-    It is sent before the copy expires, and ends within half of `keep`. A client that reuses a copy
-    leaves no trace in the store, so only age shows that no other job is about to refer to it.
-    """
-    return any(now_ms < one.until_ms + max(one.keep_ms, keep_ms) // 2 for one in entries)
-
-
-def max_delay_ms(entries: list[ListedObject], keep_ms: int, now_ms: int) -> int:
-    """Return how long the sweeps of a running worker take to delete a value that stays unused."""
-    keep_ms = max(keep_ms, *(one.keep_ms for one in entries))
-    expires_ms = max(now_ms, *(one.until_ms for one in entries))
-    return expires_ms - now_ms + keep_ms + 2 * keep_ms // SWEEPS_PER_KEEP
 
 
 class Sweep:

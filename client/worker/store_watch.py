@@ -30,11 +30,11 @@ from timeball.client.messages import (
 from timeball.client.store import copies
 from timeball.client.store.access import GiveUpPolicy, StoreUnavailable
 from timeball.client.store.objects import Store, configured_store
-from timeball.client.store.sweep import SWEEPS_PER_KEEP
 from timeball.client.transport.flow import HttpCall, encode
 
 log = logging.getLogger("timeball.worker")
 
+_SWEEPS_PER_KEEP = 4
 _FIRST_SWEEP_S = 60
 _PROBE_MS = 2_000
 _START_S = 2
@@ -193,7 +193,7 @@ class StoreWatch:
 
     async def _clean(self, store: Store) -> None:
         """A node that loses power never ends its search, so the wait for one grows from `keep`."""
-        client, interval_ms = self._client, store.keep_ms // SWEEPS_PER_KEEP
+        client, interval_ms = self._client, store.keep_ms // _SWEEPS_PER_KEEP
         search_ms = min(store.keep_ms, MAX_SEARCH_MS)
         await asyncio.sleep(client.rng.uniform(0.5, 1) * min(_FIRST_SWEEP_S, interval_ms / 1_000))
         while True:

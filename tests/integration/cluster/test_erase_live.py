@@ -9,7 +9,6 @@ import asyncio
 import json
 import os
 import time
-from contextlib import suppress
 
 import pytest
 from click.testing import CliRunner
@@ -19,7 +18,7 @@ from support.api_keys import ADMIN, ON_CALL
 from support.archive.durable_runs import Run
 from support.personal_data import backup_contains, call, contains
 from support.real_clusters import RealCluster
-from timeball.client import NewJob, Success, Unavailable
+from timeball.client import NewJob, Success
 from timeball.client.cli import main
 from timeball.client.messages import MAX_BATCH, After
 
@@ -59,7 +58,7 @@ async def responses(cluster, name):
 async def test_an_erased_customer_is_in_no_response_backup_or_file(tmp_path, monkeypatch):
     directory, store, backup = tmp_path / "cluster", tmp_path / "store", tmp_path / "backup"
     directory.mkdir()
-    monkeypatch.setenv("TIMEBALL_STORE", f"{store}?keep=10s")
+    monkeypatch.setenv("TIMEBALL_STORE", str(store))
     async with RealCluster.in_directory(directory) as cluster, ADMIN.client(cluster.urls) as client:
         for name in (OTHER, NAME):
             for plant in personal_data.KINDS:
@@ -73,15 +72,10 @@ async def test_an_erased_customer_is_in_no_response_backup_or_file(tmp_path, mon
         others = await client.erase_jobs(args={"customer": OTHER}, dry_run=True)
 
         await cluster.kill(absent := await cluster.leader())
-        output = await command(cluster, f"job erase --arg customer={NAME} --yes", code=1)
-        assert "3 workflows, 3 ended schedules erased" in output
-        assert "1 values may remain in the store" in output, "the absent node may need it"
+        output = await command(cluster, f"job erase --arg customer={NAME} --yes")
+        assert "3 workflows, 3 ended schedules, 1 value in the object store erased" in output
         await cluster.restart(absent)
         await command(cluster, "cluster compact")
-        while files_with(store, NAME):
-            await asyncio.sleep(1)
-            with suppress(Unavailable):
-                await client.clean_store()
 
         for node in cluster.names:
             text = await responses(cluster, node)
@@ -92,26 +86,6 @@ async def test_an_erased_customer_is_in_no_response_backup_or_file(tmp_path, mon
         assert files_with(tmp_path, NAME) == []
         assert len(files_with(store, OTHER)) == 1
         assert await client.erase_jobs(args={"customer": OTHER}, dry_run=True) == others
-
-
-async def test_an_erase_deletes_an_old_value_only_if_every_node_has_responded(
-    tmp_path, monkeypatch
-):
-    directory, store = tmp_path / "cluster", tmp_path / "store"
-    directory.mkdir()
-    monkeypatch.setenv("TIMEBALL_STORE", f"{store}?keep=10s")
-    async with RealCluster.in_directory(directory) as cluster, ADMIN.client(cluster.urls) as client:
-        for name in (OTHER, NAME):
-            await (await Run.start(client, payload=call(name))).complete(name * 20_000)
-        await asyncio.sleep(16)
-        erasure = await client.erase_jobs(args={"customer": NAME})
-        assert (erasure.stored_values, erasure.warnings, files_with(store, NAME)) == (1, [], [])
-
-        leader = await cluster.leader()
-        await cluster.kill(next(name for name in cluster.names if name != leader))
-        erasure = await client.erase_jobs(args={"customer": OTHER})
-        assert (len(erasure.erased), erasure.stored_values, len(erasure.warnings)) == (1, 0, 1)
-        assert len(files_with(store, OTHER)) == 1
 
 
 async def test_the_command_asks_first_and_names_what_remains(tmp_path):

@@ -623,22 +623,20 @@ def test_the_setting_inline_decides_which_values_move(tmp_path, inline, moved):
     assert is_reference(sent["result"]) == ("b" in moved)
 
 
-async def test_an_erase_deletes_at_once_the_old_values_that_no_other_job_uses(store):
-    async with running() as (cluster, client):
+async def test_an_erase_deletes_at_once_the_values_that_no_other_job_uses(store):
+    async with running() as (_, client):
         for value, order in ((LARGE + "own", 7), (LARGE + "shared", 7), (LARGE + "shared", 8)):
             await (other := await echo.submit(client, value, order)).result()
         assert len(copies(store)) == 2
-        await cluster.advance(1.5 * HOUR)
         erasure = await client.erase_jobs(args={"order": 7})
         assert (len(erasure.erased), erasure.stored_values, erasure.warnings) == (2, 1, [])
         assert len(copies(store)) == 1
         assert await echo.result(client, other.id) == LARGE + "shared"
 
 
-async def test_an_erase_keeps_a_value_whose_reference_was_being_copied(store):
+async def test_an_erase_keeps_a_value_whose_submit_was_in_flight(store):
     async with running() as (cluster, client):
         await (await echo.submit(client, LARGE, 7)).result()
-        await cluster.advance(1.5 * HOUR)
         in_flight = await client._as_if_stored(NewJob(payload=echo.envelope(LARGE, 8)))
         erasing = asyncio.create_task(client.erase_jobs(args={"order": 7}))
         await cluster.advance(seconds=1)
@@ -649,29 +647,23 @@ async def test_an_erase_keeps_a_value_whose_reference_was_being_copied(store):
         assert await echo.result(client, created.execution_id) == LARGE
 
 
-@pytest.mark.parametrize("minutes", [0, 70])
-async def test_an_erase_keeps_a_value_that_a_slow_report_refers_to(store, minutes):
-    async with running(()) as (cluster, client):
-        await client.create(payload="other")
-        claimed = await client.claim(worker="w", queue="default")
-        [other] = claimed.executions
+async def test_a_submit_that_outlasts_an_erase_of_an_equal_value_keeps_it(store, monkeypatch):
+    send, erased = BaseClient._call, asyncio.Event()
+
+    async def delayed(client, call, *limit):
+        if call.path == "/v1/jobs":
+            await erased.wait()
+        return await send(client, call, *limit)
+
+    async with running([]) as (cluster, client):
         await client.cancel((await echo.submit(client, LARGE, 7)).job_id)
-        report = await client._with_stored(Success(other.execution_id, other.token, result=LARGE))
-        await cluster.advance(minutes=minutes)  # it may be sent after 44 minutes, and take 30
-        assert len((await client.erase_jobs(args={"order": 7})).erased) == 1
-        assert await client.load(msgspec.msgpack.decode(report.result)) == LARGE
-
-
-async def test_an_erase_says_when_the_clean_up_deletes_a_recent_value(store):
-    async with running() as (cluster, client):
-        await (await echo.submit(client, LARGE, 7)).result()
-        erasure = await client.erase_jobs(args={"order": 7})
-        [warning] = erasure.warnings
-        assert (erasure.stored_values, len(copies(store))) == (0, 1)
-        assert "remain in the store: 1." in warning
-        assert "within 3 hours" in warning
-        await cluster.advance(2.5 * HOUR)
-        assert copies(store) == []
+        monkeypatch.setattr(BaseClient, "_call", delayed)
+        submitting = asyncio.create_task(client.create(payload=echo.envelope(LARGE, 8)))
+        await cluster.advance(seconds=1)
+        assert (await client.erase_jobs(args={"order": 7})).stored_values == 1
+        erased.set()
+        payload = (await client.job((await submitting).job_id)).payload
+        assert await client.load(payload["args"]["value"]) == LARGE
 
 
 async def test_an_erase_without_the_store_says_that_values_remain(store, monkeypatch):
