@@ -1,9 +1,11 @@
 """Finds the jobs that no worker can take, not even one of a fleet that has scaled to zero."""
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from typing import Final
 
 from timeball.client.messages import Unserved
 from timeball.cluster.dispatch.claims.roster import Profile
@@ -11,7 +13,7 @@ from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
 
-_MAX_LISTED = 20
+_MAX_LISTED: Final = 20
 
 
 def missing_worker(services: Services, queue: str, task: str, tags: Sequence[str]) -> str:
@@ -23,7 +25,7 @@ def missing_worker(services: Services, queue: str, task: str, tags: Sequence[str
     rosters = services.dispatcher.rosters()
     everyone = candidates = rosters.known(queue)
     if tags:  # every worker may have a tag of its own, so search only those with the rarest one
-        candidates = min((rosters.known(queue, tag) for tag in tags), key=len)
+        candidates = min([rosters.known(queue, tag) for tag in tags], key=len)
     for one in candidates:
         if _has_task(one, task) and one.tags.issuperset(tags):
             return ""
@@ -54,8 +56,11 @@ def unserved_among(
     services: Services, kinds: Iterable[tuple[str, str, Sequence[str]]]
 ) -> tuple[Unserved, ...]:
     """Describe the first few kinds of job, each a queue, a task and tags, that lack a worker."""
-    found = (Unserved(*kind[:2], missing_worker(services, *kind)) for kind in dict.fromkeys(kinds))
-    return tuple(islice((each for each in found if each.lacks), _MAX_LISTED))
+    found: list[Unserved] = []
+    for queue, task, tags in dict.fromkeys(kinds):
+        if len(found) < _MAX_LISTED and (lacks := missing_worker(services, queue, task, tags)):
+            found.append(Unserved(queue, task, lacks))
+    return tuple(found)
 
 
 def due_without_worker(services: Services) -> Iterator[tuple[str, str, Sequence[str]]]:
