@@ -39,6 +39,7 @@ from timeball.client.messages import FieldError, Problem, WriteOutcome
 
 PROBLEM_PREFIX = "urn:timeball:problem:"
 INBOX_FULL = "inbox_full"
+STORE_CHANGED = "store_changed"
 
 
 class TimeballError(Exception):

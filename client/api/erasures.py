@@ -19,6 +19,8 @@ from timeball.client.transport.flow import HttpCall, encode_request
 
 _PAGE_MS = 60_000
 """The cluster may need this long to find the relatives of a page's matches."""
+_IN_FLIGHT_MS = 2_000
+"""The time for a request to arrive that names no barrier, as those of earlier releases do."""
 
 
 class EraseFilterKeywords(CommonFilters, total=False):
@@ -101,8 +103,8 @@ class ErasureCalls(StoreCalls):
     async def _delete_values(self, hashes: list[str]) -> int:
         """Delete the values that nothing else uses, and return their number.
 
-        A submit of an equal value may be about to rely on a copy. So the copies are first retired,
-        and only deleted if the value is still unused a little later.
+        A request with an equal value may be about to rely on a copy. So the copies are first
+        retired, and only deleted if the value is still unused after the barrier has been raised.
         """
         if (store := await self._find_store()) is None:
             raise errors.InvalidRequest(f"this process has no store: {HOW_TO_SET}")
@@ -112,14 +114,15 @@ class ErasureCalls(StoreCalls):
             raise errors.InvalidRequest(f"no worker of this cluster uses the store {store.name}")
         retired = {x: await copies.retire(access, x, info) for x in await self._unused(hashes)}
         if retired:
-            await self._pause(copies.IN_FLIGHT_MS)
-        unused = await self._unused([one for one, keys in retired.items() if keys])
+            await self._pause(_IN_FLIGHT_MS)
+        unused = await self._unused([one for one, keys in retired.items() if keys], "barrier")
+        unused = await self._unused(unused)
         for one in unused:
             for key in retired[one]:
                 await access.delete(key)
         return len(unused)
 
-    async def _unused(self, hashes: list[str]) -> list[str]:
+    async def _unused(self, hashes: list[str], mode: str = "local") -> list[str]:
         """Ask only one node, because another may be down."""
         digits, unused = 2 * messages.STORED_PREFIX_BYTES, set[str]()
         for start in range(0, len(hashes), messages.MAX_STORED_PREFIXES):
@@ -127,7 +130,7 @@ class ErasureCalls(StoreCalls):
                 one[:digits] for one in hashes[start : start + messages.MAX_STORED_PREFIXES]
             ]
             body = encode_request({"prefixes": prefixes})
-            call = HttpCall("POST", "/v1/store/unused?local=true", messages.UnusedValues, body)
+            call = HttpCall("POST", f"/v1/store/unused?{mode}=true", messages.UnusedValues, body)
             found = await self._call(call._replace(writes=False, wait_ms=MAX_SEARCH_MS))
             unused.update(found.prefixes)
         return [one for one in hashes if one[:digits] in unused]

@@ -11,8 +11,9 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
@@ -58,6 +59,20 @@ _MAX_INLINE_REQUEST_BYTES = messages.MAX_BODY_BYTES - SMALL_VALUE_BYTES
 _VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
 _GIVE_UP: ContextVar[GiveUpPolicy | None] = ContextVar("timeball_store_give_up", default=None)
 """Replaces the client's time limit for the store; see `_limited`."""
+
+
+class _Moved(NamedTuple):
+    """A request with references. `fields` is None if they are unchanged."""
+
+    fields: dict[str, Any] | None
+    barrier: int | None
+    objects: Mapping[bytes, memoryview | None]
+
+
+class _Referring(bytes):
+    """An encoded field of a report. It holds the values, in case an erase deletes their objects."""
+
+    values: list[memoryview]
 
 
 class StoreCalls(BaseClient):
@@ -185,20 +200,23 @@ class StoreCalls(BaseClient):
 
     async def _call_with_values(self, call: HttpCall[T], timeout_ms: Duration | None) -> T:
         limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
-        began_ms = self._policy.now_ms()
-        by_ms = call_deadline.limit(began_ms + limit_ms)
+        by_ms = call_deadline.limit(self._policy.now_ms() + limit_ms)
         fields = references.fields_of(call.body)
         move = partial(self._move_values, fields, call.lane is not Lane.LEASES, by_ms)
-        changed = await move()
-        left_ms = by_ms - self._policy.now_ms()
-        if changed:
-            call = call._replace(body=encode(changed))
-            left_ms = min(left_ms, self._max_request_ms or left_ms)
-        reply = await super()._call(call, max(left_ms, 1))
-        if changed and self._policy.now_ms() >= began_ms + copies.IN_FLIGHT_MS:
-            with suppress(errors.TimeballError):  # the request has succeeded
-                await move()  # an erase of an equal value may have deleted a copy meanwhile
-        return reply
+        moved = await move()
+        while True:
+            left_ms = by_ms - self._policy.now_ms()
+            if moved.fields:
+                call = call._replace(body=encode(moved.fields))
+                left_ms = min(left_ms, self._max_request_ms or left_ms)
+            try:
+                return await super()._call(call._replace(barrier=moved.barrier), max(left_ms, 1))
+            except errors.Conflict as error:
+                if error.reason != errors.STORE_CHANGED:
+                    raise
+                if self._policy.now_ms() >= by_ms:
+                    raise errors.Unavailable(error.detail) from None
+            moved = await move(checks_again=True)
 
     async def _with_stored(self, item: Item) -> Item:
         """Move the values of a report or a checkpoint, so that they do not hold up its batch."""
@@ -214,10 +232,14 @@ class StoreCalls(BaseClient):
             and not item.reply_to
         )
         by_ms = self._policy.now_ms() + self.timeout_ms
-        changed = await self._move_values(fields, True, by_ms, is_step)
+        changed, _, objects = await self._move_values(fields, True, by_ms, is_step)
         if changed is None:
             return item
-        return replace(item, **{name: msgspec.Raw(encode(changed[name])) for name in changed})
+        encoded = {name: _Referring(encode(value)) for name, value in changed.items()}
+        held = [self._held.setdefault(one, data) for one, data in objects.items() if data]
+        for each in encoded.values():
+            each.values = held
+        return replace(item, **{name: msgspec.Raw(each) for name, each in encoded.items()})
 
     async def _as_if_stored(self, request: messages.Request) -> Any:
         """Return a request with references in place of its large values, but upload nothing."""
@@ -229,20 +251,26 @@ class StoreCalls(BaseClient):
         return Extraction(moves=True, escapes=True, inline_bytes=inline_bytes).request(fields)
 
     async def _move_values(
-        self, fields: Mapping[str, msgspec.Raw], escapes: bool, by_ms: int, is_private: bool = False
-    ) -> dict[str, Any] | None:
-        """Return the fields to send once all that they refer to is durable; None if unchanged."""
+        self,
+        fields: Mapping[str, msgspec.Raw],
+        escapes: bool,
+        by_ms: int,
+        is_private: bool = False,
+        checks_again: bool = False,
+    ) -> _Moved:
+        """Return the fields to send, once all that they refer to is durable."""
         found = Extraction(moves=False, escapes=escapes)
         changed = found.request(fields)
         field, size = found.largest
         if size > MAX_STORED_BYTES:
             raise errors.TooLarge.at(field, f"{size} bytes; a value has at most {MAX_STORED_BYTES}")
-        if not size and all(map(self._is_recent, found.objects)):
-            return None if changed == fields else changed
+        if not (size or checks_again) and all(map(self._is_recent, found.objects)):
+            barrier = min((self._barriers[one] for one in found.objects), default=None)
+            return _Moved(None if changed == fields else changed, barrier, {})
         began_ms = self._policy.now_ms()
         # In a batch of reports, a node names the item that is too large.
         if (usable := await self._store_for(field, size if escapes else 0, by_ms)) is None:
-            return None if changed == fields else changed
+            return _Moved(None if changed == fields else changed, None, {})
         store, info = usable
         self._max_request_ms = store.keep_ms // 2
         inline_bytes = SMALL_VALUE_BYTES if is_private else _inline_bytes(store, fields)
@@ -252,16 +280,17 @@ class StoreCalls(BaseClient):
         changed = await access.compute(partial(found.request, fields))
         for digest, data in found.objects.items():
             try:
-                until_ms = await copies.write(access, digest, data, info)
+                until_ms = await copies.write(access, digest, data or self._held.get(digest), info)
             except errors.StoredValueLost as error:
                 raise errors.InvalidRequest(error.detail) from None
             self._usable_until[digest] = began_ms + until_ms - info.now_ms - store.keep_ms // 4
             self._usable_until.move_to_end(digest)
+            self._barriers[digest] = info.barrier
         if not all(map(self._is_recent, found.objects)):
             raise errors.Unavailable(f"an upload to {store.name} took longer than `keep` allows")
         while len(self._usable_until) > _MAX_REMEMBERED:
-            self._usable_until.popitem(last=False)
-        return changed
+            del self._barriers[self._usable_until.popitem(last=False)[0]]
+        return _Moved(changed, info.barrier if found.objects else None, found.objects)
 
     async def _warn_if_foreign(self, access: StoreAccess, info: messages.StoreInfo) -> None:
         """It is no error, because the workers of a new app may not have started yet."""
@@ -300,6 +329,16 @@ class StoreCalls(BaseClient):
     def _usable_until(self) -> OrderedDict[bytes, int]:
         """Until when, on this client's clock, a request may refer to each of its latest uploads."""
         return OrderedDict()
+
+    @cached_property
+    def _barriers(self) -> dict[bytes, int]:
+        """The store's barrier before each of `_usable_until` was checked."""
+        return {}
+
+    @cached_property
+    def _held(self) -> WeakValueDictionary[bytes, memoryview]:
+        """The values of the items from `_with_stored` that still exist, by hash."""
+        return WeakValueDictionary()
 
     def _is_recent(self, digest: bytes) -> bool:
         return digest in self._usable_until and self._policy.now_ms() < self._usable_until[digest]

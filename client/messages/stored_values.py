@@ -81,6 +81,8 @@ class StoreInfo(Answer, frozen=True, kw_only=True):
     """The default store of a development or test cluster."""
     ids: tuple[str, ...] = ()
     """Those of the stores that workers use in the caller's queues; none if there are over 16."""
+    barrier: int = 0
+    """An erase raises it. Send it as `Timeball-Store-Barrier` with references checked after it."""
 
 
 class StoredPrefixes(Request, frozen=True):

@@ -28,10 +28,6 @@ EMPTY = memoryview(b"")
 PROBES = "0" * 16
 """In place of a cluster's id. Any sweep deletes what an interrupted probe has left."""
 
-IN_FLIGHT_MS = 2_000
-"""How long an erase waits for the requests that rely on a copy which it has retired. A submit that
-takes longer writes its values again."""
-
 _ID_FOLDER = "id"
 _ID = re.compile(rf"{_ID_FOLDER}/([0-9a-f]{{32}})")
 _KEY = re.compile(

@@ -115,6 +115,8 @@ class HttpCall(NamedTuple, Generic[T]):
     """Whether it is retried when the cluster is full."""
     node: str = ""
     """The URL of the only node to ask, if it is not any node."""
+    barrier: int | None = None
+    """The store's barrier before the objects that it refers to were checked."""
 
 
 class Send(NamedTuple):
@@ -367,6 +369,8 @@ def _headers(call: HttpCall[Any]) -> dict[str, str]:
         if not str(call.if_version).isprintable():
             raise errors.InvalidRequest.at("if_version", "expected an integer")
         headers["If-Match"] = f'"{call.if_version}"'
+    if call.barrier is not None:
+        headers["Timeball-Store-Barrier"] = str(call.barrier)
     if call.prefer:
         headers["Prefer"] = call.prefer
     return headers
@@ -438,14 +442,15 @@ def _rejection_error(
     error: errors.TimeballError, reply: Reply, attempts: Attempts, call: HttpCall[Any]
 ) -> errors.TimeballError:
     """Return a rejection, or `OutcomeUnknown` if an earlier attempt may have been applied."""
-    if not (call.writes and attempts.maybe_applied) or reply.idempotent:
+    by_erase = error.reason == errors.STORE_CHANGED  # the node has not looked for the first attempt
+    if not (call.writes and attempts.maybe_applied) or (reply.idempotent and not by_erase):
         return error
     from_proxy = type(error) is errors.TimeballError
     by_state = isinstance(error, errors.PreconditionFailed | errors.Conflict | errors.NotFound)
     by_key = isinstance(error, errors.ACCESS_ERRORS)  # it may have been revoked meanwhile
     # A lost create may arrive after its queue has been resumed.
     may_differ = call.repeat is not Repeat.ALWAYS_SAFE or isinstance(error, errors.QueueDraining)
-    if not (from_proxy or by_key or (by_state and may_differ)):
+    if not (from_proxy or by_key or by_erase or (by_state and may_differ)):
         return error
     unknown = errors.OutcomeUnknown(
         f"{call.method} {call.path} may have been applied by an attempt whose response was lost; "

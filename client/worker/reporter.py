@@ -126,6 +126,7 @@ class ReportQueue(Generic[Item]):
                     del self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
                     self._in_flight += len(items)
                     group.create_task(self._deliver_and_measure(leases, items))
+                    del items  # a report holds its stored values
                 self._sendable.clear()
 
     def _expects_more(self) -> bool:

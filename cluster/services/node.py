@@ -149,6 +149,8 @@ class Services:
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
     store_search_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one search for unused stored values at a time."""
+    requests_with_references: dict[Request, list[bytes]] = field(default_factory=dict)
+    """Those in progress, with the prefixes of their stored values; see `calls.store_barrier`."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one replay or purge at a time (see `letter_records.exclusive_letters`)."""
     backfill_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -156,7 +156,7 @@ TYPE_NAMES = {"T_co": "R", "Options": "dict[str, Any]", "JobsOf": "list"}
 """What signatures show in place of these names, which have no entry."""
 
 INTERNAL = {
-    f"{CLIENT}.errors": "PROBLEM_PREFIX INBOX_FULL ACCESS_ERRORS from_problem",
+    f"{CLIENT}.errors": "PROBLEM_PREFIX INBOX_FULL STORE_CHANGED ACCESS_ERRORS from_problem",
     f"{CLIENT}.fencing.postgres": "Connection AsyncConnection Cursor",
     f"{CLIENT}.middleware": "Given Made around_create_many chain",
     "App": " ".join(["create_middleware include middleware module", *APP_ATTRIBUTES]),

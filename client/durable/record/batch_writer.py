@@ -100,6 +100,7 @@ class CheckpointWriter:
                     self._sendable.clear()
                 for part in (parts := Parts(batch)):
                     await self._send(part, parts)
+                del batch, part, parts  # a write holds its stored values
                 if len(self._unsettled) < _MANY_WRITES:
                     await asyncio.sleep(0)  # the handlers that were answered add their next writes
         finally:

@@ -10,10 +10,11 @@ from typing import Any, Final, cast
 from msgspec.structs import replace
 
 from timeball.cluster.api.auth.permissions import Permission, Principal
+from timeball.cluster.api.calls import store_barrier
 from timeball.cluster.api.calls.auditing import Auditor, AuditRule
 from timeball.cluster.api.calls.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import BodyDecoder
-from timeball.cluster.api.encoding.handler_results import Answer, Deferred
+from timeball.cluster.api.encoding.handler_results import STORE_BARRIER, Answer, Deferred
 from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
 from timeball.cluster.api.errors.rejections import no_such_job
 from timeball.cluster.http.buffers import ByteSemaphore
@@ -179,6 +180,11 @@ class BoundHandler:
 
     def handle(self, request: Request) -> Deferred | Awaitable[Answer]:
         """Call the handler. Raises InvalidRequest for an undeclared query parameter."""
+        if STORE_BARRIER in request.headers:
+            return store_barrier.admit(self._services, request, self._handle)
+        return self._handle(request)
+
+    def _handle(self, request: Request) -> Deferred | Awaitable[Answer]:
         query = _NO_QUERY
         if request.query and self._query_names is not None:
             query = parse_query(request.query, self._query_names)

@@ -83,6 +83,7 @@ APPLIED_INDEX: Final = "Timeball-Applied-Index"
 HOPS = "Timeball-Hops"
 FORWARD_ID: Final = "timeball-forward-id"
 """Names one forwarded claim request, so that its follower can withdraw it without its repeats."""
+STORE_BARRIER: Final = "timeball-store-barrier"
 MAX_KEY: Final = 255
 REQUEST_RULES: Final = RequestRules(
     max_body_bytes=MAX_BODY_BYTES,
@@ -92,7 +93,7 @@ REQUEST_RULES: Final = RequestRules(
     short_headers=frozenset(
         {"accept", "content-type", "prefer", "if-match", "if-none-match", "last-event-id"}
         | {"host", "x-forwarded-host", "origin", "access-control-request-headers"}
-        | {IDEMPOTENCY_KEY, REQUEST_ID, FORWARD_ID}
+        | {IDEMPOTENCY_KEY, REQUEST_ID, FORWARD_ID, STORE_BARRIER}
     ),
     varying_headers=(REQUEST_ID, IDEMPOTENCY_KEY),
 )

@@ -15,6 +15,7 @@ from timeball.client.errors import Conflict, NotCaughtUp, NotFound, Unavailable,
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
+from timeball.cluster.api.calls.store_barrier import raise_barrier
 from timeball.cluster.api.encoding.handler_results import AUTHORIZATION
 from timeball.cluster.api.endpoints.backup import PAUSE_FACTOR, SLICE_S
 from timeball.cluster.api.writes.admin import Write
@@ -58,6 +59,7 @@ async def get_store(call: ApiCall) -> messages.StoreInfo:
         now_ms=services.now_ms(),
         directory=str(directory) if directory.is_dir() else "",
         ids=tuple(sorted(ids)) if len(ids) <= _MAX_LISTED_IDS else (),
+        barrier=services.state.erasures.barrier,
     )
 
 
@@ -118,10 +120,16 @@ def _cluster_id(services: Services) -> str:
     description="""
     Each node reads its whole state and archive, so the response may take minutes. It is 503 while a
     member is unreachable or its archive is incomplete.
+
+    With `barrier`, an admin's erase searches nothing. The leader raises the store's barrier, and
+    returns the values to which no request in progress refers.
     """,
     kind="local",
     permission=permissions.WORK,
-    parameters=(boolean("local", "Search only this node.", "false"),),
+    parameters=(
+        boolean("local", "Search only this node.", "false"),
+        boolean("barrier", "Raise the barrier instead.", "false"),
+    ),
     body=messages.StoredPrefixes,
     replies={200: Reply(messages.UnusedValues, "Those of the given values that are unused.")},
     problems=(Conflict, NotCaughtUp, Unavailable),
@@ -129,6 +137,9 @@ def _cluster_id(services: Services) -> str:
 async def find_unused_values(call: ApiCall) -> messages.UnusedValues:
     services = call.services
     body: messages.StoredPrefixes = call.body()
+    if call.query.choice("barrier", ("true", "false")) == "true":
+        call.require(permissions.ADMIN_CLUSTER)
+        return _render_unused(services, sorted(set(body.prefixes) - await raise_barrier(services)))
     is_local = call.query.choice("local", ("true", "false")) == "true"
     search = _Search(services, body.prefixes)
     try:
@@ -140,6 +151,10 @@ async def find_unused_values(call: ApiCall) -> messages.UnusedValues:
     for node in services.roster.nodes:  # each archive has its own retention
         if unused and not is_local and node.name != services.me.name:
             unused = await _unused_at(node, call, unused)
+    return _render_unused(services, unused)
+
+
+def _render_unused(services: Services, unused: list[str]) -> messages.UnusedValues:
     cluster = _cluster_id(services)
     return messages.UnusedValues(prefixes=unused, cluster=cluster, now_ms=services.now_ms())
 

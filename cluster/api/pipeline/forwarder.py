@@ -41,6 +41,7 @@ from timeball.cluster.api.encoding.handler_results import (
     HOPS,
     IDEMPOTENT,
     REQUEST_ID,
+    STORE_BARRIER,
     parse_request_id,
 )
 from timeball.cluster.api.errors.problems import ELECTION_MS, RETRY_MS
@@ -75,7 +76,7 @@ _HANDOVER_PATHS = ("/v1/cluster/transfer", "/v1/cluster/members/")
 """These requests may change the leader, and then the former leader still responds."""
 _REQUEST_HEADERS = (
     *("accept", "content-type", "idempotency-key", REQUEST_ID),
-    *("if-match", "if-none-match", "prefer", AUTHORIZATION, FORWARD_ID),
+    *("if-match", "if-none-match", "prefer", AUTHORIZATION, FORWARD_ID, STORE_BARRIER),
 )
 _RESPONSE_HEADERS = (
     *("Location", "Retry-After", "Allow", "ETag", "Timeball-Applied-Index"),

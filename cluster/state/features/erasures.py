@@ -24,7 +24,7 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import WorkflowState
 from timeball.cluster.state.schema import bulk, feature_levels
 from timeball.cluster.state.schema.erasures import CALL, MESSAGE, RECORD, WHOLE, ErasedItem, Erasure
-from timeball.cluster.state.schema.operations import Erase
+from timeball.cluster.state.schema.operations import Erase, RaiseBarrier
 from timeball.cluster.state.store import EndedJob, Store
 
 _PART: Final = 32
@@ -147,9 +147,23 @@ def _load(store: Store, erasure: Erasure) -> str | None:
     return None
 
 
+def _raise_barrier(store: Store, _: RaiseBarrier) -> None:
+    store.erasures.barrier = store.applied_index
+
+
+def _barriers(store: Store) -> list[int]:
+    return [store.erasures.barrier] if store.erasures.barrier else []
+
+
+def _load_barrier(store: Store, index: int) -> str | None:
+    store.erasures.barrier = index
+    return None if 0 < index <= store.applied_index else "the store's barrier is out of range"
+
+
 FEATURE: Feature = Feature(
-    rules={Erase: erase},
+    rules={Erase: erase, RaiseBarrier: _raise_barrier},
     sections=(
         Section(52, feature_levels.ERASURES, Erasure, lambda store: iter(store.erasures), _load),
+        Section(53, feature_levels.ERASURES, int, _barriers, _load_barrier),
     ),
 )

@@ -23,6 +23,8 @@ class Erasures:
         """Their bytes in the memory budget."""
         self.index = 0
         """The latest entry that has erased something."""
+        self.barrier = 0
+        """The entry of the latest `RaiseBarrier`."""
 
     def __iter__(self) -> Iterator[Erasure]:
         """Iterate over a copy, which later changes do not affect."""

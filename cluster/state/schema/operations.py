@@ -1321,6 +1321,18 @@ class Erase(AdminOperation, frozen=True, tag=190):
     """The ids of the idempotency keys that a debounce has merged into them."""
 
 
+class RaiseBarrier(Operation, frozen=True, tag=191):
+    """Outdate every earlier check of the object store (decision 0054). Result: None."""
+
+    LEVEL = feature_levels.ERASURES
+
+    follows_new_work: bool = False
+
+    def is_new_work(self) -> bool:
+        """Return in which of the leader's two queues of proposals it waits."""
+        return self.follows_new_work
+
+
 class ConfirmBackup(AdminOperation, frozen=True, tag=196):
     """Record that a whole backup has just been stored. Result: the log time."""
 

@@ -718,6 +718,7 @@ class Recorder:
             )
         for start in range(0, len(items), 100):
             self.apply(self.entries[-1][0] + 1, [operations.Erase(items[start : start + 100])])
+        self.apply(self.entries[-1][0] + 1, [operations.RaiseBarrier()])
         assert self.machine.erasures.size
 
     def record_compaction(self) -> None:
