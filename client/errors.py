@@ -53,7 +53,7 @@ class TimeballError(Exception):
         leader: The leader's URL, if the node named it.
         job_id: The conflicting job, if any.
         replaced_by: The execution that replaces the requested one, if its job was rescheduled.
-        reason: "inbox_full" for a `Conflict` that ends when the recipient reads; else empty.
+        reason: "inbox_full" for a `Conflict` that ends when the recipient reads; usually empty.
         outcome: "not_applied" if the request certainly had no effect, "unknown" if it may have.
     """
 

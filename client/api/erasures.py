@@ -123,15 +123,16 @@ class ErasureCalls(StoreCalls):
         return len(unused)
 
     async def _unused(self, hashes: list[str], mode: str = "local") -> list[str]:
-        """Ask only one node, because another may be down."""
+        """Ask only one node, because another may be down; see `POST /v1/store/unused`."""
         digits, unused = 2 * messages.STORED_PREFIX_BYTES, set[str]()
+        wait_ms = MAX_SEARCH_MS if mode == "local" else 0
         for start in range(0, len(hashes), messages.MAX_STORED_PREFIXES):
             prefixes = [
                 one[:digits] for one in hashes[start : start + messages.MAX_STORED_PREFIXES]
             ]
             body = encode_request({"prefixes": prefixes})
             call = HttpCall("POST", f"/v1/store/unused?{mode}=true", messages.UnusedValues, body)
-            found = await self._call(call._replace(writes=False, wait_ms=MAX_SEARCH_MS))
+            found = await self._call(call._replace(writes=False, wait_ms=wait_ms))
             unused.update(found.prefixes)
         return [one for one in hashes if one[:digits] in unused]
 
