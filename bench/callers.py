@@ -28,6 +28,8 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.timeouts import in_time
 
 _POLL_S = 0.02
+_WARM_UP_S = 3
+"""The nodes' archives are still starting at first."""
 
 app = App("callers")
 
@@ -57,15 +59,19 @@ class Throughput(msgspec.Struct):
 def call_repeatedly(enqueue: Callable[[int], None]) -> None:
     """Run as a caller: warm up and say so, wait for input, and print the time of each call."""
     os.environ["TIMEBALL_URLS"], seconds = sys.argv[1], float(sys.argv[2])
-    enqueue(0)
+    _time_calls(enqueue, min(seconds, _WARM_UP_S))
     print(flush=True)
     sys.stdin.readline()
+    sys.stdout.buffer.write(msgspec.json.encode(_time_calls(enqueue, seconds)))
+
+
+def _time_calls(enqueue: Callable[[int], None], seconds: float) -> list[float]:
     times: list[float] = []
     end = time.monotonic() + seconds
     while (began := time.monotonic()) < end or not times:
         enqueue(len(times))
         times.append(time.monotonic() - began)
-    sys.stdout.buffer.write(msgspec.json.encode(times))
+    return times
 
 
 def enqueue_note(user: int) -> None:
