@@ -35,7 +35,7 @@ OF_OTHER_FEATURES = {
     "notifications": {
         *("PutNotificationRule", "DeleteNotificationRule", "SendTestNotification", "Notify"),
     },
-    "administrator": {"DeclareQueue"},
+    "administrator": {"DeclareQueue", "ConfirmBackup"},
     "erase": {"Erase", "Compact", "ExpireHistory"},
     "outbox": {"SendRow", "ReleaseRows"},
     "real_worker": {"StageLetter", "UploadGraph"},

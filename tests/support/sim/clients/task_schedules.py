@@ -56,6 +56,7 @@ class ScheduleUsers:
         self._client = real_client(around, urls, self.name, process, self._rng, timeout_ms=3_000)
         self._tasks = [_task(options) for options in VERSIONS]
         self._greet = _task({"name": "greet", "queue": FOLLOWED_QUEUES[0], "priority": 4})
+        self._is_declared = False
         self._welcome_ids: set[str] = set()
         self._timetables = {
             user: Every(1_500, catch_up="all", overlap=self._rng.choice(["allow", "buffer_one"]))
@@ -72,7 +73,10 @@ class ScheduleUsers:
         while jobs and around.true_ms() < around.ends_ms:
             action = rng.choice([self._deploy, self._deploy, self._put, self._operate, self._end])
             with contextlib.suppress(*TEMPORARY):
-                await action(rng.choice(self._tasks), rng.choice(USERS))
+                task = rng.choice(self._tasks)
+                if action == self._put and task.aliases and not self._is_declared:
+                    task = self._tasks[1]  # old code learns of a rename only from a declaration
+                await action(task, rng.choice(USERS))
             await asyncio.sleep(rng.expovariate(1))
         if jobs:
             await self._finish(jobs)
@@ -98,7 +102,9 @@ class ScheduleUsers:
         declared = tuple(task_declarations([task]))
         request = messages.TaskDeclarations(declared, force=True, own_queues=own_queues([task]))
         results = await self._client._declare_tasks(request)  # one request, with one deadline
-        return all(each.status != "refused" for each in results)
+        is_accepted = all(each.status != "refused" for each in results)
+        self._is_declared |= is_accepted
+        return is_accepted
 
     async def _put(self, task: Any, user: str) -> messages.JobChanged:
         task = task.with_options(priority=OWN_PRIORITY) if user == USERS[0] else task
