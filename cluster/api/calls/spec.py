@@ -87,6 +87,9 @@ REQUEST_ID_HEADER = Parameter(
     " Printable UTF-8.",
     "header",
 )
+IGNORED_REQUEST_ID = Parameter(
+    REQUEST_ID_HEADER.name, str, "Ignored, because `message_id` identifies a repeat.", "header"
+)
 PREFER_MINIMAL = prefer("`return=minimal`: omit the items that succeeded from the response.")
 PREFER_DEFERRING = prefer(
     "`debounced=deferred`: list the debounced dead letters in `deferred` and leave them dead."

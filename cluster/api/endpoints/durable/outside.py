@@ -22,7 +22,7 @@ from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound
 from timeball.client.messages.internal_records import is_reserved_message
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
-from timeball.cluster.api.calls.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
+from timeball.cluster.api.calls.spec import IGNORED_REQUEST_ID, LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.encoding.handler_results import preferred_asker
 from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
@@ -80,7 +80,7 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
     permission=permissions.SUBMIT,
     audit="operators",
     body=messages.NewMessage,
-    parameters=(REQUEST_ID_HEADER,),  # accepted, but the message id identifies a repeat
+    parameters=(IGNORED_REQUEST_ID,),
     replies={200: Reply(messages.MessageSent, "The message is stored.")},
     problems=(NotFound, Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
 )

@@ -12,8 +12,8 @@ from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import (
+    IGNORED_REQUEST_ID,
     LIMIT_REACHED,
-    REQUEST_ID_HEADER,
     Endpoints,
     Reply,
     prefer,
@@ -60,7 +60,7 @@ _STATUS_NAMES: Final[dict[RequestStatus, messages.RequestStatusName]] = {
     permission=permissions.SUBMIT,
     audit="operators",
     body=messages.NewMessage,
-    parameters=(REQUEST_ID_HEADER, _WAIT_OR_ASKER),  # the message id identifies a repeat
+    parameters=(IGNORED_REQUEST_ID, _WAIT_OR_ASKER),
     replies={200: _OUTCOME},
     problems=(NotFound, Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
 )
