@@ -107,7 +107,7 @@ class Dispatch(Dispatcher):
 
     def rosters(self):
         return SimpleNamespace(
-            set_profile=lambda *_: None, to_record=lambda _: None, known=lambda _: []
+            set_profile=lambda *_: None, to_record=lambda _: None, known=lambda *_: []
         )
 
     def workers(self) -> WorkerRegistry:
