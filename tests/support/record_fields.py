@@ -55,6 +55,7 @@ from timeball.cluster.state.schema.operations import (
     InstructWorker,
     LetThrough,
     PutJob,
+    RaiseBarrier,
     RecordProfiles,
     RecordVersion,
     ServeQueues,
@@ -222,7 +223,7 @@ def sample_states():
     lineage = Lineage(("r",), True, ("q",), ("q", b"\x80"), "charge")
     busy.apply(DeclareTask(TaskDeclaration("bill", "r", "shop", "1", lineage=lineage), "r", ""))
     busy.apply(RecordVersion("shop@1", [Variant(("task", "pay", "r"), "1", b"\x80")]))
-    busy.apply(ConfirmBackup())
+    busy.apply(ConfirmBackup(), RaiseBarrier())
     once = Timetable((Every(1_000, 0),), max_runs=1)
     owned = Options(tags=("managed-by:task:t",), task="t")
     busy.apply(PutJob("once", NewJob("r", b"\xc0", busy.now_ms, timetable=once, options=owned)))
