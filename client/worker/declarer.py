@@ -146,7 +146,7 @@ class Declarer:
             watched=tuple(own_queues(self.program or self.tasks)),
             app_queues=app_queues(self.tasks),
         )
-        logged = set[str]()
+        logged: dict[str, int] = {}
         while request.tasks or request.watched:
             delay_s = INTERVAL_S
             try:
@@ -158,18 +158,25 @@ class Declarer:
                 if isinstance(error, Overloaded):
                     delay_s = FIRST_RETRY_S
                 is_older = lacks_route(error) or isinstance(error, Conflict)
-                problems = set() if is_older else {f"tasks are not declared: {error}"}
+                problems = {} if is_older else {f"tasks are not declared: {error}": logging.WARNING}
             else:
                 problems = {
-                    f"task {r.name!r} is {r.status}: {r.detail}" for r in results if r.detail
+                    f"task {r.name!r} is {r.status}: {r.detail}": self._level("tasks", r.status)
+                    for r in results
+                    if r.detail
                 }
                 request = replace(request, force=False)
-            for problem in sorted(problems - logged):
-                log.warning("%s", problem)
+            for problem in sorted(problems.keys() - logged):
+                log.log(problems[problem], "%s", problem)
             logged = problems
             self._settled["tasks"].set()
             await asyncio.sleep(delay_s)
         self._settled["tasks"].set()
+
+    def _level(self, kind: str, status: str) -> int:
+        """Return the log level of a result with a detail. Any deploy supersedes running workers."""
+        is_replaced = status == "superseded" and self._settled[kind].is_set()
+        return logging.INFO if is_replaced else logging.WARNING
 
     def _log_error(self, periodic: PeriodicTasks, error: TimeballError) -> None:
         if (kind := type(error).__name__) == self._last_error:
@@ -201,7 +208,8 @@ class Declarer:
             if result.detail:
                 advice = "; ".join(filter(None, (result.detail, remedy)))
                 what = "may not be what you meant" if in_effect else f"is {result.status}"
-                log.warning("schedule %r %s: %s", name, what, advice)
+                level = self._level("schedules", result.status)
+                log.log(level, "schedule %r %s: %s", name, what, advice)
 
 
 def _log_queue(result: DeclarationResult) -> None:

@@ -112,6 +112,16 @@ async def test_rolling_deploy_loses_no_attempt_and_no_occurrence(cluster):
     assert [view.job.version for view in await schedules(cluster)] == [2]
 
 
+async def test_worker_that_a_deploy_replaces_does_not_warn(cluster, caplog):
+    caplog.set_level(logging.INFO, "timeball.worker")
+    await start(cluster, release(HOURLY))
+    await start(cluster, release(DAILY, timeout_ms=60_000))
+    await cluster.advance(minutes=1)
+    levels = {each.levelname for each in caplog.records if "is superseded" in each.getMessage()}
+    assert caplog.text.count("is superseded") == 2
+    assert levels == {"INFO"}
+
+
 async def test_old_worker_does_not_undo_a_schedule_change_but_a_rollback_does(cluster, caplog):
     await (await start(cluster, release(HOURLY))).stop()
     await cluster.advance(minutes=5)
