@@ -69,6 +69,15 @@ class _Moved(NamedTuple):
     objects: Mapping[bytes, memoryview | None]
 
 
+class _Check(NamedTuple):
+    """The latest time that this client found or wrote a copy of a value."""
+
+    usable_until_ms: int
+    """Until when, on this client's clock, a request may refer to the copy."""
+    barrier: int
+    """The store's barrier before the check."""
+
+
 class _Referring(bytes):
     """An encoded field of a report. It holds the values, in case an erase deletes their objects."""
 
@@ -216,7 +225,9 @@ class StoreCalls(BaseClient):
                     raise
                 if self._policy.now_ms() >= by_ms:
                     raise errors.Unavailable(error.detail) from None
-            moved = await move(checks_again=True)
+            refused, moved = moved.barrier, await move(checks_again=True)
+            if moved.barrier == refused:  # it came from a node that has missed the erase
+                self._policy.nodes.failed(self._policy.nodes.preferred, "")
 
     async def _with_stored(self, item: Item) -> Item:
         """Move the values of a report or a checkpoint, so that they do not hold up its batch."""
@@ -265,7 +276,7 @@ class StoreCalls(BaseClient):
         if size > MAX_STORED_BYTES:
             raise errors.TooLarge.at(field, f"{size} bytes; a value has at most {MAX_STORED_BYTES}")
         if not (size or checks_again) and all(map(self._is_recent, found.objects)):
-            barrier = min((self._barriers[one] for one in found.objects), default=None)
+            barrier = min((self._checks[one].barrier for one in found.objects), default=None)
             return _Moved(None if changed == fields else changed, barrier, {})
         began_ms = self._policy.now_ms()
         # In a batch of reports, a node names the item that is too large.
@@ -279,17 +290,20 @@ class StoreCalls(BaseClient):
         await self._warn_if_foreign(access, info)
         changed = await access.compute(partial(found.request, fields))
         for digest, data in found.objects.items():
+            is_checked = self._is_recent(digest) and self._checks[digest].barrier == info.barrier
+            if is_checked and data is None:
+                continue  # a report may have more values than one attempt has time to check
             try:
                 until_ms = await copies.write(access, digest, data or self._held.get(digest), info)
             except errors.StoredValueLost as error:
                 raise errors.InvalidRequest(error.detail) from None
-            self._usable_until[digest] = began_ms + until_ms - info.now_ms - store.keep_ms // 4
-            self._usable_until.move_to_end(digest)
-            self._barriers[digest] = info.barrier
+            usable_ms = until_ms - info.now_ms - store.keep_ms // 4
+            self._checks[digest] = _Check(began_ms + usable_ms, info.barrier)
+            self._checks.move_to_end(digest)
         if not all(map(self._is_recent, found.objects)):
             raise errors.Unavailable(f"an upload to {store.name} took longer than `keep` allows")
-        while len(self._usable_until) > _MAX_REMEMBERED:
-            del self._barriers[self._usable_until.popitem(last=False)[0]]
+        while len(self._checks) > _MAX_REMEMBERED:
+            self._checks.popitem(last=False)
         return _Moved(changed, info.barrier if found.objects else None, found.objects)
 
     async def _warn_if_foreign(self, access: StoreAccess, info: messages.StoreInfo) -> None:
@@ -326,14 +340,9 @@ class StoreCalls(BaseClient):
         await self._store_for("result", size)
 
     @cached_property
-    def _usable_until(self) -> OrderedDict[bytes, int]:
-        """Until when, on this client's clock, a request may refer to each of its latest uploads."""
+    def _checks(self) -> OrderedDict[bytes, _Check]:
+        """Those of this client's latest values, by hash."""
         return OrderedDict()
-
-    @cached_property
-    def _barriers(self) -> dict[bytes, int]:
-        """The store's barrier before each of `_usable_until` was checked."""
-        return {}
 
     @cached_property
     def _held(self) -> WeakValueDictionary[bytes, memoryview]:
@@ -341,7 +350,8 @@ class StoreCalls(BaseClient):
         return WeakValueDictionary()
 
     def _is_recent(self, digest: bytes) -> bool:
-        return digest in self._usable_until and self._policy.now_ms() < self._usable_until[digest]
+        check = self._checks.get(digest)
+        return check is not None and self._policy.now_ms() < check.usable_until_ms
 
     # --- reaching the store ------------------------------------------------------------------
 

@@ -3,49 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import random
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
-from support.sim.clients.base import Client
-from support.sim.host import simulated_host
 from support.sim.node import Place
-from support.sim.plans import Plan
-from support.sim.run import Simulation, quiet
+from support.sim.script import ScriptedCluster
 from timeball.client import messages
 
 LEASE_MS = 20_000
 
 
-class Scene:
+class Scene(ScriptedCluster):
     """Three nodes, and a client that chooses the node of each request."""
-
-    def __init__(self) -> None:
-        self.run = Simulation(Plan(1, 3, 0, 0, 0, 2_000, [0, 0, 0], []))
-        self.client = Client(self.run._around, "client", random.Random(1))
-
-    def play(self, script: Callable[[Scene], Awaitable[None]]) -> None:
-        loop, tasks = self.run.loop, []
-
-        async def begin() -> None:
-            tasks.append(asyncio.ensure_future(script(self)))
-
-        with quiet(), simulated_host(loop, 1):
-            try:
-                for place in self.run.places.values():
-                    place.start()
-                self.client.process.start(begin())
-                loop.run(lambda: (tasks and tasks[0].done()) or loop.time() > 100)
-                tasks[0].result()
-            finally:
-                loop.end()
-
-    async def leader(self) -> Place:
-        while (name := self.run.leader_name()) is None:  # noqa: ASYNC110 (virtual time)
-            await asyncio.sleep(0.1)
-        return self.run.places[name]
 
     async def post(self, place: Place, path: str, body: Any, kind: Any) -> Any:
         self.client._node = place.name

@@ -317,11 +317,15 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     services.require_capacity()
     body: messages.RerunRequest = call.body()
     request_id = call.scoped(parse_request_id(call.request))
+    barrier = services.state.erasures.barrier
     job = await _find_original(call)
     call.require_limits_of(job)
     await services.time_slice.wait_for_time()
     payload = edited_payload(job, job.payload, body)
     await services.time_slice.wait_for_time()
+    if services.state.erasures.barrier != barrier:  # see `calls.store_barrier`
+        detail = "an erase may have deleted a stored value of this job: retry"
+        raise Overloaded(detail, retry_after_ms=RETRY_MS)
     copy, warnings = copy_of(call, job, job.options, payload), None
     if body.args or body.remove or body.payload is not msgspec.UNSET:
         limits, key, warnings = keys_after_edit(services.state, job, payload)

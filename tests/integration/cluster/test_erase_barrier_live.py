@@ -28,8 +28,6 @@ async def test_a_report_keeps_its_value_across_an_erase_and_a_failover(tmp_path,
         leaders = (leader, await cluster.leader())
         follower = next(url for name, url in urls.items() if name not in leaders)
         async with ADMIN.client([follower]) as sender:  # its first request is forwarded
-            vars(sender).update(
-                {x: vars(worker)[x] for x in ("_usable_until", "_barriers", "_held")}
-            )
+            vars(sender).update(_checks=worker._checks, _held=worker._held)
             await sender.complete([report])
             assert await sender.load((await sender.execution(held.execution_id)).result) == LARGE

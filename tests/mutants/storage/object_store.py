@@ -38,7 +38,7 @@ RULES = (
         "store-sends-an-old-reference",
         "A request refers only to objects that outlast it.",
         "client/api/stored_values.py::StoreCalls._is_recent",
-        "self._policy.now_ms() < self._usable_until[digest]",
+        "self._policy.now_ms() < check.usable_until_ms",
         "True",
         ["test_a_report_that_is_sent_long_after_its_upload_renews_the_object"],
     ),

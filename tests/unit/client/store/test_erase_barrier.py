@@ -5,12 +5,14 @@ import asyncio
 import pytest
 
 from support.object_stores import objects_in
-from timeball.client import InvalidRequest, OutcomeUnknown, Retry, current_execution, task
+from timeball.client import InvalidRequest, NotFound, OutcomeUnknown, Retry, current_execution, task
 from timeball.client.api.base import BaseClient
+from timeball.client.store.access import StoreAccess
 from timeball.client.testing import VirtualCluster
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply
 from timeball.cluster.api.calls.call import BoundHandler
+from timeball.cluster.api.endpoints import triggers
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.machine import StateMachine
 
@@ -37,6 +39,12 @@ async def produce(kind: str) -> str:
         await run.sleep("replay", 60_000)
         return ""
     return LARGE
+
+
+@task(retry=Retry(max_attempts=1))
+async def fan_out(count: int) -> None:
+    unserved = echo.with_options(queue="unserved")
+    current_execution().follow_up(unserved.step(f"{LARGE}{n}") for n in range(count))
 
 
 class Delay:
@@ -86,6 +94,27 @@ async def test_a_slow_report_uploads_its_erased_value_again(store, monkeypatch, 
         assert kind != "result" or attempts == ["result"]
 
 
+async def test_a_report_passes_although_checking_its_values_exceeds_the_timeout(store, monkeypatch):
+    keys = StoreAccess.keys
+
+    async def slow(*args, **kwargs):
+        await asyncio.sleep(4)
+        return await keys(*args, **kwargs)
+
+    async with VirtualCluster(tasks=[echo, fan_out], temporary_store=False) as cluster:
+        await cancelled_job(client := cluster.client())
+        delay = Delay(monkeypatch)
+        job = await fan_out.submit(client, 10)
+        await delay.reached.wait()
+        assert await erase(client) == 1
+        monkeypatch.setattr(StoreAccess, "keys", slow)
+        delay.ended.set()
+        other = await echo.submit(client, "small")
+        assert await other.result(wait_ms=120_000) == "small"
+        await job.result(wait_ms=1_000)
+        assert len([one async for one in client.executions(queue="unserved")]) == 10
+
+
 async def test_a_writer_that_dies_after_the_acknowledgement_loses_nothing(store, monkeypatch):
     async with VirtualCluster(temporary_store=False) as cluster:
         await cancelled_job(client := cluster.client())
@@ -129,6 +158,27 @@ async def test_a_request_that_the_leader_has_not_proposed_yet_keeps_its_value(st
         await updating
         payload = (await client.job(created.job_id)).payload
         assert await client.load(payload["args"]["value"]) == LARGE
+
+
+async def test_a_rerun_that_outlasts_the_erase_of_its_job_creates_no_copy(store, monkeypatch):
+    reached, resume, find = asyncio.Event(), asyncio.Event(), triggers._find_original
+
+    async def slow(call):
+        job = await find(call)
+        reached.set()
+        await resume.wait()
+        return job
+
+    async with VirtualCluster(temporary_store=False) as cluster:
+        await cancelled_job(client := cluster.client())
+        [original] = [one async for one in client.executions()]
+        monkeypatch.setattr(triggers, "_find_original", slow)
+        rerunning = asyncio.create_task(client.rerun(original.job_id))
+        await reached.wait()
+        assert await erase(client) == 1
+        resume.set()
+        with pytest.raises(NotFound):
+            await rerunning
 
 
 async def test_a_reference_without_its_value_is_refused(store):
