@@ -30,6 +30,7 @@ from timeball.cluster.raft.interface import Replica
 from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.search.pending import PendingIndex
+from timeball.cluster.services.barriers import Barriers
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.services.inbox_waits import InboxWaits
 from timeball.cluster.state.machine import StateMachine
@@ -149,6 +150,7 @@ class Services:
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
     store_search_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one search for unused stored values at a time."""
+    barriers: Barriers = field(default_factory=Barriers)
     requests_with_references: dict[Request, list[bytes]] = field(default_factory=dict)
     """Those in progress, with the prefixes of their stored values; see `calls.store_barrier`."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

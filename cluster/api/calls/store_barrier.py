@@ -3,14 +3,14 @@
     erase:   retires the copies ──▶ raises the barrier ──▶ searches ──▶ deletes what is unused
     writer:  reads the barrier ──▶ checks for a copy that is not retired ──▶ sends both
 
-A request that arrives after a later barrier is refused, and its sender checks again. One that has
-arrived before it is either in the state when the search begins, or is still in progress, and its
-values then count as used. A request that names no barrier is not examined.
+A request that arrives after a later barrier for one of its values is refused, and its sender checks
+again. One that has arrived before it is either in the state when the search begins, or is still in
+progress, and its values then count as used. A request that names no barrier is not examined.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 
 from timeball.client.errors import STORE_CHANGED, Conflict, InvalidRequest
 from timeball.client.messages import find_stored_prefixes
@@ -26,7 +26,8 @@ def admit(services: Services, request: Request, handler: Handler) -> Deferred | 
     given = request.headers[STORE_BARRIER]
     if not (given.isascii() and given.isdigit() and len(given) < 20):
         raise InvalidRequest.at(STORE_BARRIER, "expected the `barrier` of GET /v1/store")
-    if int(given) < services.state.erasures.barrier:
+    services.barriers.enter(services.replica.leading_term, services.state.erasures.barrier)
+    if int(given) < services.barriers.latest_for(find_stored_prefixes(request.body)):
         detail = "an erase may have deleted a stored value of this request: check the store again"
         raise Conflict(detail, reason=STORE_CHANGED)
     begun = handler(request)
@@ -42,10 +43,12 @@ async def _in_progress(services: Services, request: Request, begun: Awaitable[An
         del services.requests_with_references[request]
 
 
-async def raise_barrier(services: Services) -> set[str]:
-    """Return the prefixes of the values to which a request may yet add a reference."""
+async def raise_barrier(services: Services, prefixes: Sequence[str]) -> set[str]:
+    """Raise it for these values. Return the prefixes to which a request may yet add a reference."""
     services.require_level(feature_levels.ERASURES, "erasing jobs")
+    services.barriers.enter(services.replica.leading_term, services.state.erasures.barrier)
     await services.propose(RaiseBarrier()).wait()
+    services.barriers.record(map(bytes.fromhex, prefixes), services.state.erasures.barrier)
     used = {one.hex() for each in services.requests_with_references.values() for one in each}
     for follows_new_work in (False, True):  # all that the others have proposed commits first
         await services.propose(RaiseBarrier(follows_new_work)).wait()

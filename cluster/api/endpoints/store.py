@@ -139,7 +139,8 @@ async def find_unused_values(call: ApiCall) -> messages.UnusedValues:
     body: messages.StoredPrefixes = call.body()
     if call.query.choice("barrier", ("true", "false")) == "true":
         call.require(permissions.ADMIN_CLUSTER)
-        return _render_unused(services, sorted(set(body.prefixes) - await raise_barrier(services)))
+        used = await raise_barrier(services, body.prefixes)
+        return _render_unused(services, sorted(set(body.prefixes) - used))
     is_local = call.query.choice("local", ("true", "false")) == "true"
     search = _Search(services, body.prefixes)
     try:

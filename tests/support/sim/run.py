@@ -172,6 +172,7 @@ class Simulation:
         self.tasks = TaskWorkload(self._around, plan, self.places.values())
         self.mixed = MixedWorkload(self._around, plan.seed, self.places.values())
         self.stored = StoreWorkload(self._around, plan.seed, self.places.values())
+        self.mixed.stored = self.stored.store.hashes
         self.deploys = DeployWorkload(self._around, plan.seed, self.places.values())
         self.audit = AuditWorkload(self._around, plan.seed, self.places.values())
         self.eraser = EraseWorkload(self._around, plan.seed, self.places.values())

@@ -291,7 +291,7 @@ class Operator:
 
     async def act_raise_barrier(self) -> None:
         """As an erase does, so that the requests with references that are in flight are refused."""
-        await self._client._unused(["0" * 64], "barrier")
+        await self._client._unused(sorted(self._workload.stored()) or ["0" * 64], "barrier")
 
     async def act_terminate_worker(self) -> None:
         await self._client.terminate_worker(self._rng.choice(self._workload.hosts).worker_name)

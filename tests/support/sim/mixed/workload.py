@@ -55,6 +55,8 @@ class MixedWorkload:
         self._calls: set[object] = set()
         self._requests = 0
         self.workflows: list[str] = []
+        self.stored: Callable[[], set[str]] = set
+        """Returns the hashes of the values in the run's object store."""
         self.is_stuck = False
         self.unplannable: set[str] = set()
         """The schedules whose times the leader cannot compute, as if it lacked their time zone."""

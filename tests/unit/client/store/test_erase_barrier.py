@@ -14,6 +14,7 @@ from timeball.client.transport.flow import NoReply
 from timeball.cluster.api.calls.call import BoundHandler
 from timeball.cluster.api.endpoints import triggers
 from timeball.cluster.http.messages import Request
+from timeball.cluster.services import barriers
 from timeball.cluster.state.machine import StateMachine
 
 LARGE = "x" * 100_000
@@ -75,6 +76,16 @@ async def erase(client):
     return erasure.stored_values
 
 
+def slow_listings(monkeypatch, latency_s):
+    keys = StoreAccess.keys
+
+    async def slow(*args, **kwargs):
+        await asyncio.sleep(latency_s)
+        return await keys(*args, **kwargs)
+
+    monkeypatch.setattr(StoreAccess, "keys", slow)
+
+
 def values_in(store):
     return [key for key in objects_in(store.url) if "unused" not in key]
 
@@ -94,20 +105,24 @@ async def test_a_slow_report_uploads_its_erased_value_again(store, monkeypatch, 
         assert kind != "result" or attempts == ["result"]
 
 
-async def test_a_report_passes_although_checking_its_values_exceeds_the_timeout(store, monkeypatch):
-    keys = StoreAccess.keys
-
-    async def slow(*args, **kwargs):
-        await asyncio.sleep(4)
-        return await keys(*args, **kwargs)
-
+async def test_erases_of_other_values_do_not_hold_up_a_report(store, monkeypatch):
     async with VirtualCluster(tasks=[echo, fan_out], temporary_store=False) as cluster:
-        await cancelled_job(client := cluster.client())
+        slow_listings(monkeypatch, 0.5)
+        job = await fan_out.submit(client := cluster.client(), 20)
+        for _ in range(5):
+            await cancelled_job(client)
+            assert await erase(client) == 1
+        assert (await client.execution(job.id)).state == "succeeded"
+
+
+async def test_a_report_passes_although_checking_its_values_exceeds_the_timeout(store, monkeypatch):
+    async with VirtualCluster(tasks=[echo, fan_out], temporary_store=False) as cluster:
+        await cancelled_job(client := cluster.client(), f"{LARGE}9")
         delay = Delay(monkeypatch)
         job = await fan_out.submit(client, 10)
         await delay.reached.wait()
         assert await erase(client) == 1
-        monkeypatch.setattr(StoreAccess, "keys", slow)
+        slow_listings(monkeypatch, 4)
         delay.ended.set()
         other = await echo.submit(client, "small")
         assert await other.result(wait_ms=120_000) == "small"
@@ -194,13 +209,12 @@ async def test_a_reference_without_its_value_is_refused(store):
 
 async def test_a_refusal_after_a_lost_response_leaves_the_outcome_unknown(store, monkeypatch):
     async with VirtualCluster(temporary_store=False) as cluster:
-        await cancelled_job(client := cluster.client(), LARGE + "other")
-        send, lost = type(cluster.way).send, []
+        client, send, lost = cluster.client(), type(cluster.way).send, []
 
         async def losing(way, request):
             reply = await send(way, request)
             if request.path == "/v1/jobs" and not lost:
-                lost.append(await erase(client))
+                lost.append(await client._unused([values_in(store)[0][:64]], "barrier"))
                 return NoReply(FailureKind.BROKEN, "the leader has crashed")
             return reply
 
@@ -210,6 +224,19 @@ async def test_a_refusal_after_a_lost_response_leaves_the_outcome_unknown(store,
         job = await client.create(payload=LARGE, request_id="once")
         assert [one.job_id async for one in client.executions()] == [job.job_id]
         assert await client.load((await client.job(job.job_id)).payload) == LARGE
+
+
+async def test_a_leader_that_has_forgotten_the_erased_values_refuses_any(store, monkeypatch):
+    monkeypatch.setattr(barriers, "_MAX_PREFIXES", 0)
+    async with VirtualCluster(temporary_store=False) as cluster:
+        await cancelled_job(client := cluster.client())
+        delay = Delay(monkeypatch)
+        submitting = asyncio.create_task(client.create(payload=echo.envelope(LARGE, 8)))
+        await delay.reached.wait()
+        assert await erase(client) == 1
+        delay.ended.set()
+        await submitting
+        assert len(values_in(store)) == 1
 
 
 async def test_a_snapshot_has_the_barrier(store):
