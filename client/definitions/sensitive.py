@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
@@ -33,7 +34,7 @@ _ELLIPSES = ("...", "…")
 _FIELD_NAME = re.compile(r"[A-Za-z_ -]*\d{0,3}")
 """A map's key that looks different, such as a mail address, is data."""
 _MAX_SEARCHED = 300
-_MAX_SHARED_INT = 256
+_MAX_SHARED_INT = 1024 if sys.version_info >= (3, 15) else 256
 """Python has only one object for each integer up to this one."""
 _ODDS = 10_000
 """A match of two numbers counts as a coincidence unless it is rarer than one in this many."""

@@ -138,7 +138,8 @@ class Parameters:
             annotation = Any  # its class need not exist
 
         def adjust(kind: Any) -> Any:
-            if get_origin(kind) is Unpack or isinstance(kind, ParamSpecArgs | ParamSpecKwargs):
+            is_unpacked = get_origin(kind) is Unpack or getattr(kind, "__unpacked__", False)
+            if is_unpacked or isinstance(kind, ParamSpecArgs | ParamSpecKwargs):
                 kind = Any
             if name == self.shape.rest:
                 return GenericAlias(tuple, (kind, ...))
