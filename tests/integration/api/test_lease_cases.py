@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from support.api_keys import WORKER
-from support.leaving import send_and_leave
+from support.leaving import unread_request
 from support.real_clusters import RealCluster
 from timeball.client import Client
 from timeball.client.messages import Hold, Success
@@ -121,12 +121,12 @@ async def test_completion_with_a_lost_response_can_be_retried_on_any_node(
             held = await claim(client, "repeats", lease_ms=LONG_LEASE_MS)
             item = Success(held.execution_id, held.token, result={"n": 1})
             body = msgspec.json.encode({"items": [item]})
-            send_and_leave(node.http.port, "/v1/executions/complete", body)
 
             async def is_done(execution_id: str = held.execution_id) -> bool:
                 return (await client.execution(execution_id)).state == "succeeded"
 
-            await until(is_done)
+            with unread_request(node.http.port, "/v1/executions/complete", body):
+                await until(is_done)
         path = f"/v1/executions/{held.execution_id}/complete"
         for url in cluster.urls:
             status, answer = await post(url + path, {"token": held.token, "result": {"n": 1}})

@@ -327,6 +327,8 @@ class Fuzzed:
                 case.body, case.path_parameters["task"] = {}, "aim"
             if case.path == "/v1/versions/move":
                 case.body = {"version": "aim@1", "to": "aim@2"}
+            if case.path == "/v1/erasures":
+                case.body = {"ids": self.dead}
             if case.path.endswith("/hold"):
                 case.body = {"delay_ms": 1}
             if case.path.startswith("/v1/cluster/"):
