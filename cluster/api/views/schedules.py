@@ -16,6 +16,7 @@ from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import next_after_end, next_fires
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
+from timeball.cluster.state.model.timetables import withdrawn_immediate_ms
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
@@ -133,6 +134,8 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
         return []
     after_ms, coming = upcoming(job, recurrence, now_ms, count)
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    if immediate_ms := withdrawn_immediate_ms(job, recurrence):
+        return _render_from(timetable, immediate_ms, coming)
     if coming and timetable.after_end and not recurrence.awaits_end:
         return _render_after_end(timetable, planned_ms, after_ms)
     if count and not begins_with_planned(recurrence, after_ms):

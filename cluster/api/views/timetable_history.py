@@ -28,7 +28,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.model.timetables import outcome_of
+from timeball.cluster.state.model.timetables import outcome_of, withdrawn_immediate_ms
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
@@ -172,6 +172,8 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
         return []
     offset_ms = recurrence.offset_ms
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    if immediate_ms := withdrawn_immediate_ms(job, recurrence):
+        return explain_from(timetable, immediate_ms, count, offset_ms)
     if not begins_with_planned(recurrence, after_ms):
         return explain_fires(timetable, after_ms, count, offset_ms)
     return explain_from(timetable, planned_ms, count, offset_ms) if planned_ms > after_ms else []

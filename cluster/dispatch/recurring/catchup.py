@@ -31,6 +31,7 @@ from timeball.cluster.dispatch.recurring.missed_times import CountedTimes, Walke
 from timeball.cluster.schedule.timetable import (
     Walk,
     first_after,
+    first_time,
     is_simple,
     next_after_end,
     walk,
@@ -46,6 +47,7 @@ from timeball.cluster.state.model.records import (
     Runs,
     origin_of,
 )
+from timeball.cluster.state.model.timetables import withdrawn_immediate_ms
 from timeball.cluster.state.schema.operations import Advance, OccurrenceOutcome
 
 PAUSED: Final = "paused"
@@ -90,9 +92,12 @@ def plan(
     if at_ms > present_ms:
         return None
     step = _Step(job, recurrence, present_ms, limit)
+    old_ms = present_ms - grace_ms
+    immediate_ms = withdrawn_immediate_ms(job, recurrence)
+    if immediate_ms and first_time(recurrence.timetable, immediate_ms) == immediate_ms:
+        return step.immediate(immediate_ms, old_ms)
     if recurrence.after_end:
         return step.after_end()
-    old_ms = present_ms - grace_ms
     pending = undecided_occurrence(job) is not None
     if pending and at_ms < old_ms - awake_ms:
         return step.by_rule(old_ms, room, pending=True)
@@ -204,6 +209,18 @@ class _Step:
             return self.end()
         return self._advance(_Made((next_ms,), next_ms))
 
+    def immediate(self, nominal_ms: int, old_ms: int) -> Advance:
+        """Plan the immediate run again, unless a pause or the catch-up rule leaves it out."""
+        fate: OccurrenceOutcome | None = None
+        if not self._recurrence.after_end:
+            if nominal_ms <= self._recurrence.skip_to_ms:
+                fate = OccurrenceOutcome(nominal_ms, nominal_ms, 1, OutcomeKind.SKIPPED, PAUSED)
+            elif nominal_ms < old_ms:
+                fate = self._decide(nominal_ms, old_ms, pending=True).pending
+        if fate is None:
+            return self._advance(_Made((nominal_ms,), nominal_ms))
+        return self._advance(_Made((), nominal_ms), [fate])
+
     def skip(self) -> Advance | None:
         """Skip the times within a pause. Return None if there are none."""
         timetable, at_ms, to_ms = self._timetable, self._at_ms, self._recurrence.skip_to_ms
@@ -230,7 +247,7 @@ class _Step:
         The grace period begins at `old_ms`. With `pending`, the rule also decides about the planned
         occurrence.
         """
-        decision = self._decide(old_ms, pending=pending)
+        decision = self._decide(self._at_ms, old_ms, pending=pending)
         outcomes, withdrawn = decision.outcomes, decision.pending
         if not decision.whole:
             return self._advance(_Made((), decision.cut_ms), outcomes, withdrawn)
@@ -245,9 +262,9 @@ class _Step:
         past = sum(1 for nominal_ms in made.nominals if nominal_ms <= self._present_ms)
         return self._advance(made, outcomes, withdrawn, kept + past)
 
-    def _decide(self, old_ms: int, *, pending: bool) -> _Decision:
-        """Which times up to the present have no run, and why."""
-        timetable, at_ms, present_ms = self._timetable, self._at_ms, self._present_ms
+    def _decide(self, at_ms: int, old_ms: int, *, pending: bool) -> _Decision:
+        """Which times from `at_ms` up to the present have no run, and why."""
+        timetable, present_ms = self._timetable, self._present_ms
         rule = timetable.catch_up
         keep = {"none": 0, "one": 1}.get(rule, timetable.catch_up_limit)
         since_ms = at_ms  # earlier times are not caught up

@@ -126,3 +126,14 @@ def outcome_of(execution: Execution) -> OccurrenceOutcome:
             name, _, reason = execution.reason.partition(":")
             kind = OutcomeKind[name.upper()]
     return OccurrenceOutcome(execution.nominal_ms, execution.nominal_ms, 1, kind, reason)
+
+
+def withdrawn_immediate_ms(job: Job, recurrence: Recurrence) -> int:
+    """Return the time of an immediate run that has to be planned again, or else 0.
+
+    An edit or a pause withdraws it while jitter delays it, and no rule may name its time.
+    """
+    if recurrence.fired or recurrence.coalesced or recurrence.skipped or recurrence.missed:
+        return 0
+    is_withdrawn = recurrence.planned_ms < job.created_ms and recurrence.timetable.immediately
+    return recurrence.planned_ms + 1 if is_withdrawn else 0

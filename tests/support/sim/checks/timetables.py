@@ -205,7 +205,7 @@ def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterato
         yield f"{job_id}: its first time is {first}, it was created at {created_ms}: {due[:1]}"
     named = set(beats(schedule, min(first - 1, created_ms), planned_ms))
     if is_immediate and first <= created_ms:
-        named.add(first)
+        named.update(firsts and [first])  # a pause withdraws a run that jitter delays
     elif is_immediate and not any(
         is_excluded(schedule, at) for at in range(asked_ms, created_ms + 1)
     ):

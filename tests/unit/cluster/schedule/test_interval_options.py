@@ -254,6 +254,51 @@ async def test_immediate_run_that_jitter_delays_is_shown_as_the_next(cluster):
     assert [time[:10] for time in job.next_fires[:2]] == ["2027-01-04", "2027-01-31"]
 
 
+def jittered(**options):
+    return Every(10 * DAY, start=NOW + 5 * DAY, immediately=True, jitter=DAY, **options)
+
+
+@pytest.mark.parametrize(
+    ("options", "times"),
+    [
+        ({"until": NOW + 99 * DAY}, [0]),
+        ({"after_end": True}, [0]),
+        ({"max_runs": 1}, [0]),
+        ({"exclude": [DatesExcluded(["2027-01-04"])]}, []),
+    ],
+)
+async def test_edit_keeps_an_immediate_run_that_jitter_delays(cluster, sync, options, times):
+    await put(cluster, jittered())
+    job = await put(cluster, jittered(**options))
+    if times:
+        explained = await cluster.api.explain_job(job.job_id)
+        assert job.next_fires[0][:10] == explained.next[0].nominal_at[:10] == "2027-01-04"
+    await cluster.advance(days=2)
+    assert sync.times == times
+
+
+@pytest.mark.parametrize(
+    ("pause", "missed", "catch_up", "fate"),
+    [
+        (SECOND, "skip", "one", "fired"),
+        (2 * DAY, "skip", "one", "skipped"),
+        (2 * DAY, "catch_up", "one", "fired"),
+        (2 * DAY, "catch_up", "none", "missed"),
+    ],
+)
+async def test_pause_treats_a_delayed_immediate_run_like_any_other(
+    cluster, sync, pause, missed, catch_up, fate
+):
+    job = await put(cluster, jittered(catch_up=catch_up))
+    await cluster.api.pause_job(job.job_id)
+    await cluster.advance(pause)
+    await cluster.api.resume_job(job.job_id, missed=missed)
+    await cluster.advance(days=1)
+    totals = (await cluster.api.job(job.job_id)).timetable
+    assert sync.times == ([0] if fate == "fired" else [])
+    assert (totals.skipped, totals.missed) == (fate == "skipped", fate == "missed")
+
+
 # --- after_end ---------------------------------------------------------------------------------
 
 
