@@ -158,7 +158,8 @@ class _TimetableParser:
         first_ms = self._first(timetable, now_ms, after_ms)
         meaning = ("timetable", spec, *canonical_settings(timetable)[1:])
         if timetable.immediately and first_ms == now_ms:
-            timetable = _without_double_start(timetable, now_ms, former)
+            second_ms = self._first(timetable, now_ms, now_ms)
+            timetable = _without_double_start(timetable, now_ms, second_ms, former)
         if first_ms is not None:
             return SchedulePlan(meaning, first_ms, 0, timetable)
         field = f"{self._field}{self._limiting(timetable)}"
@@ -316,7 +317,10 @@ def _default_anchor(
 
 
 def _without_double_start(
-    timetable: definitions.Timetable, now_ms: int, former: definitions.Timetable | None
+    timetable: definitions.Timetable,
+    now_ms: int,
+    second_ms: int | None,
+    former: definitions.Timetable | None,
 ) -> definitions.Timetable:
     """Leave out the run at a start that is only moments away, because the immediate run is for it.
 
@@ -328,10 +332,7 @@ def _without_double_start(
         return timetable
     if start_ms > now_ms + _CLOCK_LEAD_MS or start_ms == timetable.until_ms:
         return timetable
-    if former is None:
-        is_double = time_after(timetable, now_ms) == start_ms
-    else:
-        is_double = former.start_ms == start_ms + 1
+    is_double = second_ms == start_ms if former is None else former.start_ms == start_ms + 1
     return replace(timetable, start_ms=start_ms + 1) if is_double else timetable
 
 

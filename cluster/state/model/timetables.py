@@ -135,5 +135,7 @@ def withdrawn_immediate_ms(job: Job, recurrence: Recurrence) -> int:
     """
     if recurrence.fired or recurrence.coalesced or recurrence.skipped or recurrence.missed:
         return 0
+    if recurrence.after_end and recurrence.asked:  # a triggered run has taken its place
+        return 0
     is_withdrawn = recurrence.planned_ms < job.created_ms and recurrence.timetable.immediately
     return recurrence.planned_ms + 1 if is_withdrawn else 0

@@ -365,7 +365,7 @@ class Closing:
                         created_ms=instant_ms(job.created_at),
                     )
                 )
-            else:
+            elif job.state == "active" or answer.status != 404:  # retention may remove another
                 late.append(f"stuck: {job.job_id}: is not explained: {answer}")
             if job.state == "active":
                 await self._ask("POST", job, "/cancel")

@@ -247,6 +247,12 @@ async def test_immediate_run_respects_an_exclusion(cluster):
     assert await local_times(cluster, schedule, 1) == ["2027-01-05T12:00"]
 
 
+async def test_immediate_run_does_not_hide_that_all_later_ones_are_excluded(cluster):
+    anchor, window = NOW + 30 * 60 * SECOND - DAY, WindowExcluded("30 12 * * *")
+    with pytest.raises(InvalidRequest, match="excludes everything"):
+        await put(cluster, Every(DAY, anchor=anchor, immediately=True, exclude=[window]))
+
+
 async def test_immediate_run_that_jitter_delays_is_shown_as_the_next(cluster):
     job = await put(cluster, Every(months=1, start=JANUARY_31, immediately=True, jitter=DAY))
     explained = await cluster.api.explain_job(job.job_id)
@@ -297,6 +303,14 @@ async def test_pause_treats_a_delayed_immediate_run_like_any_other(
     totals = (await cluster.api.job(job.job_id)).timetable
     assert sync.times == ([0] if fate == "fired" else [])
     assert (totals.skipped, totals.missed) == (fate == "skipped", fate == "missed")
+
+
+async def test_triggered_run_postpones_a_delayed_immediate_run_after_the_end(cluster, sync):
+    job = await put(cluster, Every(10 * DAY, after_end=True, immediately=True, jitter=DAY))
+    await cluster.advance(seconds=1)
+    await cluster.api.trigger_job(job.job_id)
+    await cluster.advance(days=2)
+    assert sync.times == [1]
 
 
 # --- after_end ---------------------------------------------------------------------------------
