@@ -28,6 +28,8 @@ HIDDEN_IN_LIBC = ("timerfd_", "fdatasync")
 for module, prefixes in HIDDEN.items():
     for name in [name for name in dir(module) if name.startswith(prefixes)]:
         delattr(module, name)
+if hasattr(os, "process_cpu_count"):  # it calls `sched_getaffinity` where that exists
+    os.process_cpu_count = os.cpu_count
 
 _find_symbol = ctypes.CDLL.__getitem__
 
