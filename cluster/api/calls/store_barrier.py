@@ -27,16 +27,20 @@ def admit(services: Services, request: Request, handler: Handler) -> Deferred | 
     if not (given.isascii() and given.isdigit() and len(given) < 20):
         raise InvalidRequest.at(STORE_BARRIER, "expected the `barrier` of GET /v1/store")
     services.barriers.enter(services.replica.leading_term, services.state.erasures.barrier)
-    if int(given) < services.barriers.latest_for(find_stored_prefixes(request.body)):
+    prefixes = find_stored_prefixes(request.body)
+    if int(given) < services.barriers.latest_for(prefixes):
         detail = "an erase may have deleted a stored value of this request: check the store again"
         raise Conflict(detail, reason=STORE_CHANGED)
     begun = handler(request)
-    # A deferred handler has already made its proposal.
-    return begun if isinstance(begun, Deferred) else _in_progress(services, request, begun)
+    if isinstance(begun, Deferred):  # it has already made its proposal
+        return begun
+    return _in_progress(services, request, prefixes, begun)
 
 
-async def _in_progress(services: Services, request: Request, begun: Awaitable[Answer]) -> Answer:
-    services.requests_with_references[request] = find_stored_prefixes(request.body)
+async def _in_progress(
+    services: Services, request: Request, prefixes: list[bytes], begun: Awaitable[Answer]
+) -> Answer:
+    services.requests_with_references[request] = prefixes
     try:
         return await begun
     finally:
