@@ -25,6 +25,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Self, cast
 
+from timeball.client.api.current import working_with
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
 from timeball.client.handlers.error_groups import leaves
@@ -171,7 +172,10 @@ class WorkerProcess:
             self._link.on_hurry = lambda: post(loop, self._stop, 0)
             self._link.on_relay = lambda: post(loop, worker.take_outboxes)
         closing: list[Hook] = []
-        with on_stop_signal(self._on_signal, self._count_signal):
+        with (
+            working_with(worker.client, owns_process=True),
+            on_stop_signal(self._on_signal, self._count_signal),
+        ):
             try:
                 await self._start_up(startup, closing)
                 if not self._signalled:

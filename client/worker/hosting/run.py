@@ -6,40 +6,28 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import closing, nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
 from typing import Any
 
 from timeball._allocator import is_malloc_configured, return_large_blocks
-from timeball.client.api.client import Client
-from timeball.client.api.connection import FilePath, Urls, resolve
-from timeball.client.api.current import configured_middleware, working_with
+from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, resolve
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.process_tree import reap_orphans
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime.logs import LogFormat
-from timeball.client.tasks import App, Task
+from timeball.client.tasks import App
 from timeball.client.worker.hosting.console import configure_logging, log_banner, settle_logging
-from timeball.client.worker.hosting.discovery import (
-    Source,
-    WorkerStartError,
-    check_schedules,
-    discover,
-    import_object,
-    periodic_tasks,
-)
+from timeball.client.worker.hosting.discovery import Source, WorkerStartError
 from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.client.worker.hosting.link import Status, SupervisorLink
 from timeball.client.worker.hosting.locations import source_directories
-from timeball.client.worker.hosting.process import (
-    HostedWorker,
-    Recycler,
-    StopTimeouts,
-    WorkerProcess,
-)
+from timeball.client.worker.hosting.plan import WorkerPlan, WorkerSettings
+from timeball.client.worker.hosting.process import Recycler, StopTimeouts, WorkerProcess
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.stopping_handlers import KILL_GRACE_MS
 from timeball.client.worker.worker import CONCURRENCY
@@ -121,121 +109,157 @@ def run_worker(
             used, or the cluster refused a supervised process.
         TimeballError: As for `Worker.run`, without a supervisor.
     """
-    _check(tasks, queues, processes=processes, max_jobs=max_jobs, max_memory_bytes=max_memory_bytes)
+    settings = WorkerSettings(
+        tasks=tasks,
+        queues=queues,
+        concurrency=concurrency,
+        prefetch=prefetch,
+        on_startup=on_startup,
+        on_shutdown=on_shutdown,
+        middleware=middleware,
+        name=name,
+        tags=tags,
+        lease_ms=lease_ms,
+        hold_timeouts=hold_timeouts,
+        isolate_crashes=isolate_crashes,
+        keep_logs=keep_logs,
+        until_empty=until_empty,
+    )
+    timeouts = _stop_timeouts(drain_ms, recycle_drain_ms, kill_grace_ms)
+    health = os.environ.get(HEALTH_VARIABLE, "") if health is None else health
+    hosting = _Hosting(processes, max_jobs, max_memory_bytes, reload, timeouts, health, tracebacks)
+    connection = resolve(urls, api_key, api_key_file, ca_file, urls_later=True)
+    configure_logging(log_format, log_level, tracebacks)
+    reap_orphans()
+    if (link := SupervisorLink.inherited(timeouts.drain_ms)) is not None:
+        _work_supervised(settings, connection, hosting, link)
+        sys.exit(0)  # what follows this call in the program is for the supervisor
+    supervisor = Supervisor(processes, timeouts.drain_ms, duration_ms(lease_ms, "lease_ms"), reload)
+    with ExitStack() as stack:
+        if health:
+            stack.enter_context(closing(supervisor.serve_health(health)))
+        if processes > 1 or hosting.recycles or reload or supervisor.resumes:
+            _supervise(supervisor)
+        else:
+            _work_alone(settings, connection, hosting, supervisor)
+
+
+@dataclass(frozen=True)
+class _Hosting:
+    """The arguments of `run_worker` that describe its processes."""
+
+    processes: int
+    max_jobs: int | None
+    max_memory_bytes: int | None
+    reload: bool
+    timeouts: StopTimeouts
+    health: str
+    tracebacks: bool
+
+    def __post_init__(self) -> None:
+        for what in ("processes", "max_jobs", "max_memory_bytes"):
+            if (count := getattr(self, what)) is not None and count < 1:
+                raise ValueError(f"{what} must be at least 1, got {count}")
+        if not isinstance(self.health, str):
+            raise TypeError(f"health takes an address such as ':9400', got {self.health!r}")
+
+    @property
+    def recycles(self) -> bool:
+        return self.max_jobs is not None or self.max_memory_bytes is not None
+
+
+def _stop_timeouts(
+    drain_ms: Duration, recycle_drain_ms: Duration | None, kill_grace_ms: Duration | None
+) -> StopTimeouts:
     drain_ms = duration_ms(drain_ms, "drain_ms")
     if recycle_drain_ms is None:
         recycle_drain_ms = max(RECYCLE_DRAINS * drain_ms, MIN_RECYCLE_DRAIN_MS)
-    timeouts = StopTimeouts(
+    return StopTimeouts(
         drain_ms,
         duration_ms(recycle_drain_ms, "recycle_drain_ms"),
         None if kill_grace_ms is None else duration_ms(kill_grace_ms, "kill_grace_ms"),
     )
-    if not isinstance(health, str | None):
-        raise TypeError(f"health takes an address such as ':9400', got {health!r}")
-    connection = resolve(urls, api_key, api_key_file, ca_file, urls_later=True)
-    configure_logging(log_format, log_level, tracebacks)
-    recycles = max_jobs is not None or max_memory_bytes is not None
-    reap_orphans()
-    link = SupervisorLink.inherited(drain_ms)
-    parent = link or Supervisor(processes, drain_ms, duration_ms(lease_ms, "lease_ms"), reload)
-    health = os.environ.get(HEALTH_VARIABLE) if health is None else health
-    server = parent.serve_health(health) if health and isinstance(parent, Supervisor) else None
-    if isinstance(parent, Supervisor) and (processes > 1 or recycles or reload or parent.resumes):
-        if os.name != "posix":
-            raise WorkerStartError("several processes, recycling and reloading need Linux or macOS")
-        settle_logging()
-        with closing(server) if server else nullcontext():
-            asyncio.run(parent.run())
-        return
-    if link is not None and name is not None and processes > 1:
-        name = f"{name}-{link.slot}"
-    first = link is None or link.generation == 0
-    probe = Probe() if health else None
-    if server is not None:
-        server.probe = probe
-    if not is_malloc_configured():
-        return_large_blocks(min_bytes=8 * 1024 * 1024)
-    process = WorkerProcess(parent, timeouts, probe)
-    process.reloads = reload
 
-    async def work() -> None:
-        async with Client(connection, middleware=configured_middleware()) as client:
-            try:
-                worker = HostedWorker(
-                    client,
-                    middleware=chain,
-                    lease_ms=lease_ms,
-                    name=name,
-                    tags=tags,
-                    keep_logs=keep_logs,
-                    hold_timeouts=hold_timeouts,
-                    isolate_crashes=isolate_crashes,
-                ).among(application.tasks)
-                worker.serve_tasks(served, concurrency=slots, prefetch=prefetch)
-            except (TypeError, ValueError) as error:
-                raise WorkerStartError(str(error)) from error
-            worker.until_empty = until_empty
-            worker.declare_for(application.modules, force=reload and first)
-            if link is not None and link.slot > 1:
+
+def _supervise(supervisor: Supervisor) -> None:
+    if os.name != "posix":
+        raise WorkerStartError("several processes, recycling and reloading need Linux or macOS")
+    settle_logging()
+    asyncio.run(supervisor.run())
+
+
+def _work_alone(
+    settings: WorkerSettings,
+    connection: ConnectionSettings,
+    hosting: _Hosting,
+    supervisor: Supervisor,
+) -> None:
+    """Work in the program's only process. `supervisor` starts only if a task gets stuck."""
+
+    async def work(plan: WorkerPlan) -> None:
+        async with plan.open_worker() as worker:
+            await process.run(worker, plan.startup, plan.shutdown, settle_logging)
+
+    probe = None
+    if supervisor.health is not None:
+        probe = supervisor.health.probe = Probe()
+    with _worker_process(supervisor, hosting, probe) as process:
+        plan = WorkerPlan(settings, connection)
+        log_banner(plan.connection.urls, plan.tasks, plan.slots)
+        asyncio.run(work(plan))
+
+
+def _work_supervised(
+    settings: WorkerSettings,
+    connection: ConnectionSettings,
+    hosting: _Hosting,
+    link: SupervisorLink,
+) -> None:
+    """Work in a process that a supervisor has started, and keep that informed."""
+    reload, is_first = hosting.reload, link.generation == 0
+
+    def started() -> None:
+        settle_logging()
+        link.send(Status("ready", directories=source_directories() if reload else []))
+
+    async def work(plan: WorkerPlan) -> None:
+        async with plan.open_worker(force_declarations=reload and is_first) as worker:
+            if link.slot > 1:
                 worker.leave_outboxes()
-            await check_schedules(connection, periodic)
+            await process.run(worker, plan.startup, plan.shutdown, started)
 
-            def started() -> None:
-                settle_logging()
-                if link is not None:
-                    link.send(Status("ready", directories=source_directories() if reload else []))
-
-            startup = [*on_startup, *application.startup]
-            with working_with(client, owns_process=True):
-                await process.run(worker, startup, [*on_shutdown, *application.shutdown], started)
-
+    if settings.name is not None and hosting.processes > 1:
+        settings = replace(settings, name=f"{settings.name}-{link.slot}")
     try:
-        application = discover([tasks] if isinstance(tasks, App) else tasks, queues=queues)
-        connection = application.choose_cluster(connection)
-        served = application.tasks_of(queues)
-        periodic = periodic_tasks(served, application.modules)
-        slots = _slots_by_queue(concurrency, {task.queue for task in served})
-        chain = [import_object(each) if isinstance(each, str) else each for each in middleware]
-        chain = application.with_django(chain)
-        if recycles:
-            chain.insert(0, Recycler(max_jobs, max_memory_bytes, process.recycle))
-        if link is not None and reload:  # a start-up hook may hang
-            link.send(Status("starting", directories=source_directories()))
-        if first:
-            log_banner(connection.urls, served, slots)
-        asyncio.run(work())
+        with _worker_process(link, hosting, Probe() if hosting.health else None) as process:
+            plan = WorkerPlan(settings, connection)
+            if hosting.recycles:
+                recycler = Recycler(hosting.max_jobs, hosting.max_memory_bytes, process.recycle)
+                plan.middleware.insert(0, recycler)
+            if reload:  # a start-up hook may hang
+                link.send(Status("starting", directories=source_directories()))
+            if is_first:
+                log_banner(plan.connection.urls, plan.tasks, plan.slots)
+            asyncio.run(work(plan))
     except (WorkerStartError, TimeballError) as error:
-        settle_logging()
-        if tracebacks and error.__cause__ is not None:
-            log.error("the worker cannot continue", exc_info=error.__cause__)
-        if link is None:
-            raise
         state: Any = "failed" if isinstance(error, WorkerStartError) else "refused"
         link.send(Status(state, str(error), source_directories(error.__cause__)))
         sys.exit(1)  # the supervisor reports it, once
-    finally:
-        process.close()
-        if server is not None:
-            server.close()
-    if link is not None:
-        sys.exit(0)  # what follows this call in the program is for the supervisor
 
 
-def _check(tasks: object, queues: object, **counts: int | None) -> None:
-    for what, given in (("tasks", tasks), ("queues", queues)):
-        if isinstance(given, str | Task):
-            raise TypeError(f"{what} takes a list, such as [{given!r}]")
-    for what, count in counts.items():
-        if count is not None and count < 1:
-            raise ValueError(f"{what} must be at least 1, got {count}")
-
-
-def _slots_by_queue(concurrency: int | Mapping[str, int], queues: set[str]) -> dict[str, int]:
-    if isinstance(concurrency, int):
-        return dict.fromkeys(queues, concurrency)
-    for queue in concurrency.keys() - queues - {"*"}:
-        raise WorkerStartError(
-            f"a concurrency is given for queue {queue!r}, but this worker serves only: "
-            + ", ".join(sorted(queues))
-        )
-    return {queue: concurrency.get(queue, concurrency.get("*", CONCURRENCY)) for queue in queues}
+@contextmanager
+def _worker_process(
+    parent: SupervisorLink | Supervisor, hosting: _Hosting, probe: Probe | None
+) -> Iterator[WorkerProcess]:
+    """Prepare this process for a worker, and log the cause of an error that ends it."""
+    if not is_malloc_configured():
+        return_large_blocks(min_bytes=8 * 1024 * 1024)
+    with closing(WorkerProcess(parent, hosting.timeouts, probe)) as process:
+        process.reloads = hosting.reload
+        try:
+            yield process
+        except (WorkerStartError, TimeballError) as error:
+            settle_logging()
+            if hosting.tracebacks and error.__cause__ is not None:
+                log.error("the worker cannot continue", exc_info=error.__cause__)
+            raise

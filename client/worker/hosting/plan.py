@@ -1,0 +1,116 @@
+"""Sets up the worker of a program: imports and checks its tasks, and builds the `HostedWorker`.
+
+Signals, logging, supervision and whatever else belongs to the whole process are left to the caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+from timeball.client.api.client import Client
+from timeball.client.api.connection import ConnectionSettings
+from timeball.client.api.current import configured_middleware
+from timeball.client.definitions.times import Duration
+from timeball.client.handlers.attempt_output import KeepLogs
+from timeball.client.middleware import HandlerMiddleware
+from timeball.client.tasks import App, Task
+from timeball.client.worker.hosting.discovery import (
+    Source,
+    WorkerStartError,
+    check_schedules,
+    discover,
+    import_object,
+    periodic_tasks,
+)
+from timeball.client.worker.hosting.hooks import Hook
+from timeball.client.worker.hosting.process import HostedWorker
+from timeball.client.worker.worker import CONCURRENCY
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerSettings:
+    """The arguments of `run_worker` that describe the worker, and not its process."""
+
+    tasks: Sequence[Source] | App
+    queues: Sequence[str]
+    concurrency: int | Mapping[str, int]
+    prefetch: int | None
+    on_startup: Sequence[Hook]
+    on_shutdown: Sequence[Hook]
+    middleware: Sequence[HandlerMiddleware | str]
+    name: str | None
+    tags: Sequence[str]
+    lease_ms: Duration
+    hold_timeouts: bool
+    isolate_crashes: bool
+    keep_logs: KeepLogs
+    until_empty: bool
+
+    def __post_init__(self) -> None:
+        for what, given in (("tasks", self.tasks), ("queues", self.queues)):
+            if isinstance(given, str | Task):
+                raise TypeError(f"{what} takes a list, such as [{given!r}]")
+
+
+class WorkerPlan:
+    """What a worker will run, and where. Creating it imports the tasks.
+
+    The caller runs the worker of `open_worker` between the hooks `startup` and `shutdown`. Both
+    steps raise `WorkerStartError`.
+    """
+
+    def __init__(self, settings: WorkerSettings, connection: ConnectionSettings) -> None:
+        sources = [settings.tasks] if isinstance(settings.tasks, App) else settings.tasks
+        self._settings = settings
+        self._program = program = discover(sources, queues=settings.queues)
+        self.connection = program.choose_cluster(connection)
+        self.tasks = program.tasks_of(settings.queues)
+        self._periodic = periodic_tasks(self.tasks, program.modules)
+        self.slots = _slots_by_queue(settings.concurrency, {task.queue for task in self.tasks})
+        self.middleware = program.with_django(
+            [import_object(x) if isinstance(x, str) else x for x in settings.middleware]
+        )
+        self.startup = [*settings.on_startup, *program.startup]
+        self.shutdown = [*settings.on_shutdown, *program.shutdown]
+
+    @asynccontextmanager
+    async def open_worker(self, force_declarations: bool = False) -> AsyncIterator[HostedWorker]:
+        """Yield a worker that has not started, with a client of its own."""
+        async with Client(self.connection, middleware=configured_middleware()) as client:
+            worker = self.build_worker(client, force_declarations)
+            await check_schedules(self.connection, self._periodic)
+            yield worker
+
+    def build_worker(self, client: Client, force_declarations: bool = False) -> HostedWorker:
+        """Return a worker that uses this client; see also `Declarer.force`."""
+        settings = self._settings
+        try:
+            worker = HostedWorker(
+                client,
+                middleware=self.middleware,
+                lease_ms=settings.lease_ms,
+                name=settings.name,
+                tags=settings.tags,
+                keep_logs=settings.keep_logs,
+                hold_timeouts=settings.hold_timeouts,
+                isolate_crashes=settings.isolate_crashes,
+            ).among(self._program.tasks)
+            worker.serve_tasks(self.tasks, concurrency=self.slots, prefetch=settings.prefetch)
+        except (TypeError, ValueError) as error:
+            raise WorkerStartError(str(error)) from error
+        worker.until_empty = settings.until_empty
+        worker.declare_for(self._program.modules, force_declarations)
+        return worker
+
+
+def _slots_by_queue(concurrency: int | Mapping[str, int], queues: set[str]) -> dict[str, int]:
+    if isinstance(concurrency, int):
+        return dict.fromkeys(queues, concurrency)
+    for queue in concurrency.keys() - queues - {"*"}:
+        raise WorkerStartError(
+            f"a concurrency is given for queue {queue!r}, but this worker serves only: "
+            + ", ".join(sorted(queues))
+        )
+    return {queue: concurrency.get(queue, concurrency.get("*", CONCURRENCY)) for queue in queues}
