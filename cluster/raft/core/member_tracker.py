@@ -23,8 +23,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Protocol
 
-import msgspec
-
 from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.errors import DiskFull, Removed
 from timeball.cluster.raft.members import Members
@@ -70,10 +68,16 @@ class MemberTracker:
             engine.use_members(latest)
         if (committed, newest) != (self.committed, self.newest):
             self.committed, self.newest = committed, newest
-            directory = msgspec.structs.replace(newest, removed=committed.removed)
-            engine.publish_members(newest, directory)
+            engine.publish_members(newest, self._directory())
             for peer in self._introductions:
                 self._rejects(peer)
+
+    def _directory(self) -> Members:
+        """Return the nodes to connect to. Until its removal is committed, a node may still lead."""
+        newest, committed = self.newest, self.committed
+        leaving = [node for node in committed.nodes if node.name not in newest]
+        nodes = Members.first([*newest.nodes, *leaving]).nodes
+        return Members(nodes, committed.removed, newest.index)
 
     def disconnected(self, peer: str) -> None:
         self._introductions.pop(peer, None)

@@ -32,7 +32,7 @@ class Nodes:
     def new_address(self):
         return "127.0.0.1", self._ports.pop()
 
-    async def start(self, name, file, secret=b"the secret of the cluster"):
+    async def start(self, name, file, secret=b"the secret of the cluster", founds=False):
         node = self.up[name] = Consensus(
             name,
             Members.first(ClusterMember(one, self.addresses[one]) for one in file),
@@ -43,7 +43,7 @@ class Nodes:
             clock=time.monotonic,
             rng=random.Random(),
             cluster_id=IDENTITY,
-            join=name != "a",
+            join=name != "a" and not founds,
         )
         await node.start()
         return node
@@ -104,6 +104,23 @@ async def test_nodes_find_each_other_after_missed_changes_and_moves(nodes):
     for name in "bd":  # a majority has moved, and only the files say so
         await nodes.start(name, "bcd")
     await nodes.change("move_member", "d", nodes.addresses["d"], None)
+
+
+async def test_node_follows_the_leader_whose_removal_it_could_not_commit(nodes):
+    for name in "abc":
+        await nodes.start(name, "abc", founds=True)
+    await until(lambda: all(one.applied_index and one.quorum_seen for one in nodes.up.values()))
+    await nodes.change("transfer_leadership", "a")
+    await until(lambda: nodes.up["a"].leading_term)
+    engine = nodes.up["a"]._engine
+    engine._network.send = lambda _peer, _message: False
+    engine.leadership.change_members(engine.members.without("b", engine.last_index + 1, 0))
+    await nodes.stop("a")
+    await nodes.change("transfer_leadership", "b")
+
+    a = await nodes.start("a", "abc", founds=True)
+    assert a.members.names == ["a", "c"]
+    await until(lambda: a.members.names == list("abc"))
 
 
 async def test_emptied_node_that_started_a_second_cluster_halts_when_the_first_reaches_it(nodes):
