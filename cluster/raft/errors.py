@@ -67,6 +67,9 @@ class Expired(ConsensusError):
         super().__init__("the deadline passed before the proposal was written to the log")
 
 
+NO_SPACE_TO_LEAD = "this node is low on disk space and no other node is the leader"
+
+
 class DiskFull(ConsensusError):
     """The disk is full, or too low on space for a leader; nothing was written."""
 

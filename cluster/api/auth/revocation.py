@@ -51,7 +51,7 @@ class KeyFreshness:
         if self._reading is not None:  # it began before this call, and may miss a write
             await asyncio.shield(self._reading)
         if not await asyncio.shield(self._read()):
-            raise cannot_verify()
+            raise cannot_verify(self._replica.obstacle)
 
     def _read(self) -> asyncio.Future[bool]:
         if self._reading is not None:
@@ -78,11 +78,12 @@ class KeyFreshness:
         outcome.set_result(succeeded)
 
 
-def cannot_verify() -> Unavailable:
+def cannot_verify(obstacle: str | None = None) -> Unavailable:
     """Return the error for a key that this node can neither accept nor reject."""
+    reason = obstacle or "it is behind or cannot reach a majority of the nodes"
     return Unavailable(
-        "this node cannot verify the API key, because it is behind or cannot reach a majority of"
-        " the nodes: retry, or use a key from the configuration file",
+        f"this node cannot verify the API key, because {reason}: retry, or use a key from the"
+        " configuration file",
         retry_after_ms=ELECTION_MS,
     )
 

@@ -66,7 +66,7 @@ from timeball.cluster.http.interface import (
     no_memory_error,
 )
 from timeball.cluster.http.messages import Format, Request, Response
-from timeball.cluster.raft.errors import DiskFull, NotLeader
+from timeball.cluster.raft.errors import NO_SPACE_TO_LEAD, DiskFull, NotLeader
 from timeball.cluster.runtime.eager_task import EagerTask
 from timeball.cluster.runtime.inline_future import Watcher
 
@@ -105,7 +105,7 @@ class GroupAccess:
     def disk_full_error(self, route: Route) -> DiskFull | None:
         """Return the error for a write while there is no leader, if this node lacks the space."""
         if route.write and self.forwarder.leader_url() is None and not self.has_space():
-            return DiskFull("this node is low on disk space and no other node is the leader")
+            return DiskFull(NO_SPACE_TO_LEAD)
         return None
 
     async def forward(self, route: Route, request: Request) -> Response:

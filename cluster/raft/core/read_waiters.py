@@ -19,9 +19,10 @@ from typing import Protocol
 
 import msgspec
 
+from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.context import Leading, Networked
 from timeball.cluster.raft.core.read_index import ReadIndex
-from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
+from timeball.cluster.raft.errors import NO_SPACE_TO_LEAD, NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.transport.messages import Message, ReadReply, ReadRequest
 
 Waiter = asyncio.Future[None]
@@ -44,6 +45,8 @@ class _Leading(Leading, Protocol):
 
 class Host(Networked, Protocol):
     """What waiting reads need from the engine."""
+
+    membership: Membership
 
     @property
     def leadership(self) -> _Leading | None: ...
@@ -137,8 +140,12 @@ class ReadWaiters:
         self._asked_at = engine.clock()
         if engine.leadership is not None:
             engine.leadership.read_index.join(engine.name, self._number)
+        elif engine.space.low and engine.membership.may_lead and not engine.others:
+            # The only member cannot lead. No other log can replace what it has stored.
+            engine.commit(engine.storage.durable_index)
+            self._on_answer(self._number, engine.commit_index)
         elif engine.leader is None:
-            self.lost("no leader is known")
+            self.lost(NO_SPACE_TO_LEAD if engine.space.low else "no leader is known")
         elif not self.leader_answers:
             self.lost("the leader's release does not support strong reads")
         else:

@@ -164,6 +164,22 @@ RULES = (
         [TRUNCATED],
     ),
     Mutant(
+        "uncommitted-removal-shuts-the-node-out",
+        "A node stays connected to a peer until the peer's removal is committed.",
+        f"{MEMBER_TRACKER}._directory",
+        ", *leaving",
+        "",
+        ["test_node_follows_the_leader_whose_removal_it_could_not_commit"],
+    ),
+    Mutant(
+        "node-without-space-confirms-its-own-reads",
+        "Only the sole member of a cluster serves strong reads without a leader.",
+        "cluster/raft/core/read_waiters.py::ReadWaiters._send",
+        " and not engine.others",
+        "",
+        ["test_one_of_three_nodes_without_space_serves_no_backup_on_its_own"],
+    ),
+    Mutant(
         "truncated-change-stays",
         "Truncating a change undoes it.",
         "cluster/raft/storage/memory_log.py::MemoryLog.truncate_from",
