@@ -76,7 +76,7 @@ class Erasure(Answer, frozen=True, kw_only=True):
     they have ended."""
     uncertain: list[NotErased]
     """These stay, and may have the values: later steps of a workflow, and what has the argument in
-    another case, or where the filter cannot read it. Erase them by id."""
+    another case, inside another argument, or where the filter cannot read it. Erase them by id."""
     stored_values: int
     """How many values were deleted from the object store."""
     warnings: list[str]

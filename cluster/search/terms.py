@@ -132,7 +132,10 @@ class Matcher:
         return self._matches(content, in_doubt=self._reveals)
 
     def decide(self, content: Content) -> bool | None:
-        """Like `matches`, but return None if the argument is large, unnamed or in another case."""
+        """Like `matches`, but return None in doubt.
+
+        That is if the argument is large, unnamed, inside another one, or in another case.
+        """
         return self.matches(content) and (self._matches(content, in_doubt=False) or None)
 
     def _matches(self, content: Content, *, in_doubt: bool) -> bool:
@@ -158,9 +161,10 @@ class Matcher:
         packed = marked(self._sensitive, content.queue, content.payload)
         arguments = arguments_of(packed, reveals=self._reveals)
         values = _scalars(arguments, path)
-        if in_doubt and path and type(arguments) is dict:
+        if in_doubt and path:
+            values = chain(values, _nested_scalars(arguments, path))
             name, _, inner = path.partition(".")
-            if name not in arguments:
+            if type(arguments) is dict and name not in arguments:
                 values = chain(values, _scalars(arguments.get(UNNAMED, []), inner))
         elif self._reveals and not in_doubt and term.typed:  # `aB3` may be another id than `Ab3`
             values = (one for one in values if type(one) is not str or one == term.typed)
@@ -198,6 +202,18 @@ def _scalars(value: Any, path: str | None) -> Iterator[Any]:
             name = str(key).lower()
             if path == name or path.startswith(f"{name}."):
                 yield from _scalars(item, path[len(name) + 1 :])
+
+
+def _nested_scalars(arguments: Any, path: str) -> Iterator[Any]:
+    """Yield the scalars at a path that begins at any depth, such as in the item of a batch."""
+    pending = [arguments]
+    while pending:
+        value = pending.pop()
+        if type(value) is list:
+            pending += value
+        elif type(value) is dict and _STORED_KEY not in value:
+            pending += value.values()
+            yield from _scalars(value, path)
 
 
 def _needles(term: Term) -> set[bytes] | None:

@@ -87,7 +87,8 @@ def _format(erasure: Erasure, verb: str) -> str:
     if erasure.uncertain:
         lines += [
             "The following may have the values too. They follow an erased step, or the argument",
-            "is unreadable or in another case. Check them, and erase them by their ids:",
+            "is inside another one, unreadable or in another case.",
+            "Check them, and erase them by their ids:",
             _listed(erasure.uncertain),
         ]
     return "\n".join(lines)

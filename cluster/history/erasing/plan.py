@@ -107,6 +107,7 @@ class Plan:
         if job.timetable_ended:
             self._note_values(_encode(job.stored(None)))
             self._ids[str(job.id)] = None
+            self._expect(_NOTIFICATIONS, str(job.id), job.created_ms)
         else:
             self._keep(job)
 
@@ -237,6 +238,8 @@ class Plan:
         self._note_values(_encode((job.stored(None), execution.stored())))
         if has_failed(execution) or len(execution.attempts) > 1:  # it may have been replayed
             self._expect(_NOTIFICATIONS, text, job.created_ms)
+            if job.recurrence is not None:  # an overdue schedule is reported with its last error
+                self._expect(_NOTIFICATIONS, str(job.id), job.created_ms)
         if (reaction := job.options.on_end) is not None:
             self._expect(reaction.options.task, text, job.created_ms)
 

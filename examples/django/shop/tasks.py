@@ -75,12 +75,13 @@ def send_catalogue(email: str) -> None:
 
 
 @app.task
-def sync_subscription(email: str) -> None:
+def sync_subscription(subscription_id: int) -> None:
     """Make a customer's schedule match the database, in whichever order requests have committed."""
-    if found := Subscription.objects.filter(email=email).first():
-        send_catalogue.put_schedule(f"catalogue-{email}", Cron("0 7 * * *", found.time_zone), email)
+    name = f"catalogue-{subscription_id}"
+    if found := Subscription.objects.filter(pk=subscription_id).first():
+        send_catalogue.put_schedule(name, Cron("0 7 * * *", found.time_zone), found.email)
     else:
-        send_catalogue.delete_schedule(f"catalogue-{email}")
+        send_catalogue.delete_schedule(name)
 
 
 @app.task

@@ -52,9 +52,8 @@ def set_subscription(request: HttpRequest) -> JsonResponse:
     if not form.is_valid():
         return JsonResponse(form.errors, status=400)
     email, time_zone = form.cleaned_data["email"], form.cleaned_data["time_zone"]
-    if time_zone:
-        Subscription.objects.update_or_create(email=email, defaults={"time_zone": time_zone})
-    else:
-        Subscription.objects.filter(email=email).delete()
-    tasks.sync_subscription.enqueue(email)
+    found, _ = Subscription.objects.update_or_create(email=email, defaults={"time_zone": time_zone})
+    tasks.sync_subscription.enqueue(found.pk)
+    if not time_zone:
+        found.delete()
     return JsonResponse({}, status=202)

@@ -14,7 +14,16 @@ from support.archive.durable_runs import Run
 from support.personal_data import HOURLY, ONCE, call, contains
 from support.raft_harness import virtual
 from timeball.client import Conflict, Failure, InvalidRequest, NewJob, NotFound, PermissionDenied
-from timeball.client.messages import STORED_KEY, STORED_MARK, After, NewStep, Reaction
+from timeball.client.messages import (
+    STORED_KEY,
+    STORED_MARK,
+    After,
+    NewStep,
+    NotificationCondition,
+    NotificationJob,
+    Reaction,
+    Success,
+)
 from timeball.cluster.archive.commands import Export
 from timeball.cluster.archive.storage import value_index
 from timeball.cluster.history.erasing import matches
@@ -166,6 +175,29 @@ async def test_erase_by_id_takes_a_reaction_or_names_it_if_unfinished(history_no
     assert not await places_with(nodes)
 
 
+@pytest.mark.parametrize("by", ["argument", "run"])
+@pytest.mark.parametrize("keep", [1, 100])
+@virtual
+async def test_erase_takes_the_overdue_notification_that_quotes_a_run(history_nodes, keep, by):
+    nodes = history_nodes(keep=keep)
+    client = await nodes.ready()
+    when = NotificationCondition("schedule_overdue", for_ms=1_000, schedules=("bill",))
+    await client.put_notification_rule("overdue", when, NotificationJob(queue="ops"))
+    payload = call(NAME if by == "argument" else OTHER)
+    job = await client.put_job("bill", schedule=HOURLY, queue="mail", payload=payload, retry=ONCE)
+    await client.trigger_job(job.job_id)
+    run = await Run.claim(client)
+    await client.fail([Failure(*run.hold, "Bounced", NAME)])
+    await asyncio.sleep(40)
+    (sent,) = (await client.claim(worker="w", queue="ops")).executions
+    assert NAME in str(sent.payload)
+    await client.complete([Success(sent.execution_id, sent.token)])
+    if by == "argument":
+        await client.cancel(job.job_id)
+    await (client.erase_jobs(**BY_NAME) if by == "argument" else client.erase_jobs(run.hold[0]))
+    assert not await places_with(nodes)
+
+
 def django(*args, **more):
     fields = {"args": args, "kwargs": {}, "backend": "default", "enqueued_at": "", **more}
     return {"task": "t", "args": {"call": fields}}
@@ -186,6 +218,8 @@ async def test_erase_finds_positional_arguments_and_names_what_it_cannot_read(hi
         ],
         "uncertain": [
             django(order),
+            {"task": "t", "args": {"mails": [{"order": order}]}},
+            {"task": "t", "args": {"order": {"customer": OTHER, "replaces": {"order": order}}}},
             {"task": "t", "args": {"order": {"customer": NAME.swapcase()}}},
             {"task": "t", "args": {"order": order | {"text": large}}},
             {"task": "t", "args": {"order": stored}},
