@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -25,6 +26,9 @@ from timeball.client.transport.sse import SILENCE_MS, ResponseStream, open_strea
 _PATH = "/v1/cluster/backup"
 MAX_DOWNLOADS = 3
 """A download that breaks off or fails verification starts again, if possible on another node."""
+
+_PARTIAL = ".timeball.partial"
+_ABANDONED_S = 12 * 3_600
 
 _Write = Callable[[bytes], object]
 
@@ -169,7 +173,8 @@ def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
     path = path.resolve()  # write through a symbolic link instead of replacing it
     import tempfile  # slow to import
 
-    descriptor, partial = tempfile.mkstemp(".partial", f".{path.name[:100]}.", path.parent)
+    _delete_abandoned(path.parent)
+    descriptor, partial = tempfile.mkstemp(_PARTIAL, f".{path.name[:100]}.", path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:
             yield file
@@ -185,3 +190,11 @@ def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
             os.fsync(directory)
         finally:
             os.close(directory)
+
+
+def _delete_abandoned(directory: Path) -> None:
+    """Delete the partial files of backups that were killed."""
+    for partial in directory.glob(f".*{_PARTIAL}"):
+        with suppress(OSError):
+            if time.time() - partial.stat().st_mtime > _ABANDONED_S:
+                partial.unlink()

@@ -225,14 +225,19 @@ class Bucket:
 
         with self._translating_errors():
             store = self._options.open(_STREAM_RETRIES, timeout=_PART_TIMEOUT)
-            # Not as a context manager, which would also complete the upload after an error.
             writer = obstore.open_writer(store, key, max_concurrency=_PARTS_IN_FLIGHT)
 
         def write(part: bytes) -> None:
             with self._translating_errors():
                 writer.write(part)
 
-        yield write
+        try:
+            yield write
+        except BaseException as error:
+            # This aborts the upload. Credentials may not allow that, which must not hide `error`.
+            with suppress(OSError), self._translating_errors():
+                writer.__exit__(type(error), error, error.__traceback__)
+            raise
         with self._translating_errors():
             writer.close()
 
@@ -248,7 +253,7 @@ class Bucket:
             yield
         except (self._errors.PermissionDeniedError, self._errors.UnauthenticatedError) as error:
             raise PermissionError(summary(error)) from None
-        except (OSError, KeyboardInterrupt, SystemExit):
+        except (OSError, KeyboardInterrupt, SystemExit, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 (a panic in obstore is no `Exception`)
             raise OSError(summary(error)) from None

@@ -24,6 +24,7 @@ from timeball.cluster.backup.restore import (
 )
 from timeball.cluster.backup.source import BackupSource
 from timeball.cluster.cli.node_choice import choose_node
+from timeball.cluster.cli.ownership import keeping_owner
 from timeball.cluster.config import Settings
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
@@ -102,6 +103,7 @@ def _restore(source: BackupSource, settings: Settings, name: str, generation: in
     if settings.archive.enabled:
         source.prepare_rereading(directory)
     info, state = _load(source)
+    click.get_current_context().with_resource(keeping_owner(directory))
     released = fence_old_cluster(state, generation)
     names = [node.name for node in settings.nodes]
     identity = settings.cluster_id or cluster_id(settings.name, names)

@@ -36,6 +36,7 @@ from timeball.cluster.cli.dev_config import (
     urls_at,
 )
 from timeball.cluster.cli.node_choice import choose_node
+from timeball.cluster.cli.ownership import chown_command, keeping_owner
 from timeball.cluster.config import DEVELOPMENT_STORE, Settings, load_settings
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.dev.local_cluster import BOOT_S, Companion, LocalCluster, NodeFailed
@@ -172,7 +173,10 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Command
                 return CommandFailed(
                     f"{path} is a file, not a directory; move it, or change {key}", EXIT_DAMAGED
                 )
-    return CommandFailed(f"{error.filename or directory}: {error.strerror or error}", EXIT_DAMAGED)
+    problem = f"{error.filename or directory}: {error.strerror or error}"
+    if isinstance(error, PermissionError) and os.access(directory, os.F_OK):
+        problem += f"; as root, run: {chown_command(directory, os.geteuid())}"
+    return CommandFailed(problem, EXIT_DAMAGED)
 
 
 @click.command()
@@ -338,6 +342,8 @@ def recover(config: Path, survivor: str, force_new_cluster: bool, generation: in
             "--force-new-cluster",
             EXIT_CONFIG,
         )
+    for name in names:
+        click.get_current_context().with_resource(keeping_owner(settings.data_dir(name)))
     rng, recovery = random.SystemRandom(), Recovery(generation, wall_clock_ms())
     try:
         last = recover_from_survivor(

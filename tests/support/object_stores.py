@@ -102,6 +102,7 @@ class FaultyProxy(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _ProxyHandler)
         self.target, self.closed = port, threading.Event()
         self.fault = lambda _method, _size: None
+        self.put_headers = []
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
     def server_close(self) -> None:
@@ -117,6 +118,8 @@ class _ProxyHandler(BaseHTTPRequestHandler):
     def forward(self) -> None:
         size = int(self.headers.get("content-length", 0))
         fault, body = self.server.fault(self.command, size), self.rfile.read(size)
+        if self.command == "PUT":
+            self.server.put_headers.append(self.headers)
         if fault == "stall":
             self.server.closed.wait(120)
             return

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
-from contextlib import suppress
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
@@ -65,7 +68,8 @@ def backup(cli: CliContext, /, file: str, force: bool, archive: bool | None) -> 
         raise click.BadParameter(detail, param_hint="FILE")
     if found is None and not (directory := Path(name).parent).is_dir():
         raise click.ClickException(f"there is no directory {directory}; create or mount it")
-    info = _save(cli, name + options, name, force, archive)
+    with _cleaning_up_on_signals():
+        info = _save(cli, name + options, name, force, archive)
     size = "" if found else f"{Path(name).stat().st_size:,} bytes, "
     cli.show(
         info, lambda _: f"saved {info.jobs:,} jobs to {name} ({size}verified), {_source(info)}"
@@ -84,6 +88,28 @@ def confirm_backup(cli: CliContext) -> None:
 
 
 COMMANDS = (backup, confirm_backup)
+
+
+@contextmanager
+def _cleaning_up_on_signals() -> Iterator[None]:
+    """Let the block remove its partial file or upload before a signal ends the process."""
+    received: list[int] = []
+
+    def unwind(number: int, _frame: object) -> None:
+        received.append(number)
+        raise SystemExit(128 + number)
+
+    names = ("SIGTERM", "SIGHUP") if threading.current_thread() is threading.main_thread() else ()
+    fatal = [x for x in signal.Signals if x.name in names and signal.getsignal(x) is signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, unwind)
+    try:
+        yield
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
+        if received:
+            signal.raise_signal(received[0])
 
 
 def _new_name() -> str:

@@ -143,6 +143,41 @@ async def test_download_that_is_cut_off_completes_no_upload(s3):
     assert keys_in(s3, "broken") == []
 
 
+async def test_failed_backup_aborts_its_upload_and_keeps_its_error(s3):
+    def upload():
+        with find_object(url_in(s3, "", proxy.server_port)).bucket.writing("aborted") as write:
+            for _ in range(3):
+                write(bytes(8_000_000))
+            raise EOFError
+
+    methods = []
+    with FaultyProxy(s3.port) as proxy:
+        proxy.fault = lambda method, _: methods.append(method) or {"DELETE": 403}.get(method)
+        with pytest.raises(EOFError):
+            upload()
+    assert "DELETE" in methods
+
+
+async def test_backup_sends_the_checksums_that_object_lock_needs(site, s3):
+    with FaultyProxy(s3.port) as proxy:
+        url = url_in(s3, "locked/", proxy.server_port) + "&checksum_algorithm=sha256"
+        await site.shell('timeball cluster backup "$1"', url)
+    assert ["x-amz-checksum-sha256" in one for one in proxy.put_headers] == [True] * 3
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+async def test_restore_by_root_gives_the_files_to_the_owner_of_the_volume(site, tmp_path):
+    for owner in (10001, 0):
+        new = RealCluster.in_directory(tmp_path / str(owner), names=("x",))
+        data = new.settings.data_dir("x")
+        data.parent.mkdir(parents=True, exist_ok=True)
+        os.chown(data.parent, owner, 0)
+        script = 'timeball cluster backup - | timeball restore - --config "$1" --node x'
+        output = await site.shell(script, new.config)
+        assert {one.stat().st_uid for one in (data, *data.rglob("*"))} == {owner}
+        assert ("chown -R" in output) is (owner == 0)
+
+
 async def test_upload_survives_a_failed_request(site, s3):
     faults = iter([None, 503])
     with FaultyProxy(s3.port) as proxy:

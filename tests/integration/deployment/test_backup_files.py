@@ -172,3 +172,7 @@ def test_backup_of_the_cron_job_is_restored_by_the_kubernetes_job(network, tmp_p
     network.wait(lambda: json.loads(site.shell("timeball workers list --json")))
     process.terminate()
     assert process.wait(int(unit["TimeoutStopSec"])) == 0
+
+
+def test_backup_unit_refuses_no_manual_start():
+    assert unit_settings("timeball-backup.service")["StartLimitIntervalSec"] == "0"

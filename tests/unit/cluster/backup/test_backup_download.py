@@ -1,9 +1,13 @@
 """`Client.backup` against nodes that break off or send damaged data: the file is never partial."""
 
 import asyncio
+import os
+import signal
 import stat
+import sys
 from contextlib import asynccontextmanager
 from io import BytesIO
+from pathlib import Path
 
 import pytest
 
@@ -105,3 +109,34 @@ async def test_backup_to_an_invalid_url_is_refused_before_any_request(url):
             await client.backup(
                 url.format(f"endpoint={unused}&access_key_id=a&secret_access_key=b")
             )
+
+
+async def signal_a_backup(directory, number):
+    connections = asyncio.Queue()
+    server = await asyncio.start_server(lambda _, one: connections.put_nowait(one), "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    command = (Path(sys.executable).with_name("timeball"), "cluster", "backup", f"{directory}/")
+    process = await asyncio.create_subprocess_exec(*command, "--url", url)
+    connection = await connections.get()
+    process.send_signal(number)
+    assert await process.wait() == -number
+    connection.close()
+    server.close()
+
+
+@pytest.mark.slow
+async def test_terminated_backup_leaves_no_file(tmp_path):
+    await signal_a_backup(tmp_path, signal.SIGTERM)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.slow
+async def test_later_backup_deletes_the_file_of_a_killed_one(backup, tmp_path):
+    await signal_a_backup(tmp_path, signal.SIGKILL)
+    (partial,) = tmp_path.iterdir()
+    async with node(response(backup), response(backup)) as url, Client(url) as client:
+        await client.backup(tmp_path / "first")
+        assert partial.exists(), "its backup might still be running"
+        os.utime(partial, (0, 0))
+        await client.backup(tmp_path / "second")
+    assert sorted(one.name for one in tmp_path.iterdir()) == ["first", "second"]

@@ -1,0 +1,47 @@
+"""Keeps a data directory usable by the node's user when root writes to it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import click
+
+
+def chown_command(directory: Path, user: object) -> str:
+    """Return the command that gives a data directory to a user."""
+    return f"chown -R {user} {shlex.quote(str(directory))}"
+
+
+@contextmanager
+def keeping_owner(directory: Path) -> Iterator[None]:
+    """Give what root writes to the owner of `directory`, or of the directory that it is made in.
+
+    If that is root too, the node's user is unknown, and a note says what to do.
+    """
+    if os.geteuid() != 0:
+        yield
+        return
+    top = directory = directory.resolve()
+    while not top.parent.exists():
+        top = top.parent
+    owner = (top if top.exists() else top.parent).stat()
+    try:
+        yield
+    finally:
+        with suppress(OSError):  # nothing was written, or the file system has no owners
+            _hand_over(top, owner)
+    if directory.exists() and directory.stat().st_uid == 0:
+        click.echo(f"Unless the node runs as root, now run: {chown_command(directory, 'USER')}")
+
+
+def _hand_over(top: Path, owner: os.stat_result) -> None:
+    """Links are left alone, because they may lead to root's own files."""
+    for _, _, names, folder in os.fwalk(top) if owner.st_uid else ():
+        os.fchown(folder, owner.st_uid, owner.st_gid)
+        for name in names:
+            if os.lstat(name, dir_fd=folder).st_nlink == 1:
+                os.chown(name, owner.st_uid, owner.st_gid, dir_fd=folder, follow_symlinks=False)
