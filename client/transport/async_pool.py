@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Sequence
 from aiohappyeyeballs import AddrInfoType, start_connection
 
 from timeball.client.transport.async_connection import Connection
-from timeball.client.transport.flow import Lane
+from timeball.client.transport.gates import Gates, LoopSignal
 from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoint, Endpoints
 
 DNS_TTL_S = 10.0
@@ -26,8 +26,7 @@ class AsyncPool:
 
     def __init__(self, endpoints: Endpoints, connections: int) -> None:
         self.loop = asyncio.get_running_loop()
-        self.slots = {lane: asyncio.Semaphore(connections) for lane in (Lane.CALLS, Lane.LEASES)}
-        """Limits the requests in flight, per lane; long polls take no slot."""
+        self.gates = Gates(LoopSignal, connections)
         self._endpoints = endpoints
         self._pid = os.getpid()
         self._open: set[Connection] = set()

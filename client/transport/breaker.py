@@ -24,7 +24,12 @@ _PAUSE_FACTOR = 4
 """The pause after a probe is this multiple of its duration, so probes take a fifth of the time."""
 _PATIENT_EVERY = 10
 """Once in this many waits a probe gets as long as an attempt, in case the nodes are only slow."""
-_NOT_OUTAGES = (FailureKind.OVERLOADED, FailureKind.BEHIND, FailureKind.UNTRUSTED)
+_NOT_OUTAGES = (
+    FailureKind.OVERLOADED,
+    FailureKind.BEHIND,
+    FailureKind.UNTRUSTED,
+    FailureKind.QUEUED,
+)
 
 
 class Breaker:

@@ -6,6 +6,8 @@ virtual time. A call makes attempts until its deadline:
     failure            next attempt                              may have been applied?
     UNREACHABLE        the next node, immediately                no
     UNTRUSTED          the next node; none if all are untrusted  no
+    QUEUED             the next node, immediately                no
+    NO_ROUTE           the next node, immediately                no
     NO_LEADER          the next node, immediately                no
     BROKEN             the next node, immediately                yes
     TIMED_OUT          the next node, immediately                yes
@@ -53,6 +55,8 @@ class FailureKind(enum.Enum):
 
     UNREACHABLE = "could not be reached"
     UNTRUSTED = "failed TLS verification"
+    QUEUED = "was not asked"
+    NO_ROUTE = "leads to no node"
     NO_LEADER = "has no leader"
     BROKEN = "closed the connection before responding"
     TIMED_OUT = "did not respond in time"
@@ -73,6 +77,8 @@ class RetryRule(NamedTuple):
 RULES = {
     FailureKind.UNREACHABLE: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.UNTRUSTED: RetryRule(at_once=True, maybe_applied=False),
+    FailureKind.QUEUED: RetryRule(at_once=True, maybe_applied=False),
+    FailureKind.NO_ROUTE: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.NO_LEADER: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.BROKEN: RetryRule(at_once=True, maybe_applied=True),
     FailureKind.TIMED_OUT: RetryRule(at_once=True, maybe_applied=True),
@@ -211,7 +217,9 @@ class Attempts:
         self._nodes = nodes
         self._backoff = backoff
         self._rng = rng
-        self._deadline_ms = deadline_ms
+        self.deadline_ms = deadline_ms
+        self._last_ms = math.inf
+        """No attempt starts after this, even if the deadline is later."""
         self._pauses = 0
         self._paused_until_ms = self._unpaused = 0
         self._untrusted: tuple[str, ...] = ()
@@ -222,6 +230,8 @@ class Attempts:
         self, failure: FailureKind, now_ms: int, *, retry_after_ms: int = 0, leader: str = ""
     ) -> NextAttempt | None:
         """Choose the next attempt after a failure at `now_ms`. None means giving up."""
+        if failure is FailureKind.QUEUED and now_ms > self._end_ms - MIN_ATTEMPT_MS:
+            return None  # without blaming the node
         rule = RULES[failure]
         now_ms = max(now_ms, self._paused_until_ms)  # a call also ends if a test freezes the clock
         self.maybe_applied |= rule.maybe_applied
@@ -248,7 +258,7 @@ class Attempts:
             self.url = self._nodes.preferred
         self._paused_until_ms = now_ms + pause_ms
         self._unpaused = 0 if pause_ms else self._unpaused + 1
-        is_late = self._paused_until_ms > self._deadline_ms - MIN_ATTEMPT_MS
+        is_late = self._paused_until_ms > self._end_ms - MIN_ATTEMPT_MS
         if is_late or self._unpaused >= MAX_ATTEMPTS:
             return None
         self._tried.add(self.url)
@@ -257,12 +267,16 @@ class Attempts:
 
     def end_by(self, deadline_ms: int) -> None:
         """Make no attempt after this time, even if the call's deadline is later."""
-        self._deadline_ms = min(self._deadline_ms, deadline_ms)
+        self._last_ms = min(self._last_ms, deadline_ms)
 
     def succeeded(self) -> None:
         """Remember the node that responded."""
         if not self._direct:
             self._nodes.answered(self.url)
+
+    @property
+    def _end_ms(self) -> int:
+        return int(min(self.deadline_ms, self._last_ms))
 
     def _untried(self) -> str | None:
         candidate = self._nodes.preferred
@@ -274,7 +288,7 @@ class Attempts:
 
     def _pause_ms(self, now_ms: int, wanted_ms: int) -> int:
         """Draw the pause; the jitter's bound shrinks so that a last attempt still fits."""
-        left_ms = max(0, self._deadline_ms - now_ms - wanted_ms)
+        left_ms = max(0, self._end_ms - now_ms - wanted_ms)
         bound_ms = min(self._backoff.bound_ms(self._pauses), left_ms // 2)
         self._pauses += 1
         return wanted_ms + round(self._rng.uniform(0, bound_ms))

@@ -72,6 +72,8 @@ class Lane(enum.IntEnum):
     CALLS = enum.auto()
     LEASES = enum.auto()
     """Heartbeats, reports, and claims that do not wait."""
+    WAITS = enum.auto()
+    """The reads of waits for results, if they are no long polls."""
     POLLS = enum.auto()
     """Long polls; each has a connection of its own."""
 
@@ -117,6 +119,8 @@ class HttpCall(NamedTuple, Generic[T]):
     """The URL of the only node to ask, if it is not any node."""
     barrier: int | None = None
     """The store's barrier before the objects that it refers to were checked."""
+    spare_ms: int = 0
+    """How long it may queue for a connection in addition to its time limit; see `Send`."""
 
 
 class Send(NamedTuple):
@@ -133,6 +137,8 @@ class Send(NamedTuple):
     """The time that the whole call has left, which bounds the wait for a free connection."""
     only_url: bool = False
     """Whether the client has no other URL. Failing over then takes another connection."""
+    spare_ms: int = 0
+    """How much longer than `left_ms` it may queue behind requests that succeed."""
 
 
 class Pause(NamedTuple):
@@ -156,13 +162,16 @@ class Reply(NamedTuple):
     """Whether only the end of the connection marked the end of the body, so it may be cut off."""
     leader: str = ""
     """The URL of the leader that the node forwarded the request to, if it did."""
+    queued_ms: int = 0
+    """How much of `Send.spare_ms` the attempt has used."""
 
 
 class NoReply(NamedTuple):
-    """Why there was no response: UNREACHABLE, UNTRUSTED, BROKEN or TIMED_OUT, and the cause."""
+    """Why there was no response: QUEUED, UNREACHABLE, UNTRUSTED, BROKEN or TIMED_OUT."""
 
     failure: FailureKind
     cause: str
+    queued_ms: int = 0
 
 
 class Policy(NamedTuple):
@@ -206,9 +215,12 @@ def probing(policy: Policy, breaker: Breaker, timeout_ms: int) -> Steps[None]:
     for _ in nodes.urls:
         if (left_ms := began_ms + limit_ms - policy.now_ms()) < MIN_ATTEMPT_MS:
             break
-        reply = yield Send(url, "GET", "/readyz", headers, None, left_ms, only_url=only_url)
+        probe = Send(url, "GET", "/readyz", headers, None, left_ms, only_url=only_url)
+        reply = yield probe
+        if _lacks_route(reply):  # a proxy may pass on only the API's paths
+            reply = yield probe._replace(path="/v1/cluster")
         # A proxy may refuse the path. Only the call itself can then find out.
-        if isinstance(reply, Reply) and reply.status < 500:
+        if isinstance(reply, Reply) and reply.status < 500 and not _lacks_route(reply):
             nodes.answered(url)
             breaker.close()
             return
@@ -227,110 +239,188 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     was applied, and `OutcomeUnknown` if something may have been. A failover wait shortens both
     limits.
     """
-    now_ms = policy.now_ms()
-    if (breaker := None if call.lane is Lane.LEASES or call.node else policy.breaker) is not None:
-        if breaker.cause:
-            yield from probing(policy, breaker, timeout_ms)
-        timeout_ms = min(timeout_ms, breaker.wait_ms)
-        attempt_timeout_ms = min(attempt_timeout_ms, breaker.attempt_ms)
-    deadline_ms = now_ms + call.wait_ms + timeout_ms
-    attempt_limit_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
-    lane = Lane.POLLS if call.wait_ms else call.lane
-    nodes = Nodes([call.node]) if call.node else policy.nodes
-    only_url = len(nodes.urls) == 1
-    of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
-    direct = of_worker or (call.writes and lane is Lane.CALLS)
-    attempts = Attempts(
-        nodes, policy.backoff, policy.rng, deadline_ms, direct=direct, fails_fast=of_worker
-    )
-    headers, path = _headers(call), call.path
-    if policy.authorization is not None:
-        headers["Authorization"] = policy.authorization
-    error: errors.TimeballError | None = None
-    untrusted: errors.TimeballError | None = None
-    responded: errors.TimeballError | None = None
-    outage: Outage | None = None
+    began_ms = policy.now_ms()
+    breaker = None if call.lane is Lane.LEASES or call.node else policy.breaker
+    if breaker is not None and breaker.cause:
+        yield from probing(policy, breaker, timeout_ms)
+    state = _Retries(call, policy, breaker, began_ms, timeout_ms, attempt_timeout_ms)
     while True:
-        left_ms, seen_before = max(1, deadline_ms - now_ms), policy.seen.value
-        attempt_ms = min(attempt_limit_ms, left_ms)
-        if attempts.fails_fast:
-            attempt_ms = min(attempt_ms, call.wait_ms + nodes.silence_ms)
-        reply = yield Send(
-            attempts.url, call.method, path, headers, call.body, attempt_ms, lane, left_ms, only_url
-        )
+        reply = yield state.next_send()
         assert reply is not None, "a Send is answered with a Reply or NoReply"
-        strong = path == call.strong_path
         if isinstance(reply, Reply):
-            _learn(reply, policy, now_ms, seen_before if strong else 0)
+            state.learn(reply)
             if 200 <= reply.status < 300:
-                if call.lane is Lane.LEASES:
-                    _learn_as_worker(call, reply, attempts.url, policy, now_ms)
                 try:
-                    return _accept(reply, attempts, call)
+                    return _accept(reply, state.attempts, call)
                 except errors.InternalError:
                     if not reply.until_close:
                         raise
                     reply = NoReply(FailureKind.BROKEN, "the response is incomplete")
-        earlier = error
-        failure, error = classify(reply, attempts.url)
+        failure, error = classify(reply, state.attempts.url)
         if failure is None:
             assert isinstance(reply, Reply)
-            raise _rejection_error(with_key_hint(error, policy), reply, attempts, call)
-        outage = outage or policy.outage(now_ms, deadline_ms)
-        outage.record(attempts.url, failure)
-        sent_ms, now_ms = now_ms, policy.now_ms()
-        if earlier and isinstance(reply, NoReply) and now_ms >= deadline_ms - 1:
-            error = earlier  # the deadline cut this attempt short: the earlier one knows the cause
-        else:
-            cause = failure
-        if isinstance(reply, Reply):
-            responded = error
-        elif failure is FailureKind.UNTRUSTED:
-            untrusted = error
-        elif failure is FailureKind.UNREACHABLE and untrusted:
-            error = untrusted  # a node that is down must not hide the problem with the others
-        if (
-            failure is FailureKind.BEHIND
-            and call.strong_path
-            and not strong
-            and now_ms < deadline_ms
-        ):
-            path = call.strong_path
-            continue
-        # The attempt may have ended before the node could say that it is behind.
-        path = (
-            call.path
-            if strong or failure is not FailureKind.TIMED_OUT
-            else call.strong_path or path
+            raise _rejection_error(with_key_hint(error, policy), reply, state.attempts, call)
+        if pause_ms := state.plan_retry(reply, failure, error):
+            yield Pause(pause_ms)
+            state.now_ms = policy.now_ms()
+
+
+class _Retries:
+    """Where the next attempt of one call goes, and how long it may take.
+
+    With a `timeout_ms` of 30 s and a failover wait of 3 s, the deadline is in 3 s, and 27 s are
+    spare. An attempt that has queued for 5 s in a burst moves the deadline by those 5 s.
+    """
+
+    def __init__(
+        self,
+        call: HttpCall[Any],
+        policy: Policy,
+        breaker: Breaker | None,
+        now_ms: int,
+        timeout_ms: int,
+        attempt_timeout_ms: int,
+    ) -> None:
+        self._call, self._policy, self._breaker = call, policy, breaker
+        self.now_ms = now_ms
+        """When the current attempt began."""
+        self._spare_ms = call.spare_ms
+        if breaker is not None:
+            self._spare_ms += max(0, timeout_ms - breaker.wait_ms)
+            timeout_ms = min(timeout_ms, breaker.wait_ms)
+            attempt_timeout_ms = min(attempt_timeout_ms, breaker.attempt_ms)
+        self._timeout_ms = timeout_ms
+        self._attempt_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
+        self._lane = Lane.POLLS if call.wait_ms else call.lane
+        self._nodes = Nodes([call.node]) if call.node else policy.nodes
+        of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
+        self.attempts = Attempts(
+            self._nodes,
+            policy.backoff,
+            policy.rng,
+            now_ms + call.wait_ms + timeout_ms,
+            direct=of_worker or (call.writes and self._lane is Lane.CALLS),
+            fails_fast=of_worker,
         )
+        self._headers = _headers(call)
+        if policy.authorization is not None:
+            self._headers["Authorization"] = policy.authorization
+        self._is_strong = call.path == call.strong_path
+        self._seen_before = 0
+        self._failures: _Failures | None = None
+
+    def next_send(self) -> Send:
+        """Return the next attempt."""
+        call, attempts = self._call, self.attempts
+        self._seen_before = self._policy.seen.value
+        left_ms = max(1, attempts.deadline_ms - self.now_ms)
+        attempt_ms = min(self._attempt_ms, left_ms)
+        if attempts.fails_fast:
+            attempt_ms = min(attempt_ms, call.wait_ms + self._nodes.silence_ms)
+        return Send(
+            attempts.url,
+            call.method,
+            call.strong_path if self._is_strong else call.path,
+            self._headers,
+            call.body,
+            attempt_ms,
+            self._lane,
+            left_ms,
+            len(self._nodes.urls) == 1,
+            self._spare_ms,
+        )
+
+    def learn(self, reply: Reply) -> None:
+        """Record what a response says about the cluster."""
+        call, policy = self._call, self._policy
+        index = log_index(reply.applied_index)
+        policy.seen.advance(index)
+        if self._is_strong and reply.status in (200, 404):
+            policy.seen.confirm(index, self._seen_before)
+        if reply.leader:
+            policy.nodes.forwarded_to(reply.leader, self.now_ms)
+        if 200 <= reply.status < 300:
+            if call.lane is Lane.LEASES:
+                _learn_as_worker(call, reply, self.attempts.url, policy, self.now_ms)
+            elif call.writes and self._breaker is not None:
+                self._breaker.close()
+
+    def plan_retry(
+        self, reply: Reply | NoReply, failure: FailureKind, error: errors.TimeballError
+    ) -> int:
+        """Return the pause before the next attempt. Raise the call's error if there is none."""
+        call, attempts = self._call, self.attempts
+        sent_ms, now_ms = self.now_ms, self._policy.now_ms()
+        self.now_ms = now_ms
+        self._spare_ms -= reply.queued_ms
+        attempts.deadline_ms += reply.queued_ms
+
+        if self._failures is None:
+            self._failures = _Failures(self._policy.outage(sent_ms, attempts.deadline_ms))
+        failures = self._failures
+        failures.outage.record(attempts.url, failure)
+        failures.record(reply, failure, error, is_late=now_ms >= attempts.deadline_ms - 1)
+
+        may_be_strong = bool(call.strong_path) and not self._is_strong
+        if may_be_strong and failure is FailureKind.BEHIND and now_ms < attempts.deadline_ms:
+            self._is_strong = True
+            return 0
+        # The attempt may have ended before the node could say that it is behind.
+        self._is_strong = may_be_strong and failure is FailureKind.TIMED_OUT
+
         following = attempts.after(
             failure, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
         )
-        if call.writes and attempts.maybe_applied:
+        if attempts.maybe_applied and call.writes:
             attempts.end_by(sent_ms + MAX_REPEAT_MS)
         if attempts.maybe_applied and call.on_lost is not None:
             call.on_lost()
         is_full = failure is FailureKind.OVERLOADED and not attempts.maybe_applied
-        if following is None or call.once or (is_full and not call.waits_for_room):
-            error = outage.explained(with_last_response(error, responded))
-            if breaker is not None and following is None:
-                hung_ms = now_ms - sent_ms if call.writes else 0
-                breaker.gave_up(error.detail, cause, timeout_ms, now_ms, hung_ms)
-            raise _exhausted_error(error, attempts, call)
-        outage.before(following, now_ms)
-        if following.pause_ms:
-            yield Pause(following.pause_ms)
-            now_ms = policy.now_ms()
+        if following is not None and not call.once and (call.waits_for_room or not is_full):
+            failures.outage.before(following, now_ms)
+            return following.pause_ms
+
+        cause, error = failures.explained()
+        spent_in_queue = reply.queued_ms > 0 and self._spare_ms <= 0
+        if self._breaker is not None and following is None and not spent_in_queue:
+            hung_ms = now_ms - sent_ms if call.writes else 0
+            self._breaker.gave_up(error.detail, cause, self._timeout_ms, now_ms, hung_ms)
+        raise _exhausted_error(error, attempts, call)
 
 
-def _learn(reply: Reply, policy: Policy, now_ms: int, seen_before_strong_read: int) -> None:
-    """Record what a response says about the cluster."""
-    index = log_index(reply.applied_index)
-    policy.seen.advance(index)
-    if seen_before_strong_read and reply.status in (200, 404):
-        policy.seen.confirm(index, seen_before_strong_read)
-    if reply.leader:
-        policy.nodes.forwarded_to(reply.leader, now_ms)
+class _Failures:
+    """Chooses which of a call's failed attempts explains its failure."""
+
+    def __init__(self, outage: Outage) -> None:
+        self.outage = outage
+        self._latest: tuple[FailureKind, errors.TimeballError] | None = None
+        self._untrusted: errors.TimeballError | None = None
+        self._responded: errors.TimeballError | None = None
+
+    def record(
+        self,
+        reply: Reply | NoReply,
+        failure: FailureKind,
+        error: errors.TimeballError,
+        *,
+        is_late: bool,
+    ) -> None:
+        """Record an attempt. `is_late` says that it has ended at the deadline."""
+        if isinstance(reply, Reply):
+            self._responded = error
+        elif is_late and self._latest is not None:
+            return  # it was cut short: the earlier one knows the cause
+        elif failure is FailureKind.UNTRUSTED:
+            self._untrusted = error
+        elif failure is FailureKind.UNREACHABLE and self._untrusted:
+            error = self._untrusted  # a node that is down must not hide the problem with the others
+        self._latest = failure, error
+
+    def explained(self) -> tuple[FailureKind, errors.TimeballError]:
+        """Return the cause, and the error to show."""
+        assert self._latest is not None, "an attempt has failed"
+        cause, error = self._latest
+        return cause, self.outage.explained(with_last_response(error, self._responded))
 
 
 def _learn_as_worker(
@@ -381,13 +471,26 @@ def classify(reply: Reply | NoReply, url: str) -> tuple[FailureKind | None, erro
     if isinstance(reply, NoReply):
         return reply.failure, errors.Unavailable(f"{url} {reply.failure.value}: {reply.cause}")
     error = _error(reply, url)
+    if _lacks_route(reply):  # without its status, which callers would take for an older node's
+        return FailureKind.NO_ROUTE, errors.Unavailable(error.detail)
     return _FAILURE_KINDS.get(type(error)), error
+
+
+def _lacks_route(reply: Reply | NoReply | None) -> bool:
+    """Whether this is a 404 that no node has sent, as a proxy's while it knows of no node."""
+    return (
+        isinstance(reply, Reply)
+        and reply.status == 404
+        and not ("problem+" in reply.content_type and errors.PROBLEM_PREFIX.encode() in reply.body)
+    )
 
 
 def needs_another_node(send: Send, reply: Reply | NoReply) -> bool:
     """Whether the retry must reach another node through the same DNS name or load balancer."""
-    if not send.only_url or (isinstance(reply, Reply) and reply.status < 500):
+    if not send.only_url:
         return False
+    if isinstance(reply, Reply) and reply.status < 500:
+        return reply.status == 404 and _lacks_route(reply)
     return classify(reply, send.url)[0] is not FailureKind.OVERLOADED
 
 
@@ -417,7 +520,7 @@ def _error(reply: Reply, url: str) -> errors.TimeballError:
         "and any proxy in front of the node"
     )
     error = errors.TimeballError(detail, status=reply.status)
-    if "problem+" in reply.content_type:
+    if "problem+" in reply.content_type and not _lacks_route(reply):
         with contextlib.suppress(errors.InternalError):
             error = errors.from_problem(_decode(reply, Problem, url))
     if type(error) is errors.TimeballError:

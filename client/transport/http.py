@@ -14,8 +14,8 @@ from timeball.client.errors import TimeballError
 from timeball.client.runtime import running
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.async_pool import AsyncPool
-from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps, needs_another_node
+from timeball.client.transport.gates import Gates, Ticket
 from timeball.client.transport.http1 import (
     Endpoints,
     Response,
@@ -35,6 +35,8 @@ C = TypeVar("C", bound=Connection | SyncConnection)
 
 class Pool(Protocol[C]):
     """What a transport needs of `AsyncPool` and `SyncPool`, which describe the methods."""
+
+    gates: Gates
 
     def now_s(self) -> float: ...
     def take(self, url: str) -> C | None: ...
@@ -76,15 +78,35 @@ class HttpTransport:
     async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         pool: Pool[Any] = self._pools.get()
-        until_s = pool.now_s() + send.timeout_ms / 1_000
-        connection = await self._connect(pool, send.url, until_s)
+        ticket = Ticket(send._replace(left_ms=0), pool.now_s())
+        opened = await self._open(pool, ticket)
+        return opened if isinstance(opened, OpenedStream) else ticket.with_queued_time(opened)
+
+    async def send(self, send: Send) -> Reply | NoReply:
+        """Send one request to one node, once; redirects are never followed."""
+        pool: Pool[Any] = self._pools.get()
+        ticket = Ticket(send, pool.now_s())
+        if (gate := pool.gates.requests.get(send.lane)) is None:
+            return ticket.with_queued_time(await self._exchange(pool, ticket))
+        try:
+            reply: Reply | NoReply | None = await gate.enter(ticket, pool.now_s)
+            if reply is None:
+                reply = await self._exchange(pool, ticket)
+                gate.record(ticket, reply, pool.now_s)
+        finally:
+            gate.leave(ticket)
+        return ticket.with_queued_time(reply)
+
+    async def _open(self, pool: Pool[C], ticket: Ticket) -> OpenedStream | Reply | NoReply:
+        send = ticket.send
+        connection = await self._connect_in_turn(pool, ticket, may_reuse=False)
         if isinstance(connection, NoReply):
             return connection
         stream = None
         try:
             response = connection.request(self._endpoints[send.url].encode(send), streaming=True)
             while not (response.complete or 200 <= response.status < 300):
-                await connection.wait(until_s)
+                await connection.wait(ticket.until_s)
             if response.status >= 300:
                 return _noted(response.reply(), send, pool, connection)
             stream = OpenedStream(connection, response, pool.now_s)
@@ -95,17 +117,17 @@ class HttpTransport:
             if stream is None:
                 connection.close()
 
-    async def _exchange(self, pool: Pool[C], send: Send) -> Reply | NoReply:
+    async def _exchange(self, pool: Pool[C], ticket: Ticket) -> Reply | NoReply:
         if self._closed:
             raise closed_error()
-        until_s = pool.now_s() + send.timeout_ms / 1_000
-        connection = pool.take(send.url) or await self._connect(pool, send.url, until_s)
+        send = ticket.send
+        connection = pool.take(send.url) or await self._connect_in_turn(pool, ticket)
         if isinstance(connection, NoReply):
             return connection
         try:
             response = connection.request(self._endpoints[send.url].encode(send))
             while not response.complete:
-                await connection.wait(until_s)
+                await connection.wait(ticket.until_s)
         except OSError as error:
             if self._closed:
                 raise closed_error() from None
@@ -116,6 +138,20 @@ class HttpTransport:
         finally:
             pool.put(send.url, connection)
         return _noted(response.reply(), send, pool, connection)
+
+    async def _connect_in_turn(
+        self, pool: Pool[C], ticket: Ticket, *, may_reuse: bool = True
+    ) -> C | NoReply:
+        url, gate = ticket.send.url, pool.gates.handshakes(ticket.send)
+        try:
+            if failure := await gate.enter(ticket, pool.now_s):
+                return failure
+            freed = pool.take(url) if may_reuse else None
+            connection = freed or await self._connect(pool, url, ticket.until_s)
+            gate.record(ticket, connection, pool.now_s)
+            return connection
+        finally:
+            gate.leave(ticket)
 
     async def _connect(self, pool: Pool[C], url: str, until_s: float) -> C | NoReply:
         if not self._closed:
@@ -140,35 +176,10 @@ class AsyncTransport(HttpTransport):
     def __init__(self, connections: int, trust: TrustStore) -> None:
         super().__init__(trust)
         self._pools = PerLoop(partial(AsyncPool, self._endpoints, connections))
-        self._connections = connections
 
     async def drive(self, steps: Steps[T]) -> T:
         """Run a flow; return its value or raise its exception."""
         return await drive(steps, self.send)
-
-    async def send(self, send: Send) -> Reply | NoReply:
-        """Send one request to one node, once; redirects are never followed."""
-        pool = self._pools.get()
-        slots = pool.slots.get(send.lane)
-        if slots is None:
-            return await self._exchange(pool, send)
-        if slots.locked():
-            # Waiting here counts against the whole call, not against the node's attempt.
-            deadline_s = pool.loop.time() + send.left_ms / 1_000
-            try:
-                async with asyncio.timeout_at(deadline_s):
-                    await slots.acquire()
-            except TimeoutError:
-                busy = f"all {self._connections} connections were busy; raise `connections`"
-                return NoReply(FailureKind.UNREACHABLE, busy)
-            left_ms = max(1, int((deadline_s - pool.loop.time()) * 1_000))
-            send = send._replace(timeout_ms=min(send.timeout_ms, left_ms))
-        else:
-            await slots.acquire()
-        try:
-            return await self._exchange(pool, send)
-        finally:
-            slots.release()
 
     async def close(self) -> None:
         """Close all connections. Requests in flight fail, and further ones are refused."""
@@ -203,7 +214,7 @@ class SyncTransport(HttpTransport):
     async def send(self, send: Send) -> Reply | NoReply:
         """Send one request to one node, once; redirects are never followed."""
         try:
-            return await self._exchange(self._pools.get(), send)
+            return await super().send(send)
         except TimeballError as error:  # only a flow raises those of the request
             mark_injected(error)
             raise

@@ -10,7 +10,7 @@ from timeball.client.transport.failover import FailureKind, NextAttempt, Nodes
 log = logging.getLogger("timeball.client")
 
 _NOTICE_AFTER_MS, _NOTICE_INTERVAL_MS = 1_000, 30_000
-_SILENT = (FailureKind.UNREACHABLE, FailureKind.BROKEN, FailureKind.TIMED_OUT)
+_SILENT = (FailureKind.UNREACHABLE, FailureKind.BROKEN, FailureKind.TIMED_OUT, FailureKind.NO_ROUTE)
 
 
 def drop_frames(error: errors.Unavailable) -> None:
@@ -38,11 +38,13 @@ class Outage:
         self._may_be_dev = may_be_dev
         self._untried = set(nodes.urls)
         self._is_silent = True
+        self._lacks_route = False
 
     def record(self, url: str, failure: FailureKind) -> None:
         """Record a failed attempt."""
         self._untried.discard(url)
         self._is_silent &= failure in _SILENT
+        self._lacks_route |= failure is FailureKind.NO_ROUTE
 
     def before(self, following: NextAttempt, now_ms: int) -> None:
         """Log the outage, unless the call is young, or about to raise, or another call has."""
@@ -62,6 +64,8 @@ class Outage:
         if self._untried or not self._is_silent:
             return ""
         advice = remedy(self._may_be_dev)
-        if self._was_connected:
+        if self._lacks_route:
+            advice = "another server responds 404, so check the URLs and any proxy's route"
+        elif self._was_connected:
             advice = "check that the cluster still runs"
         return f"No Timeball node responds at {', '.join(self._nodes.urls)}; {advice}"

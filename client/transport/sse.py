@@ -254,6 +254,7 @@ async def open_stream(
     With `direct`, the leader is tried first if it is known. `strong_path` is as in `HttpCall`.
     """
     nodes, now_ms = policy.nodes, policy.now_ms
+    last_ms = now_ms() + timeout_ms
     if (breaker := policy.breaker) is not None:
         if breaker.cause:
             await transport.drive(probing(policy, breaker, timeout_ms))
@@ -267,14 +268,18 @@ async def open_stream(
     responded: errors.TimeballError | None = None
     outage = policy.outage(deadline_ms - timeout_ms, deadline_ms)
     while True:
-        limit_ms = max(1, min(request.timeout_ms, deadline_ms - now_ms()))
+        limit_ms = max(1, min(request.timeout_ms, attempts.deadline_ms - now_ms()))
         send = request._replace(
-            url=attempts.url, timeout_ms=limit_ms, only_url=len(nodes.urls) == 1
+            url=attempts.url,
+            timeout_ms=limit_ms,
+            only_url=len(nodes.urls) == 1,
+            spare_ms=max(0, last_ms - now_ms() - limit_ms),
         )
         found = await transport.open(send)
         if not isinstance(found, Reply | NoReply):
             attempts.succeeded()
             return found
+        attempts.deadline_ms = min(last_ms, attempts.deadline_ms + found.queued_ms)
         failure, error = classify(found, attempts.url)
         if isinstance(found, Reply):
             responded = error

@@ -79,7 +79,7 @@ def test_sync_client_reuses_connections_but_not_one_that_the_node_closed(kit) ->
                 got = b""
                 while b"\r\n\r\n" not in got:
                     got += connection.recv(65_536)
-                connection.sendall(b"HTTP/1.1 404 x\r\nContent-Length: 0\r\n\r\n")
+                connection.sendall(b"HTTP/1.1 410 x\r\nContent-Length: 0\r\n\r\n")
             connection.close()
             closed.set()
 
@@ -95,7 +95,7 @@ def test_sync_client_reuses_connections_but_not_one_that_the_node_closed(kit) ->
             for call in range(3):
                 if call == 2:
                     assert closed.wait(10)
-                with pytest.raises(Exception, match="404"):
+                with pytest.raises(Exception, match="410"):
                     client.job("1")
         serving.join()
     assert len(accepted) == 2
