@@ -107,7 +107,7 @@ class _DjangoFit(Fit):
 
 def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
     """As in Django's backends, any error is. A worker's signals raise no `KeyboardInterrupt`."""
-    if context.is_interrupted and is_cancellation(error):
+    if context.must_stop and is_cancellation(error):
         return False
     return not (context.suspending or isinstance(unwrap_snooze(error), Suspended))
 

@@ -414,7 +414,7 @@ class DurableRun:
                     self._decision.suspend(restart, later)
 
     def _end_cleanup(self) -> None:
-        if self._call_runner.cleanup.has_begun and not self._context.is_interrupted:
+        if self._call_runner.cleanup.has_begun and not self._context.must_stop:
             self.suspend(self._decision.report(cleaned_up=True))
 
     def rewind(self) -> None:

@@ -100,7 +100,7 @@ def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
         return Diagnosis(wait_ms=failure.retry_after_ms)
     if service_errors.is_throttled(error):
         return Diagnosis(wait_ms=service_errors.as_pause(None) // timedelta(milliseconds=1))
-    if call.is_interrupted or is_non_retryable(error) or _is_about_data(error):
+    if call.must_stop or is_non_retryable(error) or _is_about_data(error):
         return Diagnosis()
     if service_errors.is_unavailable(error):
         return Diagnosis(may_be_down=True, is_unavailable=True)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -45,6 +45,7 @@ OVERDUE_NOTE = "overdue"
 """Set once the job has missed its deadline. Its value is whether it may clean up."""
 STOP_RAISED_NOTE = "stop raised"
 """Set once the handler has got `ExecutionCancelled` because its worker is stopping."""
+_FORFEITED_NOTE = "forfeited"
 _BAD_PROGRESS_NOTE = "bad progress"
 _MAX_WARNINGS = 10
 _MAX_WARNING_CHARS = 1_000
@@ -99,18 +100,22 @@ _lock = threading.Lock()
 class Signal:
     """A one-time event that any thread or event loop can check and wait for."""
 
-    __slots__ = ("_callbacks", "_is_set")
+    __slots__ = ("_callbacks", "_is_set", "_was_seen")
 
     def __init__(self) -> None:
         self._is_set = False
+        self._was_seen = False
+        """Whether a check, a wait or a callback has found it set."""
         self._callbacks: list[Callable[[], object]] = []
 
     def __bool__(self) -> bool:
-        return self._is_set
+        return self.is_set()
 
     def is_set(self) -> bool:
         """Return whether the signal is set."""
-        return self._is_set
+        if is_set := self._is_set:
+            self._was_seen = True
+        return is_set
 
     def set(self) -> None:
         """Set the signal and wake all waiters. The worker calls this."""
@@ -118,11 +123,12 @@ class Signal:
             self._is_set = True
             callbacks, self._callbacks = self._callbacks, []
         for callback in callbacks:
+            self._was_seen = True
             callback()
 
     async def wait(self) -> None:
         """Wait in an event loop until the signal is set."""
-        if not self._is_set:
+        if not self.is_set():
             event = asyncio.Event()
             with self.calling(partial(post, asyncio.get_running_loop(), event.set)):
                 await event.wait()
@@ -141,7 +147,7 @@ class Signal:
     def calling(self, callback: Callable[[], object]) -> Iterator[None]:
         """Call `callback`, in any thread, if the signal is set before the block ends."""
         with _lock:
-            if not (is_set := self._is_set):
+            if not (is_set := self.is_set()):
                 self._callbacks.append(callback)
         if is_set:
             callback()
@@ -185,11 +191,11 @@ class _WorkerSide(HasDurable):
         "_signals",
         "delivery",
         "durable",
-        "error",
         "follow_ups",
         "handler",
-        "is_interrupted",
+        "loss",
         "may_finish",
+        "must_stop",
         "notes",
         "output",
         "packed_progress",
@@ -203,9 +209,9 @@ class _WorkerSide(HasDurable):
 
     def __init__(self, delivery: Delivery) -> None:
         self.delivery = delivery
-        self.error: LeaseLost | None = None
-        self.is_interrupted = False
-        """The state of `interrupted`, without creating the signal."""
+        self.loss: LeaseLost | None = None
+        self.must_stop = False
+        """These are `error` and `interrupted` for the worker, whose reading forfeits nothing."""
         self.may_finish = False
         """Whether it is cancelled, but may still store its running checkpoints."""
         self.packed_progress: bytes | None = None
@@ -321,13 +327,46 @@ class _WorkerSide(HasDurable):
         if self.worker_access is not None:
             self.worker_access.on_progress(self.delivery.token)
 
-    def lose(self, why: str | LeaseLost) -> None:
-        """Mark the lease as lost."""
-        if self.error is None:
+    def lapse(self, why: str | LeaseLost) -> None:
+        """Mark the lease as lost here, although the cluster may still accept its outcome."""
+        if self.loss is None:
             if isinstance(why, str):
                 why = LeaseLost(f"{self.delivery.execution_id}, token {self.delivery.token}: {why}")
-            self.error, self.may_finish = why, False
+            self.loss, self.may_finish = why, False
             self._interrupt(self._signal("lost"))
+
+    def forfeit(self) -> None:
+        """Record that the handler may end early, so that its outcome is void without a lease."""
+        self.notes[_FORFEITED_NOTE] = True
+
+    def lose(self, why: str | LeaseLost) -> None:
+        """Mark the lease as lost, and the outcome as void."""
+        self.forfeit()
+        self.lapse(why)
+
+    def is_void(self) -> bool:
+        """Whether the handler's outcome must not be reported.
+
+        After a mere `lapse`, that is so only if the handler has been cancelled, or has learned of
+        the loss from a signal, an attribute or an exception. It may then have returned early.
+        """
+        if self.loss is None:
+            return False
+        is_seen = self._signal("lost")._was_seen or self._signal("interrupted")._was_seen
+        return is_seen or _FORFEITED_NOTE in self.notes
+
+    def has_lapsed(self) -> bool:
+        """Whether the lease is lost, but the outcome is still to be reported."""
+        return self.loss is not None and not self.is_void()
+
+    @property
+    def is_interrupted(self) -> bool:
+        """The state of `interrupted`."""
+        return self.must_stop and self._signal("interrupted").is_set()
+
+    def on_interrupt(self, callback: Callable[[], object]) -> AbstractContextManager[None]:
+        """Like `interrupted.calling`, for the worker."""
+        return self._signal("for the worker").calling(callback)
 
     def cancel(self, may_finish: bool = False, overdue: bool = False) -> None:
         """Mark the job as cancelled."""
@@ -342,9 +381,10 @@ class _WorkerSide(HasDurable):
         self._interrupt(self._signal("stopping"))
 
     def _interrupt(self, reason: Signal) -> None:
-        self.is_interrupted = True
+        self.must_stop = True
         reason.set()
         self._signal("interrupted").set()
+        self._signal("for the worker").set()
 
     def _add_warning(self, text: str) -> bool:
         """Return whether the text is new, and there was room for it."""
@@ -371,20 +411,31 @@ class ExecutionContext(DurableMethods, _WorkerSide):
 
     Attributes:
         delivery: The `Delivery` that the worker received.
-        error: Why `lost` is set; None if it is not.
     """
 
     __slots__ = ()
-
-    error: LeaseLost | None
 
     if TYPE_CHECKING:
 
         def __init__(self, delivery: Delivery) -> None: ...
 
     @property
+    def error(self) -> LeaseLost | None:
+        """Why `lost` is set; None if it is not."""
+        if (loss := self.loss) is not None:
+            self.forfeit()
+        return loss
+
+    @error.setter
+    def error(self, error: LeaseLost | None) -> None:
+        self.loss = error
+
+    @property
     def lost(self) -> Signal:
-        """Set when the lease is lost or `timeout_ms` is over. The outcome is then ignored."""
+        """Set when the lease is lost or `timeout_ms` is over.
+
+        The outcome of a handler that has found it set is ignored, as is any after a timeout.
+        """
         return self._signal("lost")
 
     @property
@@ -566,13 +617,14 @@ class ExecutionContext(DurableMethods, _WorkerSide):
 
     def raise_if_lost(self) -> None:
         """Raise `LeaseLost` if the lease is lost. Call this before a side effect."""
-        if self.error is not None:
-            raise self.error
+        if self.loss is not None:
+            self.forfeit()
+            raise self.loss
 
     def raise_if_cancelled(self) -> None:
         """Raise `LeaseLost` or `ExecutionCancelled` if the handler should stop. Thread-safe."""
         self.raise_if_lost()
-        if not self.is_interrupted:
+        if not self.must_stop:
             return
         if self.cancelled:
             raise ExecutionCancelled("the job was cancelled")

@@ -24,7 +24,7 @@ def free_later(context: ExecutionContext, error: BaseException, source: object =
 
 def free_frames(context: ExecutionContext) -> None:
     """Clear the frames of an attempt's errors, once the log and error trackers have seen them."""
-    pending = [context.error, *context.notes.pop(ERRORS_NOTE, {}).values()]
+    pending = [context.loss, *context.notes.pop(ERRORS_NOTE, {}).values()]
     seen: dict[int, BaseException] = {}
     while pending:
         if isinstance(error := pending.pop(), BaseException) and id(error) not in seen:
@@ -35,8 +35,8 @@ def free_frames(context: ExecutionContext) -> None:
             _drop_frames_of_asgiref(error)
     if context.durable is not None:
         context.durable.free_values()
-    if context.error is not None:  # the context keeps it, and a cleared frame keeps its closure
-        context.error.__traceback__ = context.error.__context__ = None
+    if context.loss is not None:  # the context keeps it, and a cleared frame keeps its closure
+        context.loss.__traceback__ = context.loss.__context__ = None
 
 
 def _clear_frames(error: BaseException) -> None:

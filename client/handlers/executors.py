@@ -176,6 +176,10 @@ class Mailbox:
             self._woken = True
             self._wake()
 
+    def pending(self) -> list[tuple[Callable[..., object], tuple[Any, ...]]]:
+        """List the calls that the loop has not made yet, with their arguments; from any thread."""
+        return list(self._calls)
+
     def _drain(self) -> None:
         self._woken = False  # first, so that a call that arrives during the drain is not missed
         for _ in range(len(self._calls)):

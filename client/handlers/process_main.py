@@ -92,6 +92,7 @@ class Interrupt(NamedTuple):
     cancelled: bool
     may_finish: bool = False
     overdue: bool = False
+    has_lapsed: bool = False
 
 
 class Update(NamedTuple):
@@ -115,8 +116,8 @@ def _log_record(context: ExecutionContext, fields: dict[str, object], unformatte
 
 def _set_stack(context: ExecutionContext, stack: str) -> None:
     """Record where the handler was when its lease was lost."""
-    if isinstance(context.error, AttemptTimedOut):
-        context.error.stack = stack
+    if isinstance(context.loss, AttemptTimedOut):
+        context.loss.stack = stack
 
 
 def _add_notes(context: ExecutionContext, notes: dict[str, object]) -> None:
@@ -161,7 +162,7 @@ def _outcome(
             return durable.suspension
     if isinstance(ended, bytes):
         return ended
-    obeyed = context.interrupted and is_only(ended, ExecutionCancelled, LeaseLost)
+    obeyed = context.must_stop and is_only(ended, ExecutionCancelled, LeaseLost)
     return None if obeyed else failed(ended, context)
 
 
@@ -223,6 +224,8 @@ class _Child:
                 free_later(context, error)
                 ended = unwrap_snooze(error)
             outcome = _outcome(ended, context)
+            if context.is_void():
+                context.forfeit()  # the worker learns of it from the notes
             free_frames(context)
             del ended
             self._context = None
@@ -290,7 +293,7 @@ class _Child:
             return
         if message.lost:
             self._send(Update(context.token, _set_stack, (stack_of(context),)))
-            context.lose(message.lost)
+            (context.lapse if message.has_lapsed else context.lose)(message.lost)
         elif message.cancelled:
             context.cancel(message.may_finish, message.overdue)
         else:

@@ -168,7 +168,7 @@ class ProcessPool:
             outcome, left_children, follow_ups, progress, warnings = process.handle(
                 run, context, self._loop, self._target
             )
-            reusable = not (left_children or context.is_interrupted or self._closed)
+            reusable = not (left_children or context.must_stop or self._closed)
         except ProcessDied:
             context.raise_if_cancelled()
             raise
@@ -254,7 +254,7 @@ class _Process:
         calls = ProxiedCalls(target, self._reply)
         try:
             self._pipe.send(run)
-            with context.interrupted.calling(partial(self._interrupt, context, loop)):
+            with context.on_interrupt(partial(self._interrupt, context, loop)):
                 while not isinstance(message := self._receive(), Finished):
                     if isinstance(message, ClientCall):
                         calls.start(message)
@@ -299,13 +299,15 @@ class _Process:
             self._pipe.send(reply)
 
     def _interrupt(self, context: ExecutionContext, loop: asyncio.AbstractEventLoop) -> None:
-        lost = str(context.error) if context.error is not None else ""
-        overdue = OVERDUE_NOTE in context.notes
+        lost = str(context.loss) if context.loss is not None else ""
+        if lost and (sys.platform != "linux" or process_tree.descendants(self._pid)):
+            context.forfeit()  # the handler may return because its programs are terminated
+        cancelled, overdue = bool(context.cancelled), OVERDUE_NOTE in context.notes
+        lapsed = context.has_lapsed()
+        message = Interrupt(context.token, lost, cancelled, context.may_finish, overdue, lapsed)
         with self._lock, contextlib.suppress(OSError):
-            self._pipe.send(
-                Interrupt(context.token, lost, bool(context.cancelled), context.may_finish, overdue)
-            )
-            if lost and not self._killed:  # the next attempt may begin before the grace is over
+            self._pipe.send(message)
+            if lost and not (lapsed or self._killed):  # the next attempt may begin within the grace
                 process_tree.terminate_descendants(self._pid)
         post(loop, self._kill_later, context, loop)
 

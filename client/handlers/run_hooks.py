@@ -263,8 +263,8 @@ def closing_hooks(
         run.result, run.error = None, overdue
         if claim_failure(context, final=True):
             yield from (("on_failure", hook) for hook in hooks.of_run.get("on_failure", ()))
-    elif context.error is not None:
-        run.result, run.error = None, context.error
+    elif context.must_stop and context.is_void():
+        run.result, run.error = None, context.loss
     elif context.suspending or isinstance(run.error, Suspended):
         run.result = run.error = None
     if may_fail and run.error is not None and _is_failure(run.error, context):
@@ -277,18 +277,18 @@ def closing_hooks(
 
 def _ends_overdue_cleanup(run: TaskRun) -> bool:
     context, table = run.context, run.context.delivery.durable
-    if table is None or not table.overdue or context.is_interrupted or context.suspending:
+    if table is None or not table.overdue or context.must_stop or context.suspending:
         return False
     return run.error is not None and is_cancellation(run.error)
 
 
 def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
     """Whether the cluster counts a failure. A process never learns why its lease was lost."""
-    if context.is_interrupted:
+    if context.must_stop:
         if context.cancelled:
             return False
-        if context.error is not None:
-            return isinstance(context.error, AttemptTimedOut)
+        if context.is_void():
+            return isinstance(context.loss, AttemptTimedOut)
         if is_cancellation(error):
             return False
     if context.cleaning_up and is_cancellation(error):

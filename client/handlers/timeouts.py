@@ -37,7 +37,8 @@ class AttemptTimedOut(LeaseLost):
 
 def time_out(context: ExecutionContext, task: asyncio.Task[None] | None, why: str) -> None:
     """Record where a handler is, and interrupt it. Any thread may call this."""
-    if context.error is None:
+    context.forfeit()  # also if its lease has lapsed before
+    if context.loss is None:
         error = AttemptTimedOut(f"{context.execution_id}, token {context.token}: {why}")
         error.why, error.stack = why, stack_of(context, task)
         error.threads = tuple(future for _, future in _threads_of(context) if future is not None)

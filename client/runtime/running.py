@@ -53,11 +53,11 @@ class Watch:
     def __init__(self, execution: Any, is_wait: bool) -> None:
         self.execution = execution
         self.is_wait = is_wait
-        self._until_s = time.monotonic() + GRACE_S if execution.is_interrupted else None
+        self._until_s = time.monotonic() + GRACE_S if execution.must_stop else None
 
     def check(self) -> None:
         """Raise `ExecutionCancelled`, `LeaseLost` or `SoftTimeout` if the call must end."""
-        if self.execution.is_interrupted:
+        if self.execution.must_stop:
             if self._until_s is None:
                 self._until_s = time.monotonic() + (0 if self.is_wait else GRACE_S)
             if time.monotonic() >= self._until_s:

@@ -155,7 +155,7 @@ class BatchTask(Task[[T], R]):
                     outcomes[job.token] = error
             results = await self._results(call, live, items, blocking) if live else []
         except BaseException as error:
-            is_theirs = not call.is_interrupted and (len(live) == 1 or is_about_each(error, call))
+            is_theirs = not call.must_stop and (len(live) == 1 or is_about_each(error, call))
             if is_theirs and isinstance(error, Exception):
                 outcomes |= {job.token: snooze_if_told_to_wait(error, job) for job in live}
             if not isinstance(error, GeneratorExit):  # the event loop has been closed

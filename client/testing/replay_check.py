@@ -155,7 +155,7 @@ class _Check(Replay):
         context, again = self._context, self._again
         table = context.delivery.durable or Durable(0, [])
         is_durable = self._made or any(not is_internal(each.name) for each in table.checkpoints)
-        if not is_durable or context.is_interrupted or context.cleaning_up:
+        if not is_durable or context.must_stop or context.cleaning_up:
             return None
         run = self._watched(context.start_durable())
         run.check()

@@ -62,7 +62,7 @@ class _OutsideWork:
     @property
     def is_waiting(self) -> bool:
         """Whether it is blocked in a call to the cluster. An interruption ends such a call."""
-        is_interrupted = self.execution is not None and self.execution.is_interrupted
+        is_interrupted = self.execution is not None and self.execution.must_stop
         return not is_interrupted and not all(call.done() for call in self.calls)
 
     def run(self, function: Callable[..., T], *args: Any) -> T:

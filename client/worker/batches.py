@@ -87,7 +87,7 @@ class BatchCalls:
                     stack.enter_context(self._keeper.timeout_paused(job))
                 await asyncio.gather(*map(self._load, loading))
         call.jobs = [job for job in call.jobs if not job.finished]
-        if not call.jobs or call.context.is_interrupted:
+        if not call.jobs or call.context.must_stop:
             raise ExecutionCancelled
         begin_call(call.context, [job.context for job in call.jobs], call.search.is_last_call)
 
@@ -105,23 +105,24 @@ class BatchCalls:
         outcomes = end_call(context, ended) if BATCH_NOTE in context.notes else {}
         decided, call.held = call.held, {}
         jobs, call.jobs = [job for job in call.jobs if not job.finished], []
-        is_stopping = context.is_interrupted and bool(context.stopping)
+        is_stopping = context.must_stop and bool(context.stopping)
         if is_stopping or (isinstance(ended, BaseException) and is_caused_by_signal(ended)):
             jobs += call.search.take_all()
             for job in jobs:
                 job.context.stop()
+        if context.is_void() or any(x.context.must_stop and x.context.is_void() for x in jobs):
+            for job in jobs:  # the function may have left any of them undone
+                job.context.forfeit()
         undecided = []
         for job in jobs:
             if job.delivery.timeout_ms:
                 job.check_timeout(int(now_s * 1_000))
             own = job.context
-            if isinstance(own.error, AttemptTimedOut) and isinstance(
-                context.error, AttemptTimedOut
-            ):
-                own.error.stack, own.error.threads = context.error.stack, context.error.threads
+            if isinstance(own.loss, AttemptTimedOut) and isinstance(context.loss, AttemptTimedOut):
+                own.loss.stack, own.loss.threads = context.loss.stack, context.loss.threads
             if job.delivery.token in outcomes:
                 decided[job] = outcomes[job.delivery.token]
-            elif own.is_interrupted:
+            elif own.must_stop:
                 slots.report(job, ExecutionCancelled())
             else:
                 undecided.append(job)

@@ -88,7 +88,7 @@ class FailureNotifier:
 
     def notify_interrupted(self, lease: Lease) -> None:
         """Start the hooks that an interrupted attempt has missed, as in a killed process."""
-        error = lease.context.error or ExecutionCancelled("the handler's process was ended")
+        error = lease.context.loss or ExecutionCancelled("the handler's process was ended")
         if lease.started and (work := self._hook_calls(lease, None, error, in_worker_loop=True)):
             self._start(lease, self._call(work))
 
@@ -135,8 +135,8 @@ class FailureNotifier:
     async def close(self, abandoned: list[Lease], wait_ms: int) -> None:
         """Wait for the hooks that are running, and let the error trackers send their events."""
         for lease in abandoned:
-            if isinstance(lease.context.error, AttemptTimedOut):
-                self.notify(lease, lease.context.error)
+            if isinstance(lease.context.loss, AttemptTimedOut):
+                self.notify(lease, lease.context.loss)
         if self._tasks:
             await asyncio.wait(chain(*self._tasks.values()), timeout=wait_ms / 1_000)
         if self._tasks:
@@ -157,7 +157,7 @@ class FailureNotifier:
         context, hooks = lease.context, self._hooks_of(lease)
         if not (hooks or OBSERVERS):
             return None
-        if context.is_interrupted and context.cancelled:
+        if context.must_stop and context.cancelled:
             return self._hook_calls(lease, None, error, in_worker_loop)
         if final is None:
             final = is_final(error, context)

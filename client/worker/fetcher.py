@@ -204,7 +204,7 @@ class Fetcher:
     def stop(self) -> None:
         """Stop claiming, and release everything that has not started."""
         self._stopped = True
-        self._cancel_claims()
+        self.cancel_claims()
         self.release_buffer()
 
     def tasks(self) -> list[asyncio.Task[None]]:
@@ -379,7 +379,7 @@ class Fetcher:
         self._run(fitting, claimed)
 
     def _run_anyway(self, lease: Lease, claimed: Claimed) -> None:
-        if self._stopped or lease.context.is_interrupted:
+        if self._stopped or lease.context.must_stop:
             self._reporter.release(lease)
         else:
             self._run([lease], claimed)
@@ -421,7 +421,7 @@ class Fetcher:
             self.slots.estimator.reset()
             # A withdrawn claim gives no costs back, so do that only where it keeps the order.
             if self.slots.concurrency == 1:
-                self._cancel_claims()
+                self.cancel_claims()
             self.release_buffer()
             self.wake()
 
@@ -453,14 +453,14 @@ class Fetcher:
             self._schedule_check(_CHECK_MS)
         elif not self._prefetch:  # also 0: an idle run may take back a slot that a claim was for
             slots.estimator.reset()
-            self._cancel_claims()
+            self.cancel_claims()
             self.release_buffer()
         elif oldest.reserved:
             # An explicit prefetch is kept until a heartbeat reveals an idle worker.
             self._keeper.beat_by(oldest, now_ms)
             self._schedule_check(min(max(waited_ms // 4, MAX_BUFFER_MS), _MAX_OFFER_INTERVAL_MS))
 
-    def _cancel_claims(self) -> None:
+    def cancel_claims(self) -> None:
         """Cancel the open claims, and return what they may have been granted.
 
         A node releases the grants of a closed connection, unless it has already responded.

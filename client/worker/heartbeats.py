@@ -105,7 +105,7 @@ class LeaseKeeper:
     def is_held(self, token: int) -> bool:
         """Whether the lease with this token is kept, and its handler may still store its work."""
         lease = self.leases.get(token)
-        return lease is not None and (not lease.context.is_interrupted or lease.context.may_finish)
+        return lease is not None and (not lease.context.must_stop or lease.context.may_finish)
 
     def cancel_token(self, token: int, cleans_up: bool, overdue: bool) -> None:
         """Interrupt the handler of a cancelled job.
@@ -119,7 +119,7 @@ class LeaseKeeper:
         if not cleans_up and (context.may_finish or not context.cancelled):
             context.cancel(overdue=overdue)
             self._interrupt(lease)
-        elif cleans_up and not context.is_interrupted:
+        elif cleans_up and not context.must_stop:
             context.cancel(may_finish=True, overdue=overdue)
             if lease.cancellable and context.durable is not None:
                 context.durable.suspend(Suspension(context.execution_id, token, delay_ms=0))

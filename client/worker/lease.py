@@ -5,6 +5,9 @@ answered heartbeat, was SENT. The cluster counts from a later moment, so a lease
 here than there: at its local deadline it is lost, with or without a network. `timeout_ms` is a
 deadline too, counted from the handler's start for a reserved lease and from the claim for any
 other. The lease may outlast it; see `stopping_handlers`.
+
+The cluster accepts an outcome until it has leased the execution again. So a lease that only runs
+out here has *lapsed*: its handler is asked to stop, but one that ends without noticing is reported.
 """
 
 # Compiled with mypyc.
@@ -190,7 +193,7 @@ class Lease:
             )
             time_out(self.context, self.task, why)
         else:
-            self.context.lose("no heartbeat succeeded before the lease expired")
+            self.context.lapse("no heartbeat succeeded before the lease expired")
 
     def _clip_deadline(self) -> None:
         if self.limit_ms <= self.deadline_ms:
@@ -226,17 +229,17 @@ class BatchCall(Lease):
     def follow_jobs(self) -> bool:
         """Interrupt the call if all of its jobs are, and return whether they are; in any thread."""
         jobs = self.jobs
-        if not jobs or not all(job.context.is_interrupted for job in reversed(jobs)):
+        if not jobs or not all(job.context.must_stop for job in reversed(jobs)):
             return False
         contexts = [job.context for job in jobs]
         for context in contexts:
-            if isinstance(context.error, AttemptTimedOut):
-                time_out(self.context, self.task, context.error.why)
+            if isinstance(context.loss, AttemptTimedOut):
+                time_out(self.context, self.task, context.loss.why)
                 return True
-        if contexts[0].error is None:
+        if contexts[0].loss is None:
             self.context.cancel()
         else:
-            self.context.lose(contexts[0].error)
+            self.context.lapse(contexts[0].loss)
         return True
 
 

@@ -144,7 +144,7 @@ class Redeliveries:
         now_ms = self._keeper.now_ms()
         for one in waiting:
             lease = one.lease
-            if lease.context.is_interrupted:
+            if lease.context.must_stop:
                 one.slots.add([lease])  # which only reports it
             elif now_ms < self._turn_ends_ms or not self._may_start(one, running):
                 self._waiting.append(one)

@@ -3,7 +3,8 @@
 The token makes a report safe to repeat, so a worker gives up on one only if its API key is
 rejected. Leases are kept alive until their report is acknowledged. A worker stops claiming while
 `MAX_UNACKNOWLEDGED` reports or `MAX_LARGE_RESULTS` large results are outstanding, which bounds its
-memory and the work that a crash repeats.
+memory and the work that a crash repeats. Nor does it claim while an outcome is *overdue*, because
+its lease has lapsed: the claim could get the same job, which would make the report stale.
 """
 
 from __future__ import annotations
@@ -103,6 +104,8 @@ class ReportQueue(Generic[Item]):
         self._leases: list[Lease] = []
         self._items: list[Item] = []
         self._in_flight = 0
+        self._batches: dict[int, tuple[list[Lease], list[Item]]] = {}
+        """Those in flight."""
         self._sendable = asyncio.Event()
 
     def put(self, lease: Lease, item: Item) -> None:
@@ -113,6 +116,11 @@ class ReportQueue(Generic[Item]):
 
     def __len__(self) -> int:
         return len(self._items) + self._in_flight
+
+    def pending(self) -> list[tuple[Lease, Item]]:
+        """List the reports that are not acknowledged; from any thread."""
+        batches = [*self._batches.values(), (self._leases, self._items)]
+        return [pair for leases, items in batches for pair in zip(leases, items, strict=False)]
 
     async def run(self) -> None:
         """Send reports until cancelled."""
@@ -125,6 +133,7 @@ class ReportQueue(Generic[Item]):
                     leases, items = self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
                     del self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
                     self._in_flight += len(items)
+                    self._batches[id(leases)] = leases, items
                     group.create_task(self._deliver_and_measure(leases, items))
                     del items  # a report holds its stored values
                 self._sendable.clear()
@@ -141,6 +150,7 @@ class ReportQueue(Generic[Item]):
         sent_s = clock()
         self._busy_until_s = sent_s + _BUSY_S
         await self._deliver(leases, items)
+        del self._batches[id(leases)]
         took_s = clock() - sent_s
         self.latency_s += (took_s - self.latency_s) / 4 if self.latency_s else took_s
         if self._items:
@@ -185,6 +195,8 @@ class Reporter:
     ) -> None:
         self._transfers = transfers
         self.notifier = notifier
+        self.cancel_claims: Callable[[], None] = lambda: None
+        self._may_be_overdue = False
         self._shared = shared
         self._keeper = shared.keeper
         self._counts = shared.counts
@@ -228,9 +240,32 @@ class Reporter:
     def unacknowledged(self) -> int:
         return sum(len(queue) for queue in self.queues) + self._waiting_for_room + len(self.uploads)
 
+    def unreported(self) -> list[Lease]:
+        """List the leases whose outcomes no node has accepted or refused yet."""
+        queues = (self._successes, self._failures, self._suspensions)
+        return [*self.uploads.values(), *(x for queue in queues for x, _ in queue.pending())]
+
+    def unreported_successes(self) -> list[tuple[Lease, Success]]:
+        """List the successes that wait for a node; from any thread."""
+        return self._successes.pending()
+
+    def on_overdue(self) -> None:
+        """Stop claiming, because the lease of an outcome has lapsed."""
+        self._may_be_overdue = True
+        self.cancel_claims()
+
+    def has_overdue(self) -> bool:
+        """Whether an outcome whose lease has lapsed waits for a node."""
+        if self._may_be_overdue:
+            waiting = set(self.unreported()).difference(self.uploads.values())
+            self._may_be_overdue = any(lease.context.has_lapsed() for lease in waiting)
+        return self._may_be_overdue
+
     @property
     def allows_claims(self) -> bool:
-        """False while too much is unacknowledged, or a claim could overtake released work."""
+        """False while too much is unacknowledged, or a claim could overtake a report."""
+        if self._may_be_overdue and self.has_overdue():
+            return False
         if len(self._large_results) >= MAX_LARGE_RESULTS and not self._transfers.are_waiting:
             return False
         outcomes = len(self._successes) + len(self._failures) + len(self._suspensions)
@@ -260,20 +295,27 @@ class Reporter:
 
     def complete(self, lease: Lease, result: msgspec.Raw | None) -> None:
         """Report a success."""
-        delivery = lease.delivery
-        success = Success(delivery.execution_id, delivery.token, result, lease.started_wall_ms)
-        if lease.context.follow_ups is not None:
-            success = replace(success, **lease.context.follow_ups.fields())
-        if lease.context.output is not None:
-            success = replace(success, output=self.output(lease))
-        if lease.context.packed_progress is not None or lease.context.warnings is not None:
-            success = replace(success, **lease.context.annotations())
+        delivery, context = lease.delivery, lease.context
+        is_bare = context.follow_ups is None and context.output is None
+        if is_bare and context.packed_progress is None and context.warnings is None:
+            success = Success(delivery.execution_id, delivery.token, result, lease.started_wall_ms)
+        else:
+            success = self.success_of(lease, result)
         is_large = result is not None and len(result) > SMALL_VALUE_BYTES
-        if is_large or (lease.context.follow_ups is not None and holds_values(success)):
+        if is_large or (context.follow_ups is not None and holds_values(success)):
             self._large_results.add(lease)
             self._upload(lease, success, self._successes, self._settle_successes)
         else:
             self._successes.put(lease, success)
+
+    def success_of(self, lease: Lease, result: msgspec.Raw | None) -> Success:
+        """Return the report of a success, with all that its handler has added."""
+        delivery, context = lease.delivery, lease.context
+        fields = context.annotations()
+        if context.follow_ups is not None:
+            fields |= context.follow_ups.fields()
+        head = delivery.execution_id, delivery.token, result, lease.started_wall_ms
+        return Success(*head, output=self.output(lease), **fields)
 
     def _upload(
         self,
@@ -369,7 +411,7 @@ class Reporter:
         """Log a lost lease, for which there is no outcome to report."""
         lease.finished = True
         self._keeper.drop(lease)
-        log.warning("%s lost its lease: %s", self._describe(lease), lease.context.error)
+        log.warning("%s lost its lease: %s", self._describe(lease), lease.context.loss)
         self._counts["lost"] += 1
         self.notifier.notify_interrupted(lease)
         self.free_values([lease])

@@ -95,6 +95,11 @@ class HandlerRunner:
         self._threads.close()
         self._processes.close()
 
+    def ended_in_threads(self) -> list[tuple[Lease, Outcome]]:
+        """List the outcomes that the event loop has not taken yet; from any thread."""
+        takers = (self.slots.leave, self._return_slot)
+        return [(args[0], args[1]) for call, args in self._mailbox.pending() if call in takers]
+
     def _launch(self, lease: Lease) -> None:
         if self._threads_pull and not lease.runs_in_loop():
             try:

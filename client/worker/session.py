@@ -50,7 +50,8 @@ log = logging.getLogger("timeball.worker")
 GRACE_MS = 10_000
 """How long running handlers may continue after a stop, by default."""
 REPORT_GRACE_MS = 5_000
-"""How long a stopping worker waits for its last reports to be acknowledged."""
+"""The least time that a stopping worker waits for its last reports. For outcomes, it also uses
+what is left of its grace period."""
 RELEASE_GRACE_MS = 1_000
 """The part of that which is left to release the executions whose uploads have not ended."""
 CANCEL_GRACE_MS = 1_000
@@ -149,6 +150,7 @@ class Session:
             fetcher.slots.on_capacity = fetcher.wake
         described = [_described(queue, served) for queue, served in queues.items()]
         self.registration = Registration(client, self._name, described, self._store.take_problem)
+        reporter.cancel_claims = self._cancel_claims
         self._store.on_change = self._store_changed
         self.task = self.loop.create_task(self._run(), name=f"worker {self._name}")
         self.task.add_done_callback(lambda _: self.ended.set())
@@ -222,8 +224,10 @@ class Session:
                 self._keeper.beat_by(lease, now_ms)
 
     def _interrupted(self, lease: Lease) -> None:
+        if lease.finished and lease.context.has_lapsed():
+            self._reporter.on_overdue()
         if lease.call is not None:
-            if not lease.call.context.is_interrupted:
+            if not lease.call.context.must_stop:
                 return
             lease = lease.call
         self.fetchers[lease.queue].slots.interrupt(lease)
@@ -287,11 +291,14 @@ class Session:
         services.append(self.loop.create_task(self._store.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
-        watchdog = Watchdog(self._shared, self._reporter, self.stopping_handlers, fetchers)
+        watchdog = Watchdog(
+            self._shared, self._reporter, self.stopping_handlers, fetchers, self._runners
+        )
         try:
             watchdog.start()
             await self._wait_until(lambda: self.stopping, lambda: NEVER_MS)
             await self._drain(fetchers)
+            await self._finish_reports()
             await self._notifier.close(self.running(), REPORT_GRACE_MS)
         finally:
             self._notifier.cancel()
@@ -323,12 +330,16 @@ class Session:
         for fetcher in self.fetchers.values():
             fetcher.wake()
 
+    def _cancel_claims(self) -> None:
+        for fetcher in self.fetchers.values():
+            fetcher.cancel_claims()
+
     def _service_ended(self, service: asyncio.Task[None]) -> None:
         if not service.cancelled() and (error := service.exception()) is not None:
             self._fail(error.exceptions[0] if isinstance(error, ExceptionGroup) else error)
 
     async def _drain(self, fetchers: list[Fetcher]) -> None:
-        """Release what has not started, let handlers finish, interrupt the rest, report all."""
+        """Release what has not started, let handlers finish, and interrupt the rest."""
         self._redeliveries.close()
         for fetcher in fetchers:
             fetcher.stop()
@@ -348,20 +359,31 @@ class Session:
                 log.warning("abandoning handlers that did not stop: %s", ", ".join(left))
         if withdrawals := [task for fetcher in fetchers for task in fetcher.tasks()]:
             await asyncio.wait(withdrawals)
-        reporter, report_by_ms = self._reporter, self._keeper.now_ms() + REPORT_GRACE_MS
 
-        def unacknowledged() -> int:
-            return reporter.unacknowledged + len(self.stopping_handlers.unsent)
+    async def _finish_reports(self) -> None:
+        """Wait until the cluster has all reports, and name the jobs whose outcomes it lacks."""
+        reporter, timeouts = self._reporter, self.stopping_handlers.unsent
+        report_by_ms = self._keeper.now_ms() + REPORT_GRACE_MS
 
-        if reporter.uploads:
-            upload_by_ms = report_by_ms - RELEASE_GRACE_MS
-            await self._wait_until(
-                lambda: not reporter.uploads, lambda: max(upload_by_ms, self._stop_by_ms)
-            )
+        def unreported() -> list[Lease]:
+            return reporter.unreported() + [x for x, state in timeouts if state == "stopped"]
+
+        def by_ms() -> int:
+            if reporter.uploads:
+                return max(report_by_ms - RELEASE_GRACE_MS, self._stop_by_ms)
+            return max(report_by_ms, self._stop_by_ms) if unreported() else report_by_ms
+
+        def is_done() -> bool:
+            return not (reporter.unacknowledged or timeouts)
+
+        if not await self._wait_until(is_done, by_ms) and reporter.uploads:
             reporter.release_uploads()
-            report_by_ms = max(report_by_ms, self._keeper.now_ms() + RELEASE_GRACE_MS)
-        if not await self._wait_until(lambda: not unacknowledged(), lambda: report_by_ms):
-            log.warning("%d reports were not acknowledged", unacknowledged())
+            release_by_ms = self._keeper.now_ms() + RELEASE_GRACE_MS
+            await self._wait_until(is_done, lambda: release_by_ms)
+        for name in map(self._shared.describe, unreported()):
+            log.error("%s has ended, but could not be reported, so it may run again", name)
+        if not is_done():
+            log.warning("%d reports were not acknowledged", reporter.unacknowledged + len(timeouts))
 
     async def _wait_until(self, condition: Callable[[], bool], by_ms: Callable[[], int]) -> bool:
         """Wait for a condition on this worker's state. Return False if `by_ms` comes first."""

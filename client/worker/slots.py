@@ -5,7 +5,7 @@
                                                                ├ raised        fail
                                                                ├ suspended     suspend
                                                                ├ interrupted   release
-                                                               └ lease lost: see `stopping_handlers`
+                                                               └ void: see `stopping_handlers`
 
 `runner` calls the handlers. That part is not compiled, so that their stacks can be read.
 """
@@ -49,7 +49,7 @@ _CAUGHT_STOP: Final = (
 class SlotEnvironment:
     """What the slots of a worker's queues share.
 
-    `lost` gets a lease that was lost or has timed out, when its handler has ended. `on_outcome`
+    `lost` gets a lost lease whose outcome is void, when its handler has ended. `on_outcome`
     gets every outcome before it is reported.
     """
 
@@ -125,6 +125,7 @@ class Slots:
         if lease.finished:
             return
         if lease.task is not None and lease.cancellable:
+            lease.context.forfeit()
             lease.task.cancel("the execution was interrupted")
         elif lease in self._awaiting_start:
             self._awaiting_start.remove(lease)
@@ -172,7 +173,7 @@ class Slots:
         now_ms = int(lease.began_s * 1_000)
         if lease.deadline_ms <= now_ms:
             lease.expire()
-        if lease.context.is_interrupted:
+        if lease.context.must_stop:
             raise ExecutionCancelled
         lease.started = True
         lease.context.worker_access = self._env.access
@@ -210,7 +211,7 @@ class Slots:
 
     def dispatch(self, lease: Lease) -> None:
         """Start a lease that has a slot."""
-        if needs_committed_start(lease) and not lease.context.is_interrupted:
+        if needs_committed_start(lease) and not lease.context.must_stop:
             self._awaiting_start.add(lease)
             self._env.reporter.start(lease)
         else:
@@ -274,7 +275,7 @@ class Slots:
     def report(self, lease: Lease, outcome: Outcome) -> None:
         """Report the outcome of a lease, or of each one that a call still stands for."""
         context = lease.context
-        if context.is_interrupted or context.durable is not None or ERRORS_NOTE in context.notes:
+        if context.must_stop or context.durable is not None or ERRORS_NOTE in context.notes:
             # Later, when the runner's frame has ended too.
             self._loop.call_soon(self._env.reporter.notifier.free_frames, lease)
         if isinstance(lease, BatchCall):
@@ -282,15 +283,15 @@ class Slots:
             for job in lease.leases():
                 self.report(job, outcome)
             return
-        env = self._env
+        env, is_void = self._env, context.loss is not None and self._is_void(lease, outcome)
         if env.on_outcome is not None:
             env.on_outcome(lease, outcome)
         lease.finished, lease.task, lease.call = True, None, None
         self.finished += 1
-        if context.error is not None:
+        if is_void:
             env.lost(lease)
         elif not isinstance(outcome, BaseException):
-            if context.is_interrupted and STOP_RAISED_NOTE in context.notes:
+            if context.must_stop and STOP_RAISED_NOTE in context.notes:
                 context.warn(_CAUGHT_STOP)
             env.reporter.complete(lease, outcome)
         elif context.suspending:
@@ -300,10 +301,19 @@ class Slots:
         else:
             env.reporter.fail(lease, outcome)
 
+    def _is_void(self, lease: Lease, outcome: Outcome) -> bool:
+        """Decide whether a lost lease has nothing to report. Otherwise its report is overdue."""
+        context = lease.context
+        if isinstance(outcome, BaseException) and is_released(outcome, context):
+            context.forfeit()
+        if not (is_void := context.is_void()):
+            self._env.reporter.on_overdue()
+        return is_void
+
 
 def is_released(error: BaseException, context: ExecutionContext) -> bool:
     """Whether a handler that raised this was only interrupted, so its attempt does not count."""
-    return is_caused_by_signal(error) or (context.is_interrupted and is_cancellation(error))
+    return is_caused_by_signal(error) or (context.must_stop and is_cancellation(error))
 
 
 def needs_committed_start(lease: Lease) -> bool:

@@ -101,8 +101,8 @@ class StoppingHandlers:
             self._loop.call_later((self.grace_ms + _KILL_MS) / 1_000, self._check, entry)
 
     def ended(self, lease: Lease) -> None:
-        """Report the end of a handler whose lease is lost or whose timeout is over."""
-        error = lease.context.error
+        """Report the end of a handler whose outcome is void, as after a timeout."""
+        error = lease.context.loss
         if not isinstance(error, AttemptTimedOut):
             self._reporter.lose(lease)
         elif pending := [future for future in error.threads if not future.done()]:
@@ -146,12 +146,12 @@ class StoppingHandlers:
                 self._mark_stuck(entry, blocks_loop=True)
 
     def _log_timeout(self, lease: Lease) -> None:
-        if isinstance(error := lease.context.error, AttemptTimedOut):
+        if isinstance(error := lease.context.loss, AttemptTimedOut):
             text = f"AttemptTimedOut: {error.why}\n{error.stack}".rstrip()
             log.error("%s failed: %s", self._shared.describe(lease), text, extra=STORED)
 
     def _needs_notice(self, entry: _Interrupted) -> bool:
-        timed_out = isinstance(entry.lease.context.error, AttemptTimedOut)
+        timed_out = isinstance(entry.lease.context.loss, AttemptTimedOut)
         return timed_out and not entry.noticed and self._keeper.holds_timeouts is not False
 
     def _notice(self, entry: _Interrupted) -> None:
@@ -163,8 +163,9 @@ class StoppingHandlers:
 
     def _check(self, entry: _Interrupted) -> None:
         if _is_running(entry.lease):
-            self._mark_stuck(entry, blocks_loop=False)
-            self.on_change()
+            if not self._reporter.has_overdue():  # else a replacement could claim those jobs
+                self._mark_stuck(entry, blocks_loop=False)
+                self.on_change()
             self._loop.call_later(KILL_GRACE_MS / 1_000, self._check, entry)
         else:
             self._forget(entry)
@@ -175,7 +176,7 @@ class StoppingHandlers:
     def _mark_stuck(self, entry: _Interrupted, blocks_loop: bool) -> None:
         lease, first = entry.lease, not entry.stuck
         entry.stuck = True
-        error: BaseException | None = lease.context.error
+        error: BaseException | None = lease.context.loss
         timed_out = isinstance(error, AttemptTimedOut)
         if first:
             # Nothing was raised here, so the stack gets the heading that `logging` gives to one.
@@ -211,7 +212,7 @@ class StoppingHandlers:
             self._reporter.start(lease)  # else the cluster would wait for the whole lease
 
     def _failure(self, lease: Lease, state: TimeoutState) -> Failure:
-        error = lease.context.error
+        error = lease.context.loss
         assert isinstance(error, AttemptTimedOut)
         return Failure(
             lease.delivery.execution_id,
@@ -241,6 +242,6 @@ class StoppingHandlers:
 
 
 def _is_running(lease: Lease) -> bool:
-    error = lease.context.error
+    error = lease.context.loss
     threads = error.threads if isinstance(error, AttemptTimedOut) else ()
     return not lease.finished or not all(future.done() for future in threads)

@@ -1,7 +1,8 @@
 """A thread that stands in for a worker whose event loop is blocked, for example by `time.sleep`.
 
 While the loop does not respond, the watchdog sends the heartbeats, enforces `timeout_ms`, returns
-executions that have not started to their queues, and logs which handler blocks the loop.
+executions that have not started to their queues, reports the successes of other handlers, and logs
+which handler blocks the loop.
 
 It does nothing otherwise. Doing all I/O in a second thread would add two thread switches to every
 job, and would not work in virtual time.
@@ -19,12 +20,13 @@ from functools import partial
 
 from timeball.client.api.client import Client
 from timeball.client.compatibility.older_servers import ReportFallback
-from timeball.client.errors import TimeballError
+from timeball.client.errors import OutcomeUnknown, TimeballError, Unavailable
 from timeball.client.handlers.context import post
-from timeball.client.messages import Hold
+from timeball.client.messages import Hold, Success
 from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.lease import BEATS_PER_LEASE
 from timeball.client.worker.reporter import Reporter
+from timeball.client.worker.runner import HandlerRunner
 from timeball.client.worker.shared import Shared
 from timeball.client.worker.stopping_handlers import StoppingHandlers
 
@@ -53,16 +55,17 @@ class Watchdog:
         reporter: Reporter,
         stopping_handlers: StoppingHandlers,
         fetchers: Sequence[Fetcher],
+        runners: Sequence[HandlerRunner],
     ) -> None:
         self._stopping_handlers = stopping_handlers
         self._client = shared.client
         self._keeper = shared.keeper
         self._reporter = reporter
         self._fetchers = fetchers
+        self._runners = runners
+        self._beat_ms = shared.options.lease_ms // BEATS_PER_LEASE
         self._describe = shared.describe
-        self._withdraw_after_ms = min(
-            _WITHDRAW_AFTER_MS, shared.options.lease_ms // BEATS_PER_LEASE
-        )
+        self._withdraw_after_ms = min(_WITHDRAW_AFTER_MS, self._beat_ms)
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
         self._responded = threading.Event()
@@ -95,12 +98,16 @@ class Watchdog:
 
     async def _stand_in(self, since_ms: int) -> None:
         warned, withdraw_at_ms = False, since_ms + self._withdraw_after_ms
+        reported: set[int] = set()
         async with Client(self._client.connection_settings) as client:
             while self._is_unresponsive():
                 self._keeper.expire_overdue()
                 if due := self._keeper.due():
                     await self._keeper.beat(due, client)
-                await self._stopping_handlers.while_blocked(client, _TIMEOUT_MS)
+                is_brief = self._keeper.now_ms() < since_ms + self._withdraw_after_ms
+                if is_brief or await self._report_successes(client, reported):
+                    # This may end the process.
+                    await self._stopping_handlers.while_blocked(client, _TIMEOUT_MS)
                 now_ms = self._keeper.now_ms()
                 withdraw = now_ms >= withdraw_at_ms
                 if withdraw:
@@ -111,6 +118,28 @@ class Watchdog:
                     warned = True
                     self._warn(now_ms - since_ms)
                 await asyncio.sleep(INTERVAL_MS / 1_000)
+
+    async def _report_successes(self, client: Client, reported: set[int]) -> bool:
+        """Send those whose tokens are not in `reported`. Return False if no node has responded.
+
+        If the loop goes on, it sends them again, and only then counts and logs them.
+        """
+        found = self._reporter.unreported_successes()
+        for lease, outcome in [x for runner in self._runners for x in runner.ended_in_threads()]:
+            if not (isinstance(outcome, BaseException) or lease.context.is_void()):
+                found.append((lease, self._reporter.success_of(lease, outcome)))
+        if not (due := {lease: one for lease, one in found if one.token not in reported}):
+            return True
+        try:
+            complete = partial(client.complete, timeout_ms=self._beat_ms)
+            await ReportFallback[Success](complete)(list(due.values()))
+            self._keeper.drop_all(list(due))
+        except (Unavailable, OutcomeUnknown):
+            return False
+        except TimeballError as error:
+            log.info("could not report successes while the event loop is blocked: %s", error)
+        reported.update(one.token for one in due.values())
+        return True
 
     async def _return_unstarted(self, client: Client, withdraw: bool) -> None:
         buffered = [lease for one in self._fetchers for lease in one.take_unstarted()]

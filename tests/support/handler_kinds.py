@@ -87,3 +87,12 @@ def run_unchecked(context):
 def print_then_hang(context):
     print("converting")
     mark_then_hang(context)
+
+
+def outlast_the_lease(context):
+    """Return just after the loss. The payload says how the handler learns of it, if at all."""
+    if context.payload == "program":
+        subprocess.run(["sh", "-c", "sleep 60"], check=False)
+    while not context.must_stop:
+        time.sleep(0.01)
+    return context.payload == "signal" and bool(context.lost)

@@ -308,7 +308,7 @@ class CallRunner:
             if not (self._decision.is_made or is_cancelled):
                 for call in calls:
                     self._note_unfinished(call, error, task)
-                if not self._context.is_interrupted:
+                if not self._context.must_stop:
                     table.streams.note_failure(calls)
             raise
         finally:
@@ -329,9 +329,7 @@ class CallRunner:
             self.raised.add(call.name, error, task or current_branch(True))
         elif isinstance(error, Expired):
             self._interruptions.note_cancelled(call, task or current_branch(True))
-        elif (
-            task and isinstance(error, asyncio.CancelledError) and not self._context.is_interrupted
-        ):
+        elif task and isinstance(error, asyncio.CancelledError) and not self._context.must_stop:
             self._interruptions.note_cancelled(call, task)
 
     def _raise_stored(self, call: DurableCall, stored: Checkpoint) -> NoReturn:
@@ -382,7 +380,7 @@ class CallRunner:
         try:
             await self._settle(calls, task, may_stay)
         except Exception:
-            if not (self._decision.is_made or self._context.is_interrupted):
+            if not (self._decision.is_made or self._context.must_stop):
                 await self.errors.mark_tried(calls[0], task is None)
                 await self._waits.until_released(calls[0].name, task, is_new=True)
             raise

@@ -67,7 +67,7 @@ class Decision:
     def raised_error(self) -> Exception | None:
         """The error, if the handler has seen it. All that the handler does later rests on it."""
         is_raised = self.error is not None and self.error.__traceback__ is not None
-        return self.error if is_raised and not self._context.is_interrupted else None
+        return self.error if is_raised and not self._context.must_stop else None
 
     def report(self, **fields: Any) -> Suspension:
         """Return a suspension of this lease."""

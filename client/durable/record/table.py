@@ -30,7 +30,7 @@ from timeball.client.errors import (
     QueueDraining,
     from_problem,
 )
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.enqueue_log import MAX_ENQUEUES
 from timeball.client.handlers.outcomes import RENEWED_NOTE
@@ -170,9 +170,12 @@ class CheckpointTable:
         except LeaseLost as error:
             context.lose(error)
             raise
+        except ExecutionCancelled:
+            context.forfeit()
+            raise
         except (InvalidRequest, Conflict) as error:
             return await self._refused(call, fields, blocking, error)
-        if result.cancel_requested and not context.is_interrupted:  # a process learns it later
+        if result.cancel_requested and not context.must_stop:  # a process learns it later
             context.cancel(result.cleans_up, result.overdue)
         if (stored := result.checkpoint) is not None:
             if result.verdict == "accepted" and call.kind == "value":

@@ -175,7 +175,7 @@ class Idleness:
 
     def _check_soon(self, loop: asyncio.AbstractEventLoop) -> None:
         decision, self._timer = self._decision, None
-        is_over = decision.has_ended or decision.is_made or self._context.is_interrupted
+        is_over = decision.has_ended or decision.is_made or self._context.must_stop
         if (self._names or self.is_idle) and not is_over:
             # `create_task` would make it one of the handler's branches.
             self._timer = asyncio.Task(self._check_and_repeat(loop), loop=loop)

@@ -158,7 +158,7 @@ class Waits:
 
     async def drain(self) -> None:
         """Wait until no call is in flight."""
-        while self._in_flight and (not self._context.is_interrupted or self._context.may_finish):
+        while self._in_flight and (not self._context.must_stop or self._context.may_finish):
             self._drained = asyncio.get_running_loop().create_future()
             await self._drained
 
@@ -423,7 +423,7 @@ class Waits:
     def _watch(self, loop: asyncio.AbstractEventLoop, checks: int) -> None:
         """Repeat an earlier interruption, or suspend, as soon as the branches have come to rest."""
         decision = self._decision
-        if decision.has_ended or decision.is_made or self._context.is_interrupted:
+        if decision.has_ended or decision.is_made or self._context.must_stop:
             for outcome in self.sequencer.waiting.values():
                 wake(outcome.woken)  # its turn may never come, and it may be shielded
             return
@@ -578,7 +578,7 @@ class Waits:
             decision.suspend(
                 self._waiting_for(list(dict.fromkeys([*names, *self.activity.waiting_names()])))
             )
-            while self._in_flight and not self._context.is_interrupted:  # those of other threads
+            while self._in_flight and not self._context.must_stop:  # those of other threads
                 self._lock.wait(_MAX_CHECK_S)
         decision.raise_if_made()
         raise AssertionError("a suspension or an error is recorded")

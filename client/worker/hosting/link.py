@@ -62,7 +62,7 @@ class Abandoned(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, leases: Iterable[Lease], connection: ConnectionSettings) -> Abandoned:
         """Sort leases by their report. One that is lost has none, and any beyond a batch expire."""
-        errors = [(lease.hold, lease.context.error) for lease in leases][:MAX_BATCH]
+        errors = [(lease.hold, lease.context.loss) for lease in leases][:MAX_BATCH]
         return cls(
             {name: str(value) for name, value in connection.as_environment().items()},
             [hold for hold, error in errors if isinstance(error, AttemptTimedOut)],
@@ -81,7 +81,10 @@ class Abandoned(msgspec.Struct, frozen=True):
                 client.release(self.released)
                 client.fail(failures)
         except (TimeballError, ValueError) as error:
-            log.warning("could not report abandoned jobs, so their leases expire: %s", error)
+            ids = ", ".join(each.execution_id for each in (*self.released, *self.timed_out))
+            log.warning(
+                "could not report abandoned jobs, so their leases expire (%s): %s", ids, error
+            )
 
 
 class Status(msgspec.Struct, frozen=True):

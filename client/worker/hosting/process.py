@@ -4,6 +4,7 @@ Each way out has a deadline, which a thread enforces even if the event loop is b
 
     a signal, or the cluster stops it     the drain time, and `EXIT_S` for reports and hooks
     it is recycled, or a handler is stuck the timeouts of its jobs; one without gets a default
+                                          (but it waits for a node to take their outcomes)
     the shutdown hooks                    the drain time or `EXIT_S`, whichever is longer
     threads that are left after them      the drain time, but 2 s to `EXIT_S`
 """

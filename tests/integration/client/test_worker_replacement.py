@@ -23,6 +23,17 @@ def healthy():
     return "well"
 
 @task(queue="{queue}")
+def pay():
+    print("paying")
+    while not os.path.exists("frozen"):
+        time.sleep(0.05)
+
+@task(queue="{queue}")
+async def freeze():
+    open("frozen", "w").close()
+    time.sleep(600)
+
+@task(queue="{queue}")
 async def block():
     from timeball.client.worker.hosting import process
     process._STOP_S = 0.0
@@ -83,3 +94,12 @@ async def test_the_log_does_not_promise_a_retry_of_a_cancelled_job_that_is_stuck
     [line] = await worker.expect(".* is stuck.*")
     assert "retried" not in line
     assert (await project.ended(hung)).state == "cancelled"
+
+
+async def test_a_job_that_ends_while_a_stuck_task_blocks_the_loop_runs_once(project):
+    worker = await project.run(f"{WORKER} --kill-grace 0s")
+    payment = await project.call("pay")
+    await worker.expect("paying")
+    await project.call("freeze", timeout_ms=2_500)
+    await worker.ready(2)
+    assert [one.outcome for one in (await project.ended(payment)).attempts] == ["succeeded"]

@@ -71,7 +71,7 @@ class TransactionCall(ValueCall):
         except (CheckpointError, CheckpointMismatch):
             raise
         except Exception as error:
-            if self._context.is_interrupted or (fields := await self.resolve(blocking)) is None:
+            if self._context.must_stop or (fields := await self.resolve(blocking)) is None:
                 raise
             text = "execution %s: transaction %r has raised %s, but has committed"
             log.warning(text, self._context.execution_id, self.name, type(error).__name__)

@@ -50,7 +50,7 @@ class InterruptedTransactions:
         except GeneratorExit:
             raise
         except BaseException:
-            if not (call.has_failed or self._decision.is_made or self._context.is_interrupted):
+            if not (call.has_failed or self._decision.is_made or self._context.must_stop):
                 resolved: Future[None] = Future()
                 resolved.set_running_or_notify_cancel()
                 self._in_doubt.add(resolved)

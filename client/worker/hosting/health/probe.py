@@ -84,7 +84,7 @@ class Probe:
         """Count an attempt that has started, under `outcome` unless its lease was lost."""
         if not lease.started:
             return
-        if (error := lease.context.error) is not None:
+        if (error := lease.context.loss) is not None and lease.context.is_void():
             outcome = "timed_out" if isinstance(error, AttemptTimedOut) else "lost"
         payload = lease.delivery.payload
         task = payload.get("task") if isinstance(payload, dict) else None

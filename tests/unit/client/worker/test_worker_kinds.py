@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import os
+import sys
 import threading
 import time
 
@@ -14,6 +16,7 @@ from support.handler_kinds import (
     mark_then_hang,
     misbehave,
     obedient,
+    outlast_the_lease,
     outlive_a_signal,
     print_then_hang,
     run_unchecked,
@@ -298,3 +301,25 @@ async def test_sync_handler_that_returns_a_coroutine_fails_with_a_hint(kit) -> N
 def _until_written(path) -> None:
     while not (path.exists() and path.read_text()):
         time.sleep(0.005)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a process may always have programs")
+async def test_process_that_ends_unaware_of_its_lost_lease_is_reported(kit, monkeypatch) -> None:
+    monkeypatch.setattr("timeball.client.handlers.process_pool.END_GRACE_MS", 20_000)
+
+    async def silent(_):
+        await asyncio.sleep(30)
+
+    async def then(peer, _):
+        await peer.until(lambda: any(map(process_tree.descendants, children())))
+        peer.usual[BEAT] = silent
+        await seen(COMPLETE)(peer, _)
+
+    def children():
+        return [each.pid for each in multiprocessing.active_children()]
+
+    ways = ["unaware", "signal", "program"]
+    grant = kit.granted(*[kit.delivery(n, payload=way) for n, way in enumerate(ways)])
+    peer, _ = await work(kit, outlast_the_lease, grant, then=then, run_in="process")
+    assert [item["token"] for item in items(peer, COMPLETE)] == [1_000]
