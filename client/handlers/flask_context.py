@@ -6,6 +6,7 @@ all jobs would have one `flask.g` and one session of Flask-SQLAlchemy.
 
 from __future__ import annotations
 
+import decimal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,7 +15,6 @@ from functools import partial
 
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler, HandlerSpec, call_plain
-from timeball.client.handlers.process_variables import job_variables
 from timeball.client.hooks.registry import adopt
 
 
@@ -55,15 +55,19 @@ def with_own_flask_context(handler: HandlerSpec, _context: ExecutionContext) -> 
 
 
 def call_isolated(function: Handler, context: ExecutionContext) -> object:
-    """Call a handler in its process, with its own Flask context; see also `process_variables`."""
-    with job_variables() as variables:
-        if has_flask_context():
-            return variables.run(call_plain, partial(_call, function), context)
-        try:
-            return variables.run(call_plain, function, context)
-        finally:
-            if variables.run(has_flask_context):  # a job has set Flask up for the later ones too
-                variables.run(lambda: sys.modules["flask"].current_app.app_context()).push()
+    """Call a handler in its process, with its own context variables and Flask context.
+
+    A task may set `decimal` or Flask up at its first job, so later jobs get those two.
+    """
+    variables, has_flask = copy_context(), has_flask_context()
+    try:
+        return variables.run(
+            call_plain, partial(_call, function) if has_flask else function, context
+        )
+    finally:
+        decimal.setcontext(variables.run(decimal.getcontext))
+        if not has_flask and variables.run(has_flask_context):
+            variables.run(lambda: sys.modules["flask"].current_app.app_context()).push()
 
 
 def _call(function: Handler, context: ExecutionContext) -> object:

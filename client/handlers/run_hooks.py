@@ -30,7 +30,6 @@ from timeball.client.handlers.durable_methods import DRY_NOTE, Suspended
 from timeball.client.handlers.error_groups import is_cancellation, unwrap_snooze
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import Prepared, check_result, is_final
-from timeball.client.handlers.process_variables import after_hooks
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.hooks.around import enter_async, enter_blocking
 from timeball.client.hooks.enqueue import OutgoingJob
@@ -132,7 +131,7 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
     """Call a plain task's handler between its hooks."""
     if not hooks.of_run:
         return handler(context)
-    run, pid, handler = TaskRun(hooks.task, context), os.getpid(), after_hooks(handler)
+    run, pid = TaskRun(hooks.task, context), os.getpid()
     context.retry_on = hooks.retry_on
     try:
         for hook in hooks.of_run.get("before_run", ()):

@@ -7,20 +7,18 @@ from functools import cache
 from timeball.client import App
 
 app = App("rounding")
-currency: ContextVar[str] = ContextVar("currency")
 tenant: ContextVar[str] = ContextVar("tenant")
 
 
 @cache
 def set_up() -> None:
     decimal.getcontext().rounding = decimal.ROUND_HALF_UP
-    currency.set("EUR")
 
 
 @app.task(run_in="process")
 def price() -> str:
     set_up()
-    return f"{decimal.Decimal('2.665').quantize(decimal.Decimal('0.01'))} {currency.get('?')}"
+    return str(decimal.Decimal("2.665").quantize(decimal.Decimal("0.01")))
 
 
 @app.task(run_in="process")
@@ -32,3 +30,10 @@ def tenant_of(name: str) -> str:
 def enter_tenant(run) -> None:
     if name := run.arguments["name"]:
         tenant.set(name)
+
+
+@app.task(run_in="process")
+def work_for(name: str) -> str:
+    if name:
+        tenant.set(name)
+    return tenant.get("nobody")

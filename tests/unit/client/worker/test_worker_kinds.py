@@ -225,11 +225,12 @@ async def test_print_in_a_process_shows_at_once(kit, tmp_path, capfd, monkeypatc
     assert capfd.readouterr().out == "converting\n"
 
 
-async def test_a_process_keeps_the_variables_that_a_task_sets_up_but_not_those_of_a_hook() -> None:
+async def test_a_process_keeps_the_decimal_context_but_no_variable_of_a_task_or_hook() -> None:
     async with VirtualCluster(tasks=rounding.app, patience_s=60):
         prices = [await (await rounding.price.aenqueue()).result() for _ in range(3)]
         tenants = [await (await rounding.tenant_of.aenqueue(x)).result() for x in ("ann", "")]
-    assert (prices, tenants) == (["2.67 EUR"] * 3, ["ann", "nobody"])
+        tenants += [await (await rounding.work_for.aenqueue(x)).result() for x in ("bob", "")]
+    assert (prices, tenants) == (["2.67"] * 3, ["ann", "nobody", "bob", "nobody"])
 
 
 async def test_signal_to_the_process_group_kills_no_handler(kit) -> None:
