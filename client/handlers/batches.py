@@ -103,7 +103,8 @@ def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
     if call.must_stop or is_non_retryable(error) or _is_about_data(error):
         return Diagnosis()
     if service_errors.is_unavailable(error):
-        return Diagnosis(may_be_down=True, is_unavailable=True)
+        is_turned_away = service_errors.is_turned_away(error)
+        return Diagnosis(may_be_down=True, is_unavailable=True, is_turned_away=is_turned_away)
     return Diagnosis(may_be_down=not is_final)
 
 

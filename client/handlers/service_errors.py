@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
@@ -68,12 +68,21 @@ def is_throttled(error: BaseException) -> bool:
 
 def is_unavailable(error: BaseException) -> bool:
     """Return whether an error comes from a failed connection, a failed login or a server error."""
+    return _comes_from(error, (401, *range(500, 600)), (ConnectionError, TimeoutError, gaierror))
+
+
+def is_turned_away(error: BaseException) -> bool:
+    """Like `is_unavailable`, without the errors that the content of a request often causes."""
+    return _comes_from(error, (401, 502, 503), (ConnectionError, gaierror))
+
+
+def _comes_from(error: BaseException, statuses: Container[int], kinds: tuple[type, ...]) -> bool:
     if isinstance(error, BaseExceptionGroup):
-        return all(map(is_unavailable, error.exceptions))
+        return all(_comes_from(member, statuses, kinds) for member in error.exceptions)
     if (status := _http_response_of(error)[0]) is not None:
-        return status >= 500 or status == 401
+        return status in statuses
     for _ in range(_MAX_CAUSES):
-        if isinstance(error, ConnectionError | TimeoutError | gaierror):
+        if isinstance(error, kinds):
             return True
         error = error.__cause__ or error.__context__ or error  # requests raises without `from`
     return False

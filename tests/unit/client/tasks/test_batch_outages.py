@@ -119,6 +119,27 @@ async def test_no_good_item_dies_among_many_bad_ones(error, attempts):
     assert await service.run() == bad
 
 
+@pytest.mark.parametrize("error", [ConnectionRefusedError, lambda: http_error(503)])
+async def test_large_batch_with_one_attempt_makes_few_calls_to_a_service_that_is_down(error):
+    service = Service(200, lambda *_: error(), retry=ONCE)
+    assert len(await service.run()) == 200
+    assert service.calls == [200, *10 * [1], 190]
+
+
+@pytest.mark.parametrize(
+    ("good", "error"),
+    [
+        (range(0, 200, 2), ConnectionRefusedError),
+        ({3, *range(180, 200)}, ConnectionRefusedError),
+        ({77}, lambda: http_error(500)),
+    ],
+)
+async def test_large_batch_with_one_attempt_keeps_its_good_items(good, error):
+    bad = set(range(200)) - set(good)
+    service = Service(200, lambda items, _: error() if bad & set(items) else None, retry=ONCE)
+    assert await service.run() == bad
+
+
 def caused(error, cause):
     error.__cause__ = cause
     return error
