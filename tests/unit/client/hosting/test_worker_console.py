@@ -9,6 +9,7 @@ import pytest
 from timeball.client import App, Retry, TaskFailed, Worker
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting import console
+from timeball.client.worker.hosting.discovery import discover
 
 
 @pytest.fixture(autouse=True)
@@ -64,3 +65,25 @@ async def test_stuck_task_is_logged_with_its_stack(caplog):
     assert "\n" not in timeout
     assert "is stuck" in stuck
     assert "await may_end.wait()" in stuck
+
+
+@pytest.mark.parametrize(
+    ("known", "misspelt", "chosen"),
+    [
+        ("mail", "mial mails Mail email", "mail mail-eu mail2 host-7 urgent"),
+        ("mail-eu", "mial-eu mail_eu maileu", "mail-us"),
+        ("host-1", "hots-1", "host-17"),
+    ],
+)
+def test_only_a_misspelt_queue_gets_a_warning(caplog, known, misspelt, chosen):
+    app = App("shop")
+
+    @app.task(queue=known)
+    def send() -> None: ...
+
+    for queue in (*misspelt.split(), *chosen.split()):
+        caplog.clear()
+        console.log_banner([], discover([app]).tasks_of([queue]), {queue: 1})
+        warnings = [x.getMessage() for x in caplog.records if x.levelno == logging.WARNING]
+        named = [f"did you mean {known!r}?" in each for each in warnings]
+        assert named == [True] * (queue in misspelt.split()), queue
