@@ -48,6 +48,7 @@ class Declarer:
         """The modules that the tasks were found in."""
         self.force = False
         """Whether the first declaration takes effect even if it is superseded or has ended."""
+        self.declares_schedules = True
         self.max_claim_delay_s = 0.0
         """How long the first claims wait for the tasks and schedules to be declared."""
         self._settled = {kind: asyncio.Event() for kind in ("tasks", "schedules", "queues")}
@@ -66,6 +67,10 @@ class Declarer:
 
     async def run(self) -> None:
         """Run until cancelled. No error stops the worker: the jobs that exist still need it."""
+        if not self.declares_schedules:
+            log.info("this worker declares no schedules; those that the cluster has go on")
+            self._settled["schedules"].set()
+            return
         try:
             periodic = PeriodicTasks(self.tasks, self.modules)
         except InvalidSchedule as error:

@@ -38,6 +38,7 @@ from timeball.client.runtime.logs import LogFormat, LogLevel, log_format_option,
 from timeball.client.worker import WorkerStartError, run_worker
 from timeball.client.worker.hosting.discovery import Source
 from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
+from timeball.client.worker.hosting.plan import NO_SCHEDULES_VARIABLE
 from timeball.client.worker.hosting.process import HostedWorker
 
 _log = logging.getLogger("timeball.cli")
@@ -81,6 +82,11 @@ _TASK_OPTIONS = (
     flag(
         "--no-isolate-crashes",
         "With modules: do not isolate jobs that may have crashed their workers.",
+    ),
+    flag(
+        "--no-schedules",
+        "With modules: declare no schedules, as for staging. Those that the cluster has go on. "
+        f"[env var: {NO_SCHEDULES_VARIABLE}]",
     ),
     flag("--reload", "With modules: restart when a source file changes. For development."),
     option(
@@ -327,6 +333,8 @@ def _task_keywords(given: dict[str, Any], quiet: bool) -> dict[str, Any]:
         given["kill_grace_ms"] = given.pop("grace_ms")
     for name in ("hold_timeouts", "isolate_crashes"):
         given[name] = not given.pop(f"no_{name}", False)
+    if given.pop("no_schedules", False):
+        given["schedules"] = False
     return {"log_level": "warning" if quiet else "info", **given}
 
 

@@ -5,6 +5,7 @@ Signals, logging, supervision and whatever else belongs to the whole process are
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -28,6 +29,8 @@ from timeball.client.worker.hosting.hooks import Hook
 from timeball.client.worker.hosting.process import HostedWorker
 from timeball.client.worker.worker import CONCURRENCY
 
+NO_SCHEDULES_VARIABLE = "TIMEBALL_NO_SCHEDULES"
+
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerSettings:
@@ -47,6 +50,7 @@ class WorkerSettings:
     isolate_crashes: bool
     keep_logs: KeepLogs
     until_empty: bool
+    schedules: bool | None
 
     def __post_init__(self) -> None:
         for what, given in (("tasks", self.tasks), ("queues", self.queues)):
@@ -68,6 +72,7 @@ class WorkerPlan:
         self.connection = program.choose_cluster(connection)
         self.tasks = program.tasks_of(settings.queues)
         self._periodic = periodic_tasks(self.tasks, program.modules)
+        self._schedules = _declares_schedules(settings.schedules)  # an import may load `.env`
         self.slots = _slots_by_queue(settings.concurrency, {task.queue for task in self.tasks})
         self.middleware = program.with_django(
             [import_object(x) if isinstance(x, str) else x for x in settings.middleware]
@@ -80,7 +85,8 @@ class WorkerPlan:
         """Yield a worker that has not started, with a client of its own."""
         async with Client(self.connection, middleware=configured_middleware()) as client:
             worker = self.build_worker(client, force_declarations)
-            await check_schedules(self.connection, self._periodic)
+            if self._schedules:
+                await check_schedules(self.connection, self._periodic)
             yield worker
 
     def build_worker(self, client: Client, force_declarations: bool = False) -> HostedWorker:
@@ -101,8 +107,19 @@ class WorkerPlan:
         except (TypeError, ValueError) as error:
             raise WorkerStartError(str(error)) from error
         worker.until_empty = settings.until_empty
-        worker.declare_for(self._program.modules, force_declarations)
+        worker.declare_for(self._program.modules, force_declarations, self._schedules)
         return worker
+
+
+def _declares_schedules(given: bool | None) -> bool:
+    if given is not None:
+        return given
+    value = os.environ.get(NO_SCHEDULES_VARIABLE, "").strip().lower()
+    if value in ("1", "true", "yes", "on"):
+        return False
+    if value in ("", "0", "false", "no", "off"):
+        return True
+    raise WorkerStartError(f"{NO_SCHEDULES_VARIABLE} must be 1 or 0, got {value!r}")
 
 
 def _slots_by_queue(concurrency: int | Mapping[str, int], queues: set[str]) -> dict[str, int]:

@@ -83,9 +83,10 @@ class HostedWorker(Worker):
             self._probe = probe
             self._options = self._options._replace(on_outcome=probe.count_outcome)
 
-    def declare_for(self, modules: Sequence[str], force: bool) -> None:
+    def declare_for(self, modules: Sequence[str], force: bool, schedules: bool = True) -> None:
         """Set the modules whose periodic tasks it declares; see `Declarer`."""
         self._declarer.modules, self._declarer.force = modules, force
+        self._declarer.declares_schedules = schedules
 
     def among(self, program: Sequence[Task[..., Any]]) -> Self:
         """Name all tasks of the program, before `serve_tasks` gets those of some queues."""

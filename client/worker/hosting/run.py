@@ -69,6 +69,7 @@ def run_worker(
     ca_file: FilePath | None = None,
     health: str | None = None,
     until_empty: bool = False,
+    schedules: bool | None = None,
 ) -> None:
     """Run tasks until SIGTERM or SIGINT, as `timeball worker` does. Call it in the main thread.
 
@@ -87,6 +88,8 @@ def run_worker(
         reload: Replace the processes when a source file changes. For development.
         until_empty: Also return once no job of the queues runs, and none that is due can start
             here. It waits for rate limits, but not for pauses or for jobs that are due later.
+        schedules: If False, declare no schedules, as for staging. Those that the cluster has go
+            on. Default: True, unless `TIMEBALL_NO_SCHEDULES` is 1.
         on_startup: Plain or async functions that each process calls before it claims jobs.
             A generator continues from its `yield` when the process stops.
         on_shutdown: Functions that each process calls after its last job, in reverse order.
@@ -124,6 +127,7 @@ def run_worker(
         isolate_crashes=isolate_crashes,
         keep_logs=keep_logs,
         until_empty=until_empty,
+        schedules=schedules,
     )
     timeouts = _stop_timeouts(drain_ms, recycle_drain_ms, kill_grace_ms)
     health = os.environ.get(HEALTH_VARIABLE, "") if health is None else health

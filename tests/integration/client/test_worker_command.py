@@ -260,3 +260,31 @@ async def test_a_bad_schedule_is_reported_once_and_pruning_has_a_dry_run(project
         assert flags or re.search(r"^tasks: \d+ \w+", command.output, re.MULTILINE)
         listed = project.client.schedules(queue=project.queue, consistency="strong")
         assert len([view async for view in listed]) == left
+
+
+PERIODIC = """\
+import os
+from timeball import App, Cron
+
+app = App("{queue}", queue="{queue}", version=os.environ["RELEASE"])
+
+@app.task(name="nightly", schedule=Cron(os.environ["RELEASE"] + " 3 * * *"))
+def nightly():
+    return "ran"
+"""
+
+
+async def test_no_schedules_neither_creates_nor_changes_one(project):
+    async def schedules_after(variables, options=""):
+        worker = await project.run(f"worker tasks {options}", before=("env", *variables.split()))
+        await worker.ready()
+        assert await project.result(await project.call("nightly")) == "ran"
+        worker.process.terminate()
+        assert await worker.exit_code() == 0
+        jobs = [view.job async for view in project.client.schedules()]
+        return [job.schedule.expression for job in jobs if job.queue == project.queue]
+
+    project.write(PERIODIC)
+    assert await schedules_after("RELEASE=1", "--no-schedules") == []
+    assert await schedules_after("RELEASE=1 TIMEBALL_NO_SCHEDULES=0") == ["1 3 * * *"]
+    assert await schedules_after("RELEASE=2 TIMEBALL_NO_SCHEDULES=1") == ["1 3 * * *"]

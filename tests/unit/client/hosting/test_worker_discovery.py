@@ -140,3 +140,9 @@ def test_worker_with_a_key_refuses_the_default_addresses(write, key_without_urls
     result = CliRunner().invoke(main, ["worker", "shop.tasks", "--api-key", "of-option"])
     assert result.exit_code == 1
     assert "an API key is set but no node URL is" in result.stderr
+
+
+def test_unclear_value_of_the_variable_for_no_schedules_is_refused(write, monkeypatch):
+    write("tasks", SEND)
+    monkeypatch.setenv("TIMEBALL_NO_SCHEDULES", "staging")
+    assert "TIMEBALL_NO_SCHEDULES must be 1 or 0" in worker("shop.tasks").output
