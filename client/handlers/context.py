@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -181,6 +181,8 @@ class WorkerAccess(NamedTuple):
     """Creates the durable state of a lease."""
     on_progress: Callable[[int], None] = lambda _: None
     """Gets the token of a lease whose progress has changed, in any thread."""
+    importing: Callable[[int], AbstractContextManager[object]] = nullcontext
+    """Keeps a block out of the timeout of the lease with this token, in any thread."""
 
 
 @internal

@@ -6,6 +6,7 @@ It exchanges pickles with its worker over one pipe:
                      Interrupt    the lease is lost, the job is cancelled, or the worker stops
                      ClientReply  the outcome of a `ClientCall`
     child → worker   Update       progress, output, a log record, the handler's stack, or `notes`
+                     Imported     the handler starts now; sent if `Run` asks for it
                      ClientCall   a call of `context.sync_client`
                      Finished     the outcome, with the last progress and the warnings
 
@@ -82,6 +83,11 @@ class Run(NamedTuple):
     """The level of the worker's root logger."""
     durable: bytes
     """A pickled function that creates the durable state. Only a durable call imports it."""
+    reports_import: bool = False
+
+
+class Imported:
+    """The process has loaded the function of a `Run`."""
 
 
 class Interrupt(NamedTuple):
@@ -214,6 +220,8 @@ class _Child:
             try:
                 function = pickle.loads(run.function)
                 observe_sqlalchemy()
+                if run.reports_import:
+                    self._send(Imported())
                 if not logging.root.handlers:  # else the program has configured logging here too
                     logging.root.setLevel(run.log_level)
                     logging.root.addHandler(_Relay(self._send_record))
@@ -239,7 +247,7 @@ class _Child:
             last = (context.packed_progress, context.warnings)
             self._send(Finished(outcome, process_tree.has_children(), follow_ups, *last))
 
-    def _send(self, message: Finished | Update | ClientCall) -> None:
+    def _send(self, message: Finished | Imported | Update | ClientCall) -> None:
         with contextlib.suppress(OSError), self._send_lock:  # `_listen` handles a dead worker
             self._pipe.send(message)
 

@@ -50,7 +50,7 @@ from timeball.client.handlers.durable_methods import Durable, Suspended
 from timeball.client.handlers.executors import Handler, scoped
 from timeball.client.handlers.outcomes import Failed, RemoteError
 from timeball.client.handlers.process_client import ClientCall, ClientReply, ProxiedCalls
-from timeball.client.handlers.process_main import Finished, Interrupt, Run, serve
+from timeball.client.handlers.process_main import Finished, Imported, Interrupt, Run, serve
 from timeball.client.messages import Suspension
 from timeball.client.transport import guards
 from timeball.client.workflows.follow_ups import FollowUps
@@ -141,6 +141,7 @@ class ProcessPool:
         assert access.target is not None
         self._durable = pickle.dumps(durable)
         self._worker = access.name
+        self._importing = access.importing
         self._target = access.target
         self._name = name
         self._loop = loop
@@ -207,7 +208,7 @@ class ProcessPool:
             if process.is_alive():
                 return process
             self._discard(process)
-        self._all.add(process := _Process(self._name))
+        self._all.add(process := _Process(self._name, self._importing))
         if self._closed:
             process.kill()
         return process
@@ -226,7 +227,12 @@ class ProcessPool:
 class _Process:
     """One process and the pipe to it."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(
+        self, name: str, importing: Callable[[int], contextlib.AbstractContextManager[object]]
+    ) -> None:
+        self._importing = importing
+        self._imported: set[str] = set()
+        """The tasks that it is known to have loaded."""
         ours, theirs = multiprocessing.Pipe()
         self._pipe: Connection = ours
         self._process = Process(target=serve, args=(theirs,), name=name, daemon=True)
@@ -252,17 +258,26 @@ class _Process:
     ) -> Finished:
         """Send a delivery and wait for its outcome, serving the handler. Raises `ProcessDied`."""
         calls = ProxiedCalls(target, self._reply)
+        importing, delivery = contextlib.ExitStack(), context.delivery
+        if delivery.timeout_ms and delivery.task not in self._imported:
+            run = run._replace(reports_import=True)
+            for job in context.batch:
+                importing.enter_context(self._importing(job.token))
         try:
             self._pipe.send(run)
             with context.on_interrupt(partial(self._interrupt, context, loop)):
                 while not isinstance(message := self._receive(), Finished):
                     if isinstance(message, ClientCall):
                         calls.start(message)
+                    elif isinstance(message, Imported):
+                        self._imported.add(delivery.task)
+                        importing.close()
                     elif message.token == context.token:  # else it is of an earlier handler
                         message.apply(context, *message.args)
         except (EOFError, OSError) as error:
             raise ProcessDied(self._describe_exit()) from error
         finally:
+            importing.close()
             calls.cancel()
             if calls.has_sent_checkpoint:
                 context.notes[CHECKPOINT_NOTE] = True

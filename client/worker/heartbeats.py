@@ -14,7 +14,7 @@ from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Hold, Instruction, Suspension
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.scopes import clock_of
-from timeball.client.worker.lease import BEATS_PER_LEASE, NEVER_MS, Lease
+from timeball.client.worker.lease import BEATS_PER_LEASE, IMPORT_MS, IMPORTING_NOTE, NEVER_MS, Lease
 
 log = logging.getLogger("timeball.worker")
 
@@ -143,6 +143,25 @@ class LeaseKeeper:
         finally:
             lease.resume_timeout(self.now_ms())
             self._wake_by(lease.deadline_ms)
+
+    @contextlib.contextmanager
+    def importing(self, token: int) -> Iterator[None]:
+        """Give a process's imports a limit of their own, in place of the attempt's timeout."""
+        lease, now_ms = self.leases.get(token), self.now_ms()
+        if lease is None or lease.context.must_stop:
+            yield
+            return
+        left_ms = lease.limit_ms - now_ms
+        lease.context.notes[IMPORTING_NOTE] = True
+        lease.limit(now_ms + max(left_ms, IMPORT_MS))
+        self.beat_by(lease, now_ms)  # which moves its deadline
+        try:
+            yield
+        finally:
+            del lease.context.notes[IMPORTING_NOTE]
+            if not lease.context.is_void():
+                lease.limit(self.now_ms() + left_ms)
+                self._wake_by(lease.deadline_ms)
 
     def on_progress(self, token: int) -> None:
         """Send the new progress of a lease soon."""

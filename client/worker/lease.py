@@ -35,6 +35,14 @@ BEATS_PER_LEASE: Final = 3
 NEVER_MS: Final = 1 << 61
 LOADING_NOTE: Final = "loading"
 """In the notes of a context until its values have been loaded from the object store."""
+IMPORTING_NOTE: Final = "importing"
+"""In the notes of a context while its handler's process imports the code."""
+IMPORT_MS: Final = 60_000
+"""How long that may take for a job with a timeout, unless the timeout is longer."""
+_NOT_IMPORTED: Final = (
+    "the task never started, because its process did not finish importing its module in time; "
+    "look for code that blocks at import, or raise the timeout"
+)
 _OUTLIVED: Final = (
     "the attempt did not end in time while its worker process was replaced; give the job a "
     "timeout_ms, or raise --recycle-drain"
@@ -191,6 +199,8 @@ class Lease:
             why = (
                 f"the attempt exceeded its timeout_ms of {timeout_ms}" if timeout_ms else _OUTLIVED
             )
+            if IMPORTING_NOTE in self.context.notes:
+                why = _NOT_IMPORTED
             time_out(self.context, self.task, why)
         else:
             self.context.lapse("no heartbeat succeeded before the lease expired")

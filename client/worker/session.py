@@ -112,6 +112,7 @@ class Session:
             is_caused_by_signal,
             durable,
             keeper.on_progress,
+            keeper.importing,
         )
         routes = {queue: served.route for queue, served in queues.items()}
         self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)
