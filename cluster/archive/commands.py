@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -86,8 +86,18 @@ class Open(Message, frozen=True):
     """Delete the files first."""
 
 
-Sample = tuple[int, str, int, int, int]
-"""A time, a queue ("" for all), and its scheduled, leased and suspended executions."""
+Counts = tuple[str, int, int, int]
+"""A queue ("" for all), and its scheduled, leased and suspended executions."""
+MAX_SAMPLE_MS = 3_600_000
+"""The longest sample. An idle archive is written this often."""
+
+
+class Sample(NamedTuple):
+    """The backlog during a time in which it did not change."""
+
+    from_ms: int
+    through_ms: int
+    counts: list[Counts]
 
 
 class Write(Message, frozen=True):
@@ -244,6 +254,7 @@ class Summarize(Message, frozen=True):
     """Computes statistics."""
 
     query: StatisticsQuery
+    unwritten: list[Sample] = []
 
 
 class Export(Message, frozen=True, omit_defaults=True):

@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from timeball.cluster.archive.capture import Capture
-from timeball.cluster.archive.commands import Gap, RetentionByQueue, Sample, Write
+from timeball.cluster.archive.commands import Counts, Gap, RetentionByQueue, Write
 from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.derived.failures import StateObserver
@@ -206,7 +206,7 @@ class Feed(StateObserver):
         self.queues_changed = False
         return dict(self._queues)
 
-    def backlog(self, now_ms: int) -> list[Sample]:
+    def backlog(self) -> list[Counts]:
         """Sample the numbers of scheduled, leased and suspended executions."""
         state = self._state
         queues = [
@@ -215,8 +215,8 @@ class Feed(StateObserver):
         if len(queues) > BACKLOG_QUEUES:
             queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
         return [
-            (now_ms, "", len(state.pending), len(state.leased), state.durable.suspended),
-            *[(now_ms, q.name, q.scheduled, q.leased, q.suspended) for q in queues],
+            ("", len(state.pending), len(state.leased), state.durable.suspended),
+            *[(q.name, q.scheduled, q.leased, q.suspended) for q in queues],
         ]
 
     # What memory still has of a gap that no peer can fill.

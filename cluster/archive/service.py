@@ -12,18 +12,20 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from timeball.cluster.archive import commands
+from timeball.cluster.archive.backlog import BacklogSamples
 from timeball.cluster.archive.commands import Piece, RetentionPolicy, StatisticsPage, Write
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
 from timeball.cluster.archive.gaps import GapFiller
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable, Status
 from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.archive.peers import Answer, Peers, Question
-from timeball.cluster.archive.queries import END_MS
+from timeball.cluster.archive.queries import END_MS, Statistics, StatisticsQuery
 from timeball.cluster.archive.rows import PLACE_BITS
 from timeball.cluster.archive.storage_client import StorageClient
 from timeball.cluster.derived.failures import ARCHIVE, DerivedViews
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.interface import Replica
+from timeball.cluster.runtime.idle import REST_S, IdlePacer
 from timeball.cluster.state.machine import StateMachine
 
 _log = logging.getLogger(__name__)
@@ -40,7 +42,6 @@ MAX_AGEING = 60
 """Records age at most this many times as fast as time passes, so a wrong clock erases few."""
 FAILING_S = 60.0
 """A new member whose archive is degraded for this long gets its vote without the history."""
-_IDLE_SAMPLES = 10
 
 
 class ArchiveService(Archive):
@@ -62,9 +63,11 @@ class ArchiveService(Archive):
         clock: Callable[[], float],
         wall_clock_ms: Callable[[], int],
         views: DerivedViews,
+        pacer: IdlePacer,
     ) -> None:
         super().__init__(clock)
         self._views = views
+        self._pacer = pacer
         self._state = state
         self._replica = replica
         link, self._directory = location
@@ -82,7 +85,7 @@ class ArchiveService(Archive):
         self._filling: asyncio.Task[None] | None = None
         self._waiting: dict[asyncio.Future[None], int] = {}
         """Readers, and the index that each needs."""
-        self._backlog: list[list[commands.Sample]] = []
+        self._backlog = BacklogSamples(0 if self._inline else int(2_000 * REST_S))
         self._aged: tuple[int, float] | None = None
         """The latest time by which records expired, and when that was."""
         self._created = self._expires_from = clock()
@@ -109,7 +112,8 @@ class ArchiveService(Archive):
         """Store what is buffered, if that is quick, and end the storage. Safe to call twice."""
         self._peers.close()
         if self._tasks and not self._inline:
-            await self.try_to_catch_up(STOP_WAIT_S)
+            with contextlib.suppress(ArchiveUnavailable):
+                await self._wait_for(self.feed.index, STOP_WAIT_S, with_samples=True)
         tasks, self._tasks = [*self._tasks, *filter(None, [self._filling])], []
         for task in tasks:
             task.cancel()
@@ -126,15 +130,15 @@ class ArchiveService(Archive):
 
     async def _tick_forever(self) -> None:
         while True:
-            await asyncio.sleep(TICK_S)
+            await self._pacer.sleep(TICK_S)
             self._sample_backlog()
             self._forget_unused()
             self._wake.set()
 
     def _sample_backlog(self) -> None:
-        if self._is_current() and len(self._backlog) < 6 * _IDLE_SAMPLES:
+        if self._is_current():
             now_ms = max(self._wall_clock_ms(), self._state.log_time_ms)
-            self._backlog.append(self.feed.backlog(now_ms))
+            self._backlog.add(now_ms, self.feed.backlog())
 
     async def _write_forever(self) -> None:
         storage, pause_s = self.storage, SPACING_S
@@ -180,9 +184,9 @@ class ArchiveService(Archive):
         """Add to the feed's rows what else the storage needs."""
         if self._inline:
             self._sample_backlog()
-        backlog: list[commands.Sample] = []
-        if write.chunks or self._waiting or len(self._backlog) >= _IDLE_SAMPLES:
-            backlog, self._backlog = [one for sample in self._backlog for one in sample], []
+        backlog = self._backlog.take(
+            everything=bool(write.chunks or self._waiting) or write.through > write.after
+        )
         queues = self.feed.take_queue_limits()
         now_ms, behind = self._expiry_time(), self.feed.bytes >= WRITE_BYTES
         write = replace(write, compact=0 if write.erasures else self._state.compaction[0])
@@ -268,11 +272,11 @@ class ArchiveService(Archive):
         with contextlib.suppress(ArchiveUnavailable):
             await self._wait_for(self.feed.index, timeout_s)
 
-    async def _wait_for(self, index: int, timeout_s: float) -> None:
+    async def _wait_for(self, index: int, timeout_s: float, *, with_samples: bool = False) -> None:
         storage = self.storage
         if storage.problem or not self._tasks:
             raise ArchiveUnavailable(storage.problem or "this node is starting or stopping")
-        if storage.is_open and storage.reached >= index and not self._inline:
+        if storage.is_open and storage.reached >= index and not (self._inline or with_samples):
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[future] = index
@@ -310,6 +314,9 @@ class ArchiveService(Archive):
             found = await _within(asyncio.create_task(self.storage.read(command, expected)), SLOW_S)
             if not lacked or self._lacks_records():  # or `status` would not admit what it missed
                 return found
+
+    async def statistics(self, query: StatisticsQuery) -> Statistics:
+        return await self.read(commands.Summarize(query, [*self._backlog.unwritten]), Statistics)
 
     async def export(self, question: Question) -> Answer:
         if isinstance(question, commands.Export):

@@ -15,6 +15,7 @@ from timeball.cluster.background.conditions import ConditionObserver, Found
 from timeball.cluster.background.notifications import Composer
 from timeball.cluster.derived.failures import NOTIFICATIONS
 from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.runtime.idle import IdlePacer
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.features.notifications import is_on_its_way
 from timeball.cluster.state.schema.notifications import (
@@ -39,8 +40,8 @@ _CHECKS_PER_TICK = 5_000
 class Notifier:
     """Runs while this node serves and there is a rule."""
 
-    def __init__(self, services: Services) -> None:
-        self.wait_for_check: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(TICK_S)
+    def __init__(self, services: Services, pacer: IdlePacer) -> None:
+        self.wait_for_check: Callable[[], Awaitable[None]] = lambda: pacer.sleep(TICK_S)
         """A virtual cluster replaces it; see `dev.rule_checks`."""
         self._services = services
         self._task: asyncio.Task[None] | None = None

@@ -157,7 +157,9 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     )
     group = node.group
     monitor = ConnectivityMonitor(group.consensus, time.monotonic)
-    monitoring = loop.create_task(monitor.run(lambda: group.stopping or bool(group.halt_reason)))
+    monitoring = loop.create_task(
+        monitor.run(lambda: group.stopping or bool(group.halt_reason), group.pacer)
+    )
     try:
         return await node.run()
     finally:

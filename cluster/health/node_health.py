@@ -23,6 +23,7 @@ from timeball.cluster.health.probes import AddressProbe, Ask, ProbeTarget
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.raft.interface import Member, PeerStatus, Replica
 from timeball.cluster.raft.members import ClusterMember
+from timeball.cluster.runtime.idle import IdlePacer
 
 _log = logging.getLogger(__name__)
 
@@ -156,7 +157,7 @@ class HealthMonitor:
 
     # The loop.
 
-    async def run(self, ask: Ask, views: DerivedViews) -> None:
+    async def run(self, ask: Ask, views: DerivedViews, pacer: IdlePacer) -> None:
         """Probe and report until cancelled. `ask` sends a request to a node."""
         self._running = True
         try:
@@ -165,7 +166,7 @@ class HealthMonitor:
                     self._follow_peers(ask)
                     self._announce()
                     await self._hand_over()
-                await asyncio.sleep(PERIOD_S)
+                await pacer.sleep(PERIOD_S)
         except asyncio.CancelledError:
             for probe in self._probes.values():
                 probe.stop()

@@ -7,6 +7,8 @@ import logging
 from collections.abc import Callable
 
 from timeball.cluster.raft.interface import Replica
+from timeball.cluster.runtime.idle import IdlePacer
+from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import Operation, SetBudget
@@ -28,17 +30,19 @@ class BudgetKeeper:
         configured: Budget,
         name: str,
         own_bytes: int,
+        pacer: IdlePacer,
     ) -> None:
         """`own_bytes` is the largest state that this node can hold; 0 if that is unknown.
 
         If `configured` has a size, it overrides what the nodes can hold.
         """
         self._state = state
+        self._pacer = pacer
         self._replica = replica
         self._propose = propose
         self._configured = configured
         self._reported = {name: own_bytes} if own_bytes else {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Handle | None = None
         self._proposed: asyncio.Future[object] | None = None
 
     def start(self) -> None:
@@ -56,7 +60,7 @@ class BudgetKeeper:
         wanted = self._wanted()
         differs = wanted != self._state.memory.budget
         if differs or self._reported:
-            self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
+            self._timer = self._pacer.call_later(CHECK_INTERVAL_S, self._check)
         if differs and self._proposed is None and self._state.level >= feature_levels.MEMORY_BUDGET:
             self._proposed = self._propose(SetBudget(wanted))
             self._proposed.add_done_callback(self._done)

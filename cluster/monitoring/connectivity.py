@@ -7,11 +7,11 @@ logged at most once every `QUIET_S`, with the number of outages that were left o
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 
 from timeball.cluster.raft.interface import Replica
+from timeball.cluster.runtime.idle import IdlePacer
 
 _log = logging.getLogger(__name__)
 
@@ -65,11 +65,11 @@ class ConnectivityMonitor:
         self._leadership = _Outages(clock())
         self._leader: str | None = None
 
-    async def run(self, stopping: Callable[[], bool]) -> None:
+    async def run(self, stopping: Callable[[], bool], pacer: IdlePacer) -> None:
         """Check periodically until `stopping` is true: a node that shuts down has lost nothing."""
         while not stopping():
             self.check()
-            await asyncio.sleep(PERIOD_S)
+            await pacer.sleep(PERIOD_S)
 
     def check(self) -> None:
         """Log what has changed since the last check."""

@@ -18,6 +18,8 @@ PERIOD_S = 0.01
 """The timer's period. Every longer stall is detected, and measured to within one period."""
 CALM_PERIOD_S = 0.05
 """The period while there is no stall. A timer's wakeups are much of an idle node's CPU time."""
+IDLE_PERIOD_S = 0.25
+"""The period while the node is idle, when a shorter stall has nothing to delay."""
 STALL_S = 0.005
 CALM_AFTER_S = 1.0
 """The loop is calm once the timer has not been `STALL_S` late for this long."""
@@ -51,7 +53,8 @@ class _Monitor:
 class LoopLagMonitor(_Monitor):
     """Reports how late a periodic timer fires, and keeps the maximum of each recent second."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_idle: Callable[[], bool] = lambda: False) -> None:
+        self._is_idle = is_idle
         self._loop: Loop | None = None
         self._due_s = 0.0
         self._calm_from_s = 0.0
@@ -74,6 +77,8 @@ class LoopLagMonitor(_Monitor):
     def _wait(self, loop: Loop) -> None:
         now_s = loop.time()
         period_s = PERIOD_S if now_s < self._calm_from_s else CALM_PERIOD_S
+        if self._is_idle():
+            period_s = IDLE_PERIOD_S
         self._due_s = now_s + period_s
         self._timer = loop.call_later(period_s, partial(self._on_timer, loop))
 

@@ -41,6 +41,8 @@ from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.messages import Aside
 from timeball.cluster.raft.transport.tcp import TcpNetwork
 from timeball.cluster.raft.transport.tls import PeerTls
+from timeball.cluster.runtime.idle import IdlePacer
+from timeball.cluster.runtime.timers import Handle
 
 _logger = logging.getLogger(__name__)
 
@@ -106,6 +108,7 @@ class Consensus:
         disk: Disk | None = None,
         clocks: Clocks | None = None,
         tls: PeerTls | None = None,
+        pacer: IdlePacer | None = None,
     ) -> None:
         settings.validate()
         if node_name not in members:
@@ -142,7 +145,8 @@ class Consensus:
         self._storage = Storage(disk or RealDisk(), data_dir, settings)
         self._observers: list[Observer] = []
         self._engine: Engine | None = None
-        self._ticker: asyncio.TimerHandle | None = None
+        self._pacer = pacer or IdlePacer()
+        self._ticker: Handle | None = None
         self._started = False
         self.observe_fsync: list[Callable[[float], None]] = []
         """Callbacks that receive the duration of each journal sync in seconds."""
@@ -220,8 +224,7 @@ class Consensus:
         engine = self._running
         engine.tick()
         if engine.halted is None:
-            loop = asyncio.get_running_loop()
-            self._ticker = loop.call_later(engine.next_tick_s(), self._tick)
+            self._ticker = self._pacer.call_later(engine.next_tick_s(), self._tick)
 
     async def stop(self) -> None:
         """Try to hand over leadership, then leave the cluster. Safe to call twice."""

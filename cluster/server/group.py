@@ -51,6 +51,7 @@ from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tls import PeerTls
+from timeball.cluster.runtime.idle import IdlePacer
 from timeball.cluster.runtime.resources import MemoryPlan
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.search.pending import PendingIndex
@@ -112,6 +113,7 @@ class RaftGroup(StateObserver):
         self.serving = False
         """Whether this node is the leader and its dispatcher is running."""
         self.state = StateMachine()
+        self.pacer = IdlePacer()
         self._memory = memory
         self.refusals = 0
         """How many requests were refused because of congestion."""
@@ -143,6 +145,7 @@ class RaftGroup(StateObserver):
                 disk=disk,
                 clocks=Clocks(guarded_clock, self._latest_log_time_ms),
                 tls=tls,
+                pacer=self.pacer,
             )
         on_disk = disk is None and member is None
         self.roster = Roster(settings, name, self.consensus, reread=on_disk)
@@ -180,7 +183,13 @@ class RaftGroup(StateObserver):
         self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
         configured = Budget(settings.limits.max_state_bytes, settings.limits.queue_share_pct)
         self._budget = BudgetKeeper(
-            self.state, self.consensus, self.commit.propose, configured, name, memory.state
+            self.state,
+            self.consensus,
+            self.commit.propose,
+            configured,
+            name,
+            memory.state,
+            self.pacer,
         )
         self._retention = RetentionTimer(
             self.state,
@@ -263,7 +272,7 @@ class RaftGroup(StateObserver):
         ]
         self._bulk = BulkRunner(self.services, self.archive)
         self._follower = ScheduleFollower(self.services)
-        self._notifier = Notifier(self.services)
+        self._notifier = Notifier(self.services, self.pacer)
 
     def _build_archive(
         self, location: Location | None, clock: Callable[[], float], now_ms: Callable[[], int]
@@ -283,6 +292,7 @@ class RaftGroup(StateObserver):
             clock=clock,
             wall_clock_ms=now_ms,
             views=self._views,
+            pacer=self.pacer,
         )
         archive.feed.max_bytes = min(archive.feed.max_bytes, self._memory.archive_feed)
         if raft is not None:
@@ -343,6 +353,11 @@ class RaftGroup(StateObserver):
         if self.log_time.problem is not None:
             return False
         return self.serving if self.consensus.role == "leader" else self.leader_url() is not None
+
+    def note_idleness(self, now_s: float) -> None:
+        """Let the checks rest while no entry is applied, if there are no peers to watch."""
+        may_rest = self.serving and len(self.consensus.members.nodes) == 1
+        self.pacer.note(self.state.applied_index if may_rest else None, now_s)
 
     def _refuses_new_work(self) -> bool:
         if not self.commit.congested:

@@ -100,7 +100,7 @@ class Node:
         self.wall_clock_ms = self.guarded_clock.now_ms
         """The time for every part of the node. It ignores a step that no majority confirms."""
         self._stop_requested = asyncio.Event()
-        self.stalls = LoopLagMonitor()
+        self.stalls = LoopLagMonitor(lambda: self.group.pacer.is_idle)
         self.views = DerivedViews(clock)
         self.metrics = Metrics(self.views)
         self.tls = None
@@ -111,6 +111,7 @@ class Node:
         self._exposure = settings.exposure_warning([self.me])
         self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.stalls.observe_ms.append(self.metrics.loop_stall.observe_ms)
+        self.stalls.observe_ms.append(lambda _: self.group.note_idleness(clock()))
         if archive is None and disk is None and member is None:
             archive = Location(ProcessLink(), settings.data_dir(name) / DIRECTORY)
         self.group = group = RaftGroup(
@@ -172,6 +173,7 @@ class Node:
             before_handler=check,
             responses=responses,
         )
+        self.application.open_requests.pacer = group.pacer
         self.http = HttpServer(
             self.application,
             self.me.http_bind.host,
@@ -230,7 +232,7 @@ class Node:
         collector = GrowthCollector(self._count_items)
         self.stalls.observe_ms.append(lambda _: collector.check())
         if self.tls is not None:
-            self.tls.start()
+            self.tls.start(self.group.pacer)
         if self.signing_keys is not None:
             self.signing_keys.start()
         self.stalls.start(asyncio.get_running_loop())
@@ -291,7 +293,7 @@ class Node:
 
     async def check_health(self) -> None:
         """Probe the peers' addresses, and exchange problems with them, until cancelled."""
-        await self.group.roster.health.run(self.forwarder.ask, self.views)
+        await self.group.roster.health.run(self.forwarder.ask, self.views, self.group.pacer)
 
     def request_stop(self) -> None:
         """Begin a graceful shutdown, after which `run` returns."""

@@ -19,6 +19,7 @@ from cryptography import x509
 from timeball.cluster.config import ConfigError, Settings
 from timeball.cluster.health.node_health import Found
 from timeball.cluster.raft.members import Members
+from timeball.cluster.runtime.idle import IdlePacer
 from timeball.cluster.tls.authority import issued_at
 from timeball.cluster.tls.credentials import load_credentials
 from timeball.cluster.tls.identity import identity_mismatch
@@ -102,18 +103,18 @@ class NodeTls:
             text = f"it keeps its previous TLS files, and could not restart: {error}"
             yield "tls_files", "critical", text
 
-    def start(self) -> None:
+    def start(self, pacer: IdlePacer) -> None:
         """Start watching the files."""
-        self._task = asyncio.create_task(self._watch())
+        self._task = asyncio.create_task(self._watch(pacer))
 
     def stop(self) -> None:
         """Stop watching the files. Safe to call twice."""
         if self._task is not None:
             self._task.cancel()
 
-    async def _watch(self) -> None:
+    async def _watch(self, pacer: IdlePacer) -> None:
         while True:
-            await asyncio.sleep(POLL_S)
+            await pacer.sleep(POLL_S)
             await asyncio.to_thread(self.reload)
 
     def reload(self) -> None:

@@ -17,6 +17,8 @@ from timeball.cluster.api.auth.permissions import Principal
 from timeball.cluster.api.errors.problems import ELECTION_MS
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.raft.interface import Replica
+from timeball.cluster.runtime.idle import IdlePacer
+from timeball.cluster.runtime.timers import Handle
 
 MAX_AGE_S = 10.0
 """The longest time for which any node can still honour a key after its revocation."""
@@ -100,7 +102,9 @@ class OpenRequests:
 
     def __init__(self) -> None:
         self._requests: dict[Principal, set[OpenRequest]] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Handle | None = None
+        self.pacer = IdlePacer()
+        """A node replaces it with its own."""
 
     def add(self, principal: Principal, request: OpenRequest) -> None:
         """Watch a request until it is removed."""
@@ -116,7 +120,7 @@ class OpenRequests:
             del self._requests[principal]
 
     def _schedule(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
+        self._timer = self.pacer.call_later(CHECK_INTERVAL_S, self._check)
 
     def _check(self) -> None:
         self._timer = None

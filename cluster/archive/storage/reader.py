@@ -79,7 +79,7 @@ class ArchiveReader:
                 case commands.GroupDead():
                     return self._group_dead(command.wanted, command.limit)
                 case commands.Summarize():
-                    return statistics.summarize(self.db, command.query)
+                    return statistics.summarize(self.db, command.query, command.unwritten)
                 case commands.Export():
                     piece = self._export(command.after, command.through)
                     if command.for_backup and self._replayed.forgotten > command.through:

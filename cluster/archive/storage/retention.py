@@ -33,6 +33,7 @@ from timeball.cluster.archive.storage.terms import queue_term
 
 LATEST_RUNS_MS = 3 * 366 * 86_400_000
 """Enough for 30 runs of a monthly job."""
+_HOUR_MS = 3_600_000
 _RECHECK_MS = 86_400_000
 """How often blocks of latest runs are searched for runs that are no longer among the latest."""
 _SHARES = {FAILED: 0.5, LATEST_RUNS: 0.2, STATISTICS: 0.15, REMOVALS: 0.05}
@@ -53,6 +54,7 @@ class Retention:
         self._db = blocks.db
         self._policy = policy
         self._progress = progress
+        self._expired_hour: int | None = None
 
     def split(self, rows: Sequence[Item]) -> dict[tuple[str, int], list[Item]]:
         """Group rows by the lane and the kind of their block."""
@@ -98,7 +100,11 @@ class Retention:
             due = list(islice(self._blocks.where("check_ms <= ? ORDER BY check_ms", now_ms), steps))
             for block in due:
                 self._expire(block, now_ms)
-            busy = statistics.expire(self._db, now_ms) or len(due) == steps
+            # Once an hour, or every old bucket would cost an idle archive a write.
+            if (hour := now_ms // _HOUR_MS) != self._expired_hour:
+                busy = statistics.expire(self._db, now_ms)
+                self._expired_hour = None if busy else hour
+            busy |= len(due) == steps
         for lane in self._lanes_over_their_size():
             limit = self._progress.queues[lane][1]
             for _ in range(steps):

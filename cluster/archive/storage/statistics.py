@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import attrgetter
 
 import msgspec
 
-from timeball.cluster.archive.commands import CellKey, ListNames, Names, Sample
+from timeball.cluster.archive.commands import MAX_SAMPLE_MS, CellKey, ListNames, Names, Sample
 from timeball.cluster.archive.queries import (
     MAX_BUCKETS,
     OTHER,
@@ -28,8 +28,10 @@ from timeball.cluster.archive.queries import (
 from timeball.cluster.archive.rows import FINISHED, REPLAYED, SUCCEEDED, Group, Item, separate
 from timeball.cluster.archive.storage.terms import in_scope
 
-TOTAL, SERIES, BACKLOG = _KINDS = range(3)
-"""The kinds of cell: of everything, of one queue and task, and the backlog of one queue."""
+TOTAL, SERIES, BACKLOG, STEADY_TOTAL, STEADY_BACKLOG = _KINDS = range(5)
+"""The kinds of cell: of everything, of one queue and task, and the backlog of one queue. A steady
+cell has only samples, which hold for several buckets."""
+_STEADY = (STEADY_TOTAL, STEADY_BACKLOG)
 MAX_SERIES = 1_000
 """Pairs of queue and task in a day. Further tasks count as `OTHER`; so do queues at twice this."""
 MAX_CELLS_READ = 100_000
@@ -89,6 +91,8 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
     suspended: int = -1
     backlog: int = -1
     """The highest samples; -1 without one."""
+    repeats: int = 0
+    """For how many further buckets a steady cell holds."""
 
     def add(self, other: Cell) -> None:
         """Add another cell."""
@@ -101,6 +105,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
         self.leased = max(self.leased, other.leased)
         self.suspended = max(self.suspended, other.suspended)
         self.backlog = max(self.backlog, other.backlog)
+        self.repeats = max(self.repeats, other.repeats)
 
     def bucket(self, start_ms: int) -> Bucket:
         """Return the cell as an answer."""
@@ -129,7 +134,7 @@ class Counting:
         self._known: set[tuple[str, str]] = set()
         """The series of that day."""
 
-    def count(self, rows: Sequence[Item], backlog: Iterable[Sample] = ()) -> None:
+    def count(self, rows: Sequence[Item], backlog: Sequence[Sample] = ()) -> None:
         """Count rows that have not been counted before."""
         cells: defaultdict[CellKey, Cell] = defaultdict(Cell)
         for second, same_second in groupby(rows, lambda row: row.finished_ms // 1_000):
@@ -138,10 +143,9 @@ class Counting:
                     queue, task = self._tracked(second * 1_000, *series)
                     _spread(cells, cell, SERIES, second * 1_000, queue, task)
                     _spread(cells, cell, TOTAL, second * 1_000, "", "")
-        for time_ms, queue, scheduled, leased, suspended in backlog:
-            cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended)
-            cell.backlog = scheduled - suspended
-            _spread(cells, cell, BACKLOG if queue else TOTAL, time_ms, queue, "")
+        for width in RESOLUTIONS:
+            for key, cell in _sampled(backlog, width):
+                cells[key].add(cell)
         _store(self._db, cells)
 
     def _tracked(self, time_ms: int, queue: str, task: str) -> tuple[str, str]:
@@ -192,6 +196,19 @@ def _spread(
         cells[width, kind, time_ms - time_ms % width, queue, task].add(cell)
 
 
+def _sampled(samples: Iterable[Sample], width: int) -> Iterator[tuple[CellKey, Cell]]:
+    """Yield a cell for each end of a sample, which others may share, and one for all between."""
+    for from_ms, through_ms, counts in samples:
+        first, last = from_ms // width, through_ms // width
+        buckets = {first: 0, last: 0} | ({first + 1: last - first - 2} if last > first + 1 else {})
+        for queue, scheduled, leased, suspended in counts:
+            for bucket, repeats in buckets.items():
+                cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended)
+                cell.backlog, cell.repeats = scheduled - suspended, repeats
+                of_all, of_queue = _STEADY if repeats else (TOTAL, BACKLOG)
+                yield (width, of_queue if queue else of_all, bucket * width, queue, ""), cell
+
+
 def _store(db: sqlite3.Connection, cells: dict[CellKey, Cell]) -> None:
     for key, cell in cells.items():
         sql = f"SELECT cell FROM statistics WHERE ({_KEY}) = (?, ?, ?, ?, ?)"
@@ -228,16 +245,20 @@ def rewind(db: sqlite3.Connection, now_ms: int) -> None:
     for width in RESOLUTIONS:
         for kind in _KINDS:
             found = db.execute(f"SELECT queue, task, cell {later}", (width, kind, now_ms))
-            for queue, task, cell in found:
-                cells[width, kind, now_ms - now_ms % width, queue, task].add(_decode(cell))
+            for queue, task, stored in found:
+                cells[width, kind, now_ms - now_ms % width, queue, task].add(_decode(stored))
             db.execute(f"DELETE {later}", (width, kind, now_ms))
+    for cell in cells.values():
+        cell.repeats = 0
     _store(db, cells)
 
 
 def expire(db: sqlite3.Connection, now_ms: int) -> bool:
     """Delete some buckets that are too old. Return whether more may remain."""
     deleted = [
-        _delete_oldest(db, width, kind, now_ms - keep_ms - width)
+        _delete_oldest(
+            db, width, kind, now_ms - keep_ms - width - MAX_SAMPLE_MS * (kind in _STEADY)
+        )
         for width, keep_ms in RESOLUTIONS.items()
         for kind in _KINDS
     ]
@@ -278,28 +299,43 @@ def replace(
     _insert(db, cells)
 
 
-def summarize(db: sqlite3.Connection, query: StatisticsQuery) -> Statistics:
-    """Answer a query."""
+def summarize(
+    db: sqlite3.Connection, query: StatisticsQuery, unwritten: Sequence[Sample] = ()
+) -> Statistics:
+    """Answer a query from the stored cells and the `unwritten` samples."""
     step = query.step_ms
     before_ms = query.before_ms + -query.before_ms % step
     from_ms = max(query.from_ms - query.from_ms % step, before_ms - MAX_BUCKETS * step)
-    groups: dict[str | None, dict[int, Cell]] = {} if query.group_by else {None: {}}
+    groups: dict[str | None, dict[int, Cell]] = {} if query.group_by else {None: defaultdict(Cell)}
     visible, truncated = in_scope(query.scope), False
+    width = max(width for width in RESOLUTIONS if step % width == 0)
+
+    def merge(start_ms: int, queue: str, task: str, cell: Cell) -> None:
+        first_ms, end_ms = start_ms - start_ms % step, start_ms + cell.repeats * width + 1
+        steps = range(max(first_ms, from_ms), min(end_ms, before_ms), step)
+        if steps and visible(queue):
+            name = queue if query.group_by == "queue" else task if query.group_by else None
+            cells = groups.setdefault(name, defaultdict(Cell))
+            for at_ms in steps:
+                if at_ms in cells or cell.repeats:
+                    cells[at_ms].add(cell)
+                else:
+                    cells[at_ms] = cell
+
     for kind in _kinds_for(query):
+        earliest_ms = from_ms - MAX_SAMPLE_MS * (kind in _STEADY)
         found = db.execute(
             "SELECT start_ms, queue, task, cell FROM statistics WHERE width_ms = ?1 AND kind = ?2"
             " AND start_ms >= ?3 AND start_ms < ?4 AND coalesce(queue = ?5, 1)"
             " AND coalesce(task = ?6, 1) ORDER BY start_ms DESC LIMIT ?7",
-            (
-                max(width for width in RESOLUTIONS if step % width == 0),
-                *(kind, from_ms, before_ms, query.queue, query.task, MAX_CELLS_READ),
-            ),
+            (width, kind, earliest_ms, before_ms, query.queue, query.task, MAX_CELLS_READ),
         )
         for read, (start_ms, queue, task, stored) in enumerate(found, 1):
             truncated = truncated or read == MAX_CELLS_READ
-            if visible(queue):
-                name = queue if query.group_by == "queue" else task if query.group_by else None
-                _merge(groups.setdefault(name, {}), start_ms - start_ms % step, stored)
+            merge(start_ms, queue, task, _decode(stored))
+        for (_, its_kind, start_ms, queue, task), cell in _sampled(unwritten, width):
+            if its_kind == kind and query.queue in (None, queue):
+                merge(start_ms, queue, task, cell)
     totals = {name: _sum(cells.values()) for name, cells in groups.items()}
     busiest = sorted(totals, key=lambda name: (-sum(totals[name].states.values()), name))
     series = [
@@ -320,16 +356,9 @@ def _kinds_for(query: StatisticsQuery) -> tuple[int, ...]:
     if query.task is not None or query.group_by == "task":
         return (SERIES,)
     if query.queue is not None or query.group_by == "queue":
-        return (SERIES, BACKLOG)
+        return (SERIES, BACKLOG, STEADY_BACKLOG)
     # The highest samples of several queues cannot be added up.
-    return (TOTAL,) if query.scope is None else (SERIES,)
-
-
-def _merge(cells: dict[int, Cell], start_ms: int, stored: bytes) -> None:
-    if start_ms in cells:
-        cells[start_ms].add(_decode(stored))
-    else:
-        cells[start_ms] = _decode(stored)
+    return (TOTAL, STEADY_TOTAL) if query.scope is None else (SERIES,)
 
 
 def _sum(cells: Iterable[Cell]) -> Cell:

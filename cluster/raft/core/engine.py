@@ -285,11 +285,16 @@ class Engine(PySyncObjAdapter):
             self.journal_sync.tick(now)
 
     def next_tick_s(self) -> float:
-        """Return the time until the next tick: `tick_s`, or up to a heartbeat while all is well."""
+        """Return the time until the next tick: `tick_s`, or up to a heartbeat while all is well.
+
+        An only member whose log is at rest has nothing to do but check its disk.
+        """
         now, settings = self.clock(), self.settings
         if self.leader is None or self.space.low or not (self.clocks.fit and self.membership.votes):
             return settings.tick_s
         if self.leadership is not None:
+            if not (self.others or self.storage.unmarked or self.applied_index < self.last_index):
+                return min(settings.disk_check_s, settings.mark_after_s) + _TIMER_SLACK_S
             rest_s = min(self.leadership.rest_until(now) - now, settings.heartbeat_s)
             return max(rest_s + _TIMER_SLACK_S, settings.tick_s)
         resting = self.timer.rest(now, settings.heartbeat_s)

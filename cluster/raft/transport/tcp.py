@@ -88,6 +88,7 @@ class TcpNetwork:
         self._connections: dict[str, dict[str, PeerConnection]] = defaultdict(dict)
         """Authenticated connections by peer, then by dialler."""
         self._disconnected: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
+        self._admitted = asyncio.Event()
         self._diallers: dict[str, asyncio.Task[None]] = {}
         self._message: Message | None = None
         """The last message sent. `_encoded` caches its encoding."""
@@ -177,6 +178,7 @@ class TcpNetwork:
                 waiting[0].abort()
                 del self._unauthenticated[waiting[0]]
         self._unauthenticated[connection] = None
+        self._admitted.set()
         return True
 
     def hello(self, peer: str) -> Hello:
@@ -328,6 +330,9 @@ class TcpNetwork:
         """Ping idle connections; close dead ones and handshakes that take too long."""
         quiet = min(self.settings.idle_timeout_s / 4, MAX_PING_INTERVAL_S)
         while True:
+            if not self._all():
+                self._admitted.clear()
+                await self._admitted.wait()
             await asyncio.sleep(min(quiet, self.settings.handshake_timeout_s / 4))
             now = self.clock()
             for connection in self._all():

@@ -119,3 +119,10 @@ def test_every_loop_lag_sample_is_passed_to_observers(loop: FakeLoop, watch: Loo
     assert len(samples) == 3 + round(0.1 / PERIOD_S)
     assert samples[3:] == pytest.approx([0.0] * 10, abs=1e-6)
     assert min(samples) >= 0
+
+
+def test_idle_node_measures_a_stall_to_within_a_quarter_of_a_second(loop: FakeLoop):
+    watch, began_s = LoopLagMonitor(is_idle=lambda: True), loop.now_s
+    watch.start(loop)
+    loop.iterate(late_s=0.5)
+    assert (loop.now_s - began_s, watch.longest_s()) == (0.75, 0.5)
