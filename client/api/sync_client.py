@@ -219,6 +219,7 @@ class SyncClient:
     put_job = blocking(Client.put_job)
     job_by_name = blocking(Client.job_by_name)
     pause_job = blocking(Client.pause_job)
+    skip_next = blocking(Client.skip_next)
     resume_job = blocking(Client.resume_job)
     trigger_job = blocking(Client.trigger_job)
     backfill_job = blocking(Client.backfill_job)

@@ -164,16 +164,27 @@ class TimetableCalls(JobCalls, QueueWarnings):
         return await self._get_job(f"/v1/jobs/by-name/{segment(name)}", show_sensitive, **fresh)
 
     @facts.changes()
-    async def pause_job(self, job_id: str, *, reason: str = "") -> messages.JobChanged:
-        """Stop creating occurrences of a recurring job until it is resumed.
+    async def pause_job(
+        self, job_id: str, *, reason: str = "", until: Time | None = None
+    ) -> messages.JobChanged:
+        """Stop creating occurrences of a recurring job until it is resumed, or until `until`.
 
         Executions that are already due, leased or waiting for a retry continue. `reason` is shown
-        with the job. A one-time job is paused as by `pause_execution`. Raises `NotFound`, or
-        `Conflict` if the job has ended.
+        with the job. A one-time job is paused as by `pause_execution`, and takes no `until`. Raises
+        `NotFound`, or `Conflict` if the job has ended.
         """
-        return await self._change(
-            "POST", f"{job_segment(job_id)}/pause", messages.PauseRequest(reason)
-        )
+        end = UNSET if until is None else instant(until, "until")
+        request = messages.PauseRequest(reason, end)
+        return await self._change("POST", f"{job_segment(job_id)}/pause", request)
+
+    @facts.changes()
+    async def skip_next(self, job_id: str) -> messages.JobChanged:
+        """Skip the next run of a recurring job. Each further call skips one more.
+
+        A skipped time does not count towards `max_runs`. Raises `NotFound`, or `Conflict` if the
+        job is one-time or paused, or has no run left.
+        """
+        return await self._change("POST", f"{job_segment(job_id)}/skip", messages.SkipRequest())
 
     @facts.changes()
     async def resume_job(

@@ -67,7 +67,7 @@ Duration = int | timedelta
 IntervalMs = Annotated[int, Meta(ge=100, le=MAX_DELAY_MS)]
 CatchUp = Literal["none", "one", "all"]
 """How many runs make up for missed occurrences: none, one in total, or one for each."""
-Overlap = Literal["allow", "skip", "buffer_one", "cancel_running"]
+Overlap = Literal["allow", "skip", "buffer_one", "cancel_running", "buffer_all"]
 """What happens to an occurrence that becomes due while the previous one is still active."""
 MissedInPause = Literal["skip", "catch_up"]
 BackoffName = Literal["exponential", "linear", "fixed", "list"]

@@ -103,12 +103,20 @@ class JobChanged(Answer, frozen=True, omit_defaults=True):
     """Input that was accepted but probably does not mean what was intended."""
     queue_lacks: tuple[str, ...] = ()
     """After a put, as in `JobCreated`."""
+    resumes_at: str | None = None
+    """When its pause ends by itself."""
 
 
 class PauseRequest(Request, frozen=True):
     """A request to pause a job or an execution. `reason` is shown to anyone who reads it."""
 
     reason: Annotated[str, Meta(max_length=500)] = ""
+    until: Instant | UnsetType | None = UNSET
+    """Only for a recurring job: it resumes by itself at this time."""
+
+
+class SkipRequest(Request, frozen=True):
+    """The optional body of a request to skip the next run. It has no fields."""
 
 
 class ResumeRequest(Request, frozen=True):
@@ -233,6 +241,8 @@ class JobExplained(Answer, frozen=True):
     """None once the job has ended, or if the node does not report it."""
     exact_schedule: Interval | UnsetType = UNSET
     """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
+    exact_overlap: str | UnsetType = UNSET
+    """Set if the schedule's `overlap` is only the nearest rule. In Python, that is always exact."""
 
     def __post_init__(self) -> None:
         use_exact_schedule(self)
@@ -258,6 +268,8 @@ class SchedulePreviewed(Answer, frozen=True, omit_defaults=True):
     """The schedule in English. The wording may change between releases."""
     exact_schedule: Interval | UnsetType = UNSET
     """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
+    exact_overlap: str | UnsetType = UNSET
+    """Set if the schedule's `overlap` is only the nearest rule. In Python, that is always exact."""
 
     def __post_init__(self) -> None:
         use_exact_schedule(self)

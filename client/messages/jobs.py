@@ -237,6 +237,10 @@ class TimetableView(Answer, frozen=True):
     missed: int
     runs: int | None = None
     """Runs started so far. Triggered and backfilled runs count only while they are retained."""
+    resumes_at: str | None = None
+    """When its pause ends by itself."""
+    skips: int = 0
+    """How many of its next times are to be skipped."""
 
 
 class KeyView(Answer, frozen=True):
@@ -300,6 +304,8 @@ class JobView(Answer, frozen=True):
     """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
     app: str | UnsetType = UNSET
     """The app that has enqueued it, if the cluster has recorded one."""
+    exact_overlap: str | UnsetType = UNSET
+    """Set if the schedule's `overlap` is only the nearest rule. In Python, that is always exact."""
 
     def __post_init__(self) -> None:
         use_exact_schedule(self)

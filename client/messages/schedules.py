@@ -80,6 +80,8 @@ UNSTATED_OVERLAP = cast("Overlap", b"allow".decode())
 """The default of `overlap`. It equals "allow", but `is` tells it from one that a caller wrote."""
 UNSTATED_ZONE = b"UTC".decode()
 """The same for the `time_zone` of a cron rule, which an `App` may then supply."""
+_BUFFER_ALL_IN_REQUESTS = Meta(extra_json_schema={"x-request-only": ["buffer_all"]})
+_UNSTATED_CATCH_UP = cast("CatchUp", b"one".decode())
 
 
 class Recurring(Request, frozen=True, kw_only=True, metaclass=PlainDurations):
@@ -98,14 +100,20 @@ class Recurring(Request, frozen=True, kw_only=True, metaclass=PlainDurations):
     exclude: Annotated[list[DatesExcluded | WindowExcluded], Meta(max_length=16)] = msgspec.field(
         default_factory=list
     )
-    catch_up: CatchUp = "one"
+    catch_up: CatchUp = _UNSTATED_CATCH_UP
+    """With `overlap="buffer_all"`, the default is "all"."""
     catch_up_window_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
     """Occurrences that were missed longer ago than this are not run. None: no limit."""
     catch_up_limit: Annotated[int, Meta(ge=1, le=10_000)] = 1_000
     """With `catch_up="all"`, only this many of the latest missed occurrences run, oldest first."""
-    overlap: Overlap = UNSTATED_OVERLAP
+    overlap: Annotated[Overlap, _BUFFER_ALL_IN_REQUESTS] = UNSTATED_OVERLAP
+    """A response over HTTP has "buffer_all" in `exact_overlap`, and "buffer_one" here."""
     pause_on_failure: bool = False
     """Pause the schedule when one of its executions becomes a dead letter."""
+
+    def __post_init__(self) -> None:
+        if self.overlap == "buffer_all" and self.catch_up is _UNSTATED_CATCH_UP:
+            force_setattr(self, "catch_up", "all")
 
 
 class _RecurringOptions(TypedDict, total=False):
@@ -299,14 +307,19 @@ Timetable = Every | Interval | Cron | Union
 Schedule = At | After | Every | Interval | Cron | Union
 ShownSchedule = At | After | Every | Cron | Union
 """The types that every client reads. A response shows an `Interval` as the nearest `Every`, and has
-the `Interval` itself in its field `exact_schedule`.
+the `Interval` itself in its field `exact_schedule`. Likewise it shows `buffer_all` as `buffer_one`,
+and has the field `exact_overlap`.
 """
+SENT_BUFFER_ALL = b"buffer_all".decode()
+"""The `exact_overlap` of a response that a node is building; `is` tells it from a decoded one."""
 
 
 def use_exact_schedule(view: Any) -> None:
     """Make a decoded response's `schedule` the exact one."""
-    if type(view.exact_schedule) is Interval:
+    if type(getattr(view, "exact_schedule", None)) is Interval:
         force_setattr(view, "schedule", view.exact_schedule)
+    if view.exact_overlap and view.exact_overlap is not SENT_BUFFER_ALL:
+        force_setattr(view.schedule, "overlap", view.exact_overlap)
 
 
 def time_zone_of(schedule: object) -> str:

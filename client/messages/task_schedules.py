@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from timeball.client.messages.base import MAX_BATCH, Answer, NamedQueue, Request
 from timeball.client.messages.options import MAX_TAG
-from timeball.client.messages.schedules import Timetable
+from timeball.client.messages.schedules import Timetable, use_exact_schedule
 
 
 class OfTask(Request, frozen=True, omit_defaults=True):
@@ -54,6 +54,13 @@ class TaskScheduleView(Answer, frozen=True):
     """Whether it moves with its task to another queue."""
     app_queue: str = ""
     """The default queue of the app whose deploys it follows."""
+    exact_overlap: str | UnsetType = UNSET
+    """Set if the schedule's `overlap` is only the nearest rule. In Python, that is always exact."""
+    resumes_at: str | None = None
+    """When its pause ends by itself."""
+
+    def __post_init__(self) -> None:
+        use_exact_schedule(self)
 
 
 class SchedulePlace(Answer, frozen=True):

@@ -9,7 +9,7 @@ from typing import Any
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.sensitive import names_in
-from timeball.client.messages import JobTriggered, MissedInPause, TaskScheduleView, Timetable
+from timeball.client.messages import JobTriggered, MissedInPause, TaskScheduleView, Time, Timetable
 from timeball.client.tasks.envelope import envelope_of
 
 
@@ -24,6 +24,7 @@ class _Schedule:
         self.queue: str = view.queue
         self.schedule: Timetable = view.schedule
         self.paused: bool = view.paused
+        self.resumes_at: datetime | None = _time_of(view.resumes_at)
         self.next_at: datetime | None = _time_of(view.next_at)
 
     def __repr__(self) -> str:
@@ -45,12 +46,18 @@ class _Schedule:
         )
         return {name: decoded.get(name, value) for name, value in call.args.items()}
 
-    async def _pause(self, reason: str) -> None:
-        await self._client.pause_job(self.job_id, reason=reason)
+    async def _pause(self, reason: str, until: Time | None) -> None:
+        changed = await self._client.pause_job(self.job_id, reason=reason, until=until)
         self.paused, self.next_at = True, None
+        self.resumes_at = _time_of(changed.resumes_at)
+
+    async def _skip_next(self) -> None:
+        changed = await self._client.skip_next(self.job_id)
+        self.next_at = _time_of(next(iter(changed.next_fires), None))
 
     async def _resume(self, missed: MissedInPause) -> None:
         changed = await self._client.resume_job(self.job_id, missed=missed)
+        self.resumes_at = None
         self.paused, self.next_at = False, _time_of(next(iter(changed.next_fires), None))
 
 
@@ -64,18 +71,23 @@ class SyncTaskSchedule(_Schedule):
         name: The name that the put gave.
         next_at: The time of the next run in UTC, without jitter; None while it is paused.
         paused: Whether it is paused.
+        resumes_at: When its pause ends by itself, or None.
         schedule: Its `Cron`, `Every` or `Union`.
         queue: The queue of its runs.
         job_id: The id of its recurring job.
     """
 
-    def pause(self, reason: str = "") -> None:
-        """Start no further runs until `resume`. A run that is due or running continues."""
-        run_sync(self._pause(reason))
+    def pause(self, reason: str = "", *, until: Time | None = None) -> None:
+        """Start no further runs before `resume` or `until`. One that is due or running goes on."""
+        run_sync(self._pause(reason, until))
 
     def resume(self, missed: MissedInPause = "skip") -> None:
         """End a pause. With "catch_up", the schedule treats the pause like an outage."""
         run_sync(self._resume(missed))
+
+    def skip_next(self) -> None:
+        """Skip the run at `next_at`, which moves on. It does not count towards `max_runs`."""
+        run_sync(self._skip_next())
 
     def trigger(self) -> JobTriggered:
         """Run it once now, even if it is paused. The status is "skipped" if `overlap` forbids."""
@@ -85,13 +97,17 @@ class SyncTaskSchedule(_Schedule):
 class TaskSchedule(_Schedule):
     """Like `SyncTaskSchedule`, from `aget_schedule` or `alist_schedules`. Await its methods."""
 
-    async def pause(self, reason: str = "") -> None:
-        """Start no further runs until `resume`. A run that is due or running continues."""
-        await self._pause(reason)
+    async def pause(self, reason: str = "", *, until: Time | None = None) -> None:
+        """Start no further runs before `resume` or `until`. One that is due or running goes on."""
+        await self._pause(reason, until)
 
     async def resume(self, missed: MissedInPause = "skip") -> None:
         """End a pause. With "catch_up", the schedule treats the pause like an outage."""
         await self._resume(missed)
+
+    async def skip_next(self) -> None:
+        """Skip the run at `next_at`, which moves on. It does not count towards `max_runs`."""
+        await self._skip_next()
 
     async def trigger(self) -> JobTriggered:
         """Run it once now, even if it is paused. The status is "skipped" if `overlap` forbids."""

@@ -190,7 +190,9 @@ class InlineNode:
         workflows = [each for each in scheduled if each.job.options.workflow is not None]
         times = list(map(self._node.free_at_ms, [*self._runnable(scheduled), *workflows]))
         times.append(await self.next_deadline_ms())
-        return min((ms for ms in times if self.cluster.now_ms < ms < MAX_INSTANT_MS), default=None)
+        due_ms = min((ms for ms in times if ms > self.cluster.now_ms), default=MAX_INSTANT_MS)
+        due_ms = self._node.next_break_end_ms(due_ms)
+        return due_ms if due_ms < MAX_INSTANT_MS else None
 
     async def next_deadline_ms(self) -> int:
         """Return when the next deadline cancels an execution; `MAX_INSTANT_MS` if none does."""

@@ -36,7 +36,13 @@ from timeball.cluster.http.messages import Request, Response, Stream, StreamBrok
 from timeball.cluster.server.node import DISPATCH, Node
 from timeball.cluster.services.queues import settings_of
 from timeball.cluster.state.machine import ApplyResult
-from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, JobState
+from timeball.cluster.state.model.records import (
+    AT_INSTANT,
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+)
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.operations import PauseJob, ResumeJob, RewindLogTime
 from timeball.cluster.state.schema.settings import PAUSED
@@ -183,7 +189,7 @@ class EmbeddedNode(Node):
         after = None
         while True:
             page = self.group.state.list_jobs(after=after, state=JobState.ACTIVE)
-            yield from (job.id for job in page.items if job.recurrence is not None)
+            yield from (job.id for job in page.items if job.recurrence and job.recurrence.moves)
             if (after := page.next_after) is None:
                 return
 
@@ -227,8 +233,19 @@ class EmbeddedNode(Node):
         for end_ms in (now_ms + _LOOK_MS, MAX_INSTANT_MS):  # listing all buckets sorts them
             for _, bucket in services.state.pending.upto(end_ms):
                 if times_ms := [each.due_ms for each in bucket if counts(each)]:
-                    return min(*times_ms, self.next_deadline_ms())
-        return self.next_deadline_ms()
+                    return min(
+                        *times_ms, self.next_deadline_ms(), self.next_break_end_ms(min(times_ms))
+                    )
+        return min(self.next_deadline_ms(), self.next_break_end_ms(MAX_INSTANT_MS))
+
+    def next_break_end_ms(self, by_ms: int) -> int:
+        """Return when a schedule goes on after a pause or a skipped time, or else `by_ms`."""
+        now_ms = self.wall_clock_ms()
+        for _, jobs in self.group.state.timetables.upto(by_ms):
+            resting = [job for job in jobs if _is_resting(job) and job.next_advance_ms > now_ms]
+            if resting:
+                return min(by_ms, *(job.next_advance_ms for job in resting))
+        return by_ms
 
     def next_deadline_ms(self) -> int:
         """Return when the next deadline cancels an execution; `MAX_INSTANT_MS` if none does."""
@@ -267,6 +284,13 @@ class EmbeddedNode(Node):
         scheduled = [each for each in scheduled if not each.is_paused]
         leased = self.group.state.leased.values()  # a scheduled workflow counts through its steps
         return [*(each for each in leased if each.job.options.workflow is None), *scheduled]
+
+
+def _is_resting(job: Job) -> bool:
+    """Whether no execution marks the time of a timetable's next step."""
+    recurrence = job.recurrence
+    assert recurrence is not None
+    return recurrence.resume_ms > 0 or recurrence.planned_ms not in recurrence.live
 
 
 def _is_delayed(execution: Execution) -> bool:

@@ -17,6 +17,7 @@ from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs
 from timeball.cluster.dispatch.claims.roster import Mismatch, Profile
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.dispatch.recurring.catchup import undecided_occurrence
 from timeball.cluster.dispatch.worker_registry import Presence
 from timeball.cluster.health.wait_causes import NOTICEABLE_MS, Cause
 from timeball.cluster.state.apply.timetables import FAILURE
@@ -132,6 +133,11 @@ class Diagnosis:
             return []
         found = [*self._of_not_due(queue), *self._of_due(queue, Counter(ignored))]
         found += self._of_full(queue)
+        if waiting := self._scheduler.planner.waiting.by_queue.get(queue):
+            # Runs that the limit has just let through are overdue even with idle workers.
+            if self._scheduler.ready.depth(queue) <= self._state.settings.catch_up_per_s:
+                found = [one for one in found if one.cause is not Cause.WORKERS_BUSY]
+            found.append(self._at_catch_up_limit(next(iter(waiting)))._replace(jobs=len(waiting)))
         for store, error, failed_ms in self._failing_stores.get(queue, ())[:1]:
             found.append(Delay(Cause.STORE_FAILING, failed_ms, f"{store} ({error})", 0))
         self.examined += len(found)
@@ -227,6 +233,12 @@ class Diagnosis:
             return None  # its turn has not come
         if paused := _of_queue_pause(self._state, queue, due_ms, self._now_ms):
             return paused
+        job = execution.job
+        if (
+            job in self._scheduler.planner.waiting.priorities
+            and undecided_occurrence(job) is execution
+        ):
+            return self._at_catch_up_limit(job)
         if (entry := self._scheduler.limits.gates.entries.get(execution)) is not None:
             delay = self._at_gates(execution, entry.lane)
             if delay is not None or not entry.lane.is_offered:
@@ -235,6 +247,10 @@ class Diagnosis:
         if delay is not None and delay.cause in _SCALED_TO_ZERO:
             return self._at_key(*_key_of(execution), due_ms) or delay
         return delay
+
+    def _at_catch_up_limit(self, job: Job) -> Delay:
+        rate = f"{self._state.settings.catch_up_per_s:,}"
+        return Delay(Cause.CATCH_UP_LIMIT, self._now_ms - job.next_advance_ms, rate)
 
     def _of_full(self, queue: str) -> Iterator[Delay]:
         """A queue can be stalled without due jobs, if writes are refused again and again."""
@@ -380,7 +396,7 @@ class Diagnosis:
         )
         for job in islice(listed, MAX_EXAMINED):
             recurrence = job.recurrence
-            if recurrence is not None and recurrence.pause_reason != FAILURE:
+            if recurrence and recurrence.pause_reason != FAILURE and not recurrence.resume_ms:
                 yield Delay(Cause.SCHEDULE_PAUSED, self._now_ms - recurrence.paused_ms, str(job.id))
 
     @cached_property

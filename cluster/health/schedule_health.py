@@ -16,7 +16,7 @@ from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.health.diagnosis import Delay, Diagnosis, of_settings
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.maintenance.log_time import format_duration
-from timeball.cluster.state.apply.timetables import OVERLAP, SUPERSEDED
+from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP, SUPERSEDED
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import (
     Attempt,
@@ -32,6 +32,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.timetables import first_in_line, outcome_of, waits
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import workflow_id_of
+from timeball.cluster.state.schema.bounds import MAX_BUFFERED
 from timeball.cluster.state.schema.definitions import CANCEL_RUNNING
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
@@ -73,7 +74,15 @@ class ScheduleJudge:
         recurrence = job.recurrence
         assert recurrence is not None
         succeeded_ms = recurrence.succeeded_ms or _last_success_in_records(job, recurrence)
-        return Health(*self._judge(job, recurrence, succeeded_ms), succeeded_ms)
+        status, cause = self._judge(job, recurrence, succeeded_ms)
+        last = _last_outcome(job, recurrence) if len(recurrence.live) > MAX_BUFFERED // 2 else None
+        if last is not None and last.reason == BUFFER_FULL and not recurrence.paused_ms:
+            full = f"Its buffer of {MAX_BUFFERED:,} waiting runs is full, so it skips further times"
+            status, cause = (
+                status if status in UNHEALTHY else "late",
+                f"{full}. {cause}".strip(". "),
+            )
+        return Health(status, cause, succeeded_ms)
 
     def _judge(
         self, job: Job, recurrence: Recurrence, succeeded_ms: int

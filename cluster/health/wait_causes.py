@@ -143,6 +143,10 @@ class Cause(enum.Enum):
         "Named limits stop {count} of its due jobs",
         "To speed that up, use `timeball limits set`",
     )
+    CATCH_UP_LIMIT = (
+        "The catch-up limit of {subject} runs per second delays {jobs}",
+        "To speed that up, raise the setting `catch_up_per_s`",
+    )
     WORKERS_BUSY = ("All workers are busy", "To speed that up, add workers")
 
     @property

@@ -261,6 +261,8 @@ _RULES: Final[dict[type, Rule]] = {
     operations.RaiseLevel: _raise_level,
     operations.PauseJob: timetables.pause_job,
     operations.ResumeJob: timetables.resume_job,
+    operations.SkipNext: timetables.skip_next,
+    operations.AdjustTimetables: timetables.adjust_timetables,
     operations.TriggerJob: timetables.trigger_job,
     operations.BackfillJob: timetables.backfill_job,
     operations.UpdateJob: job_updates.update_job,

@@ -270,19 +270,17 @@ class Store:
         """Index a job's timetable by the time of its next advance."""
         if job.timetable_advances:
             self.timetables.add(job.next_advance_ms, job)
-        else:
-            self._count_stopped(job, 1)
+        self._count_stopped(job, 1)
 
     def unplan(self, job: Job) -> None:
         """Undo `plan`. Call this before changing anything that `plan` reads."""
         if job.timetable_advances:
             self.timetables.discard(job.next_advance_ms, job)
-        else:
-            self._count_stopped(job, -1)
+        self._count_stopped(job, -1)
 
     def _count_stopped(self, job: Job, one: int) -> None:
         recurrence = job.recurrence
-        if recurrence is not None and not recurrence.ended:
+        if recurrence is not None and not (recurrence.moves or recurrence.ended):
             if recurrence.paused_ms and one > 0:
                 self.paused.setdefault(job.queue, {})[job] = None
             elif recurrence.paused_ms:

@@ -19,6 +19,7 @@ from timeball.client.cli.commands.timetables import (
     format_change,
     pause,
     resume,
+    skip,
     trigger,
 )
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
@@ -391,5 +392,5 @@ def _jobs_table(view: JobView) -> output.Row:
 
 
 _BULK = (bulk.run_now, bulk.retry, bulk.move, erase)
-for _command in (pause, resume, trigger, backfill, explain, *_BULK):
+for _command in (pause, resume, skip, trigger, backfill, explain, *_BULK):
     job.add_command(_command)

@@ -10,7 +10,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands import deploy
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
-from timeball.client.cli.commands.timetables import fires_table, pause, resume, trigger
+from timeball.client.cli.commands.timetables import fires_table, pause, resume, skip, trigger
 from timeball.client.cli.context import CliContext, limit_option, with_client
 from timeball.client.cli.execution_views import masked
 from timeball.client.cli.options import option
@@ -48,7 +48,7 @@ def _taking_a_name(command: click.Command) -> click.Command:
 
 for _command in (apply, import_crontab, export):
     schedule.add_command(_command)
-for _command in (pause, resume, trigger):
+for _command in (pause, resume, skip, trigger):
     schedule.add_command(_taking_a_name(_command))
 schedule.add_command(
     click.Command(
@@ -88,10 +88,15 @@ def _schedules_table(view: ScheduleView) -> output.Row:
         "queue": view.job.queue,
         "owner": view.owner,
         "health": view.health and view.health.status,
-        "next run": view.next_at if view.state == "active" else view.state,
+        "next run": view.next_at if view.state == "active" else _stopped(view),
         "last outcome": _last_outcome(view),
         output.NOTES: [_summary(view), *_cause(view)],
     }
+
+
+def _stopped(view: ScheduleView) -> str:
+    until = view.job.timetable and view.job.timetable.resumes_at
+    return f"{view.state} until {until}" if until else view.state
 
 
 def _summary(view: ScheduleView) -> str:

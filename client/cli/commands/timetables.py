@@ -1,4 +1,4 @@
-"""`timeball job` commands for recurring jobs: pause, resume, trigger, backfill and explain."""
+"""`timeball job` commands for recurring jobs: pause, resume, skip, trigger, backfill, explain."""
 
 from __future__ import annotations
 
@@ -31,14 +31,23 @@ from timeball.client.messages import (
 
 @click.command()
 @option("--reason", "Note to show with the paused job.", default="")
+@option("--until", "Resume a recurring job at this time (ISO 8601 or epoch ms).", TIMESTAMP)
 @with_client
 @with_job_id
-def pause(cli: CliContext, job_id: str, reason: str) -> None:
+def pause(cli: CliContext, job_id: str, reason: str, until: Time | None) -> None:
     """Pause a one-time job, or stop scheduling new runs of a recurring job.
 
     Runs of a recurring job that are due or running continue: `execution pause` pauses one.
     """
-    cli.run(lambda client: client.pause_job(job_id, reason=reason), format_change)
+    cli.run(lambda client: client.pause_job(job_id, reason=reason, until=until), format_change)
+
+
+@click.command()
+@with_client
+@with_job_id
+def skip(cli: CliContext, job_id: str) -> None:
+    """Skip the next run of a recurring job. Repeat it to skip more."""
+    cli.run(lambda client: client.skip_next(job_id), format_change)
 
 
 @click.command()
@@ -98,6 +107,7 @@ def format_change(response: JobChanged) -> str:
         ("job", response.job_id),
         ("status", response.status),
         ("version", response.version),
+        ("resumes", response.resumes_at),
         ("next fires", response.next_fires),
     )
 
@@ -123,6 +133,8 @@ def describe_timetable(
     reason = f" ({paused.reason})" if paused is not None and paused.reason else ""
     return [
         ("paused", None if paused is None else f"since {paused.since_at}{reason}"),
+        ("resumes", view.resumes_at),
+        ("runs to skip", view.skips or None),
         ("parked", view.parked),
         ("recurrence", "ended" if view.ended else None),
         ("planned until", view.planned_at),

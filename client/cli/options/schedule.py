@@ -79,7 +79,8 @@ _OPTIONS = (
     ),
     option(
         "--catch-up",
-        "Which runs to make up for after an outage: none, the latest one, or all. [default: one]",
+        "Which runs to make up for after an outage: none, the latest one, or all. "
+        "[default: one; all with --overlap buffer_all]",
         CatchUp,
     ),
     duration_option(

@@ -13,6 +13,7 @@ from timeball.client.errors import (
     Conflict,
     InvalidRequest,
     NotFound,
+    Overloaded,
     PreconditionFailed,
     QueueDraining,
     Unavailable,
@@ -75,9 +76,11 @@ from timeball.cluster.search.arguments import with_declared_mark
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.bounds import MAX_SKIPS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
 from timeball.cluster.wire.ids import api_names
+from timeball.cluster.wire.timestamps import parse_timestamp, render_optional
 
 endpoints = Endpoints("jobs")
 
@@ -87,6 +90,8 @@ _CANCELLED = Reply(
     "The job was cancelled, its worker was asked to stop, or it had already finished.",
 )
 _CANCELS_PER_OPERATION = 500
+_SKIP_TRIES = 5
+"""Just after an edit or a resume, the planner has to take a step or two first."""
 _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
 
 
@@ -374,8 +379,8 @@ async def _executions_of(call: ApiCall, job_id: int, *, archived: bool) -> list[
     summary="Pause a job",
     description="""
     A recurring job's occurrence that is not due yet is withdrawn, and its other executions
-    continue. A second pause keeps the time and the reason of the first. The job's version does not
-    change.
+    continue. With `until`, the job resumes by itself and skips the times before that. A second
+    pause changes nothing unless its `until` differs. The job's version does not change.
 
     For a one-time job, this pauses its execution. A job that has ended gets 409.
     """,
@@ -391,7 +396,67 @@ async def pause_job(call: ApiCall) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.PauseRequest = call.body()
     operation = operations.PauseJob(call.accessible_id(parse_job_id(call.request)), body.reason)
-    return await _pause_or_resume_job(call, operation, body.reason)
+    if body.until is None or body.until is msgspec.UNSET:
+        return await _pause_or_resume_job(call, operation, body.reason)
+    call.services.require_level(feature_levels.TIMED_PAUSES, "a pause with `until`")
+    call.require_limits_of(call.job(operation.job))  # as for a resume
+    until_ms, write = parse_timestamp(body.until, "until"), Write(call, Changed)
+
+    async def attempt() -> Changed:
+        if until_ms <= call.services.now_ms():
+            raise InvalidRequest.at("until", "must be in the future")
+        if (await call.find_job()).recurrence is None:
+            raise InvalidRequest.at("until", "is for recurring jobs: reschedule a one-time job")
+        return await write.propose(msgspec.structs.replace(operation, until_ms=until_ms))
+
+    return _render_change(call, await write.run(attempt), body)
+
+
+@endpoints.post(
+    "/v1/jobs/{job_id}/skip",
+    summary="Skip the next run of a recurring job",
+    description="""
+    The next time that is not due yet gets no run, and does not count toward `max_runs`. Each
+    further request skips one more, up to 100. After an edit, the new schedule's next time is
+    skipped. The job's version does not change.
+
+    A job that is one-time or paused, or has no run left, gets 409.
+    """,
+    permission=permissions.OPERATE_OR_SUBMIT,
+    tag="timetables",
+    idempotent=True,
+    body=messages.SkipRequest,
+    body_required=False,
+    replies={200: _CHANGED},
+    problems=(Conflict,),
+)
+async def skip_next(call: ApiCall) -> HandlerResult:
+    reject_conditions(call.request)
+    call.services.require_level(feature_levels.SKIP_NEXT, "skipping a run")
+    body, write = call.body(), Write(call, Changed)
+
+    async def attempt() -> Changed:
+        for _ in range(_SKIP_TRIES):
+            job = await call.find_job()
+            _require_next_run(job, call.services.now_ms())
+            changed = await write.propose(operations.SkipNext(job.id))
+            if changed.status is not ChangeStatus.OUTDATED:
+                return changed
+        raise Overloaded(f"job {job.id} has past times to handle: retry later", retry_after_ms=200)
+
+    return _render_change(call, await write.run(attempt), body)
+
+
+def _require_next_run(job: Job, now_ms: int) -> None:
+    recurrence = job.recurrence
+    if recurrence is None or recurrence.ended:
+        return  # the state refuses these
+    if not recurrence.moves:
+        raise Conflict(f"job {job.id} is paused or parked, so it has no next run: resume it first")
+    if recurrence.skips >= MAX_SKIPS:
+        raise Conflict(f"job {job.id} already skips its next {MAX_SKIPS} times: pause it instead")
+    if not (recurrence.awaits_end or render_next_fires(job, (), now_ms, 1)):
+        raise Conflict(f"job {job.id} has no further run to skip")
 
 
 @endpoints.post(
@@ -452,7 +517,10 @@ async def _pause_or_resume_job(
     problems=(Conflict,),
 )
 async def pause_execution(call: ApiCall) -> messages.PauseChanged:
-    return await _set_paused(call, True, call.body().reason)
+    body: messages.PauseRequest = call.body()
+    if body.until not in (None, msgspec.UNSET):
+        raise InvalidRequest.at("until", "is for recurring jobs, not for one execution")
+    return await _set_paused(call, True, body.reason)
 
 
 @endpoints.post(
@@ -518,7 +586,10 @@ def _render_change(
     lacks: tuple[str, ...] = ()
     if named and job is not None and job.options.workflow is None:  # steps have their own queues
         lacks = queue_lacks(services, job)
-    message = messages.JobChanged(status, str(changed.job), changed.version, fires, warnings, lacks)
+    resumes_at = render_optional(job.recurrence.resume_ms) if job and job.recurrence else None
+    message = messages.JobChanged(
+        status, str(changed.job), changed.version, fires, warnings, lacks, resumes_at
+    )
     etag = named_etag_of(changed.job, changed.version) if named else etag_of(changed.version)
     if status == "created":
         return HandlerResult(message, 201, {"ETag": etag, "Location": f"/v1/jobs/{changed.job}"})

@@ -21,6 +21,7 @@ from timeball.cluster.api.views.schedules import (
     describe_timetable,
     health_view,
     render_exact,
+    render_overlap,
     render_timetable,
 )
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
@@ -69,7 +70,8 @@ _OUTCOMES = number_parameter("outcomes", _COUNTS, "Number of outcomes in each `r
     - `planned`: it is the next occurrence.
     - `fired`: it got its own execution.
     - `coalesced`: it was merged into one catch-up run.
-    - `skipped`: its `reason` is `overlap`, `superseded`, `queue_full`, `paused` or `expired`.
+    - `skipped`: its `reason` is `overlap`, `superseded`, `buffer_full`, `queue_full`, `paused`,
+      `requested` or `expired`.
     - `missed`: it passed during an outage, and was not caught up.
     - `triggered` or `backfilled`: it was requested that way.
 
@@ -129,6 +131,7 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
         version=job.version,
         schedule=render_timetable(recurrence.timetable),
         exact_schedule=render_exact(recurrence.timetable),
+        exact_overlap=render_overlap(recurrence.timetable),
         timetable=timetable,
         past=history_views(call, recurrence, executions, limit, now_ms, archived, before_ms),
         next=upcoming,
@@ -167,6 +170,7 @@ async def preview_schedule(call: ApiCall) -> messages.SchedulePreviewed:
             fires,
             description=describe_timetable(plan.timetable),
             exact_schedule=render_exact(plan.timetable),
+            exact_overlap=render_overlap(plan.timetable),
         )
     return msgspec.structs.replace(message, warnings=warnings_for(body))
 

@@ -8,7 +8,12 @@ from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.views.jobs import job_size, marked_call, masked_call
-from timeball.cluster.api.views.schedules import render_exact, render_fires, render_timetable
+from timeball.cluster.api.views.schedules import (
+    render_exact,
+    render_fires,
+    render_overlap,
+    render_timetable,
+)
 from timeball.cluster.api.writes.task_schedules.lookups import (
     CallersTask,
     deployment_of,
@@ -22,6 +27,7 @@ from timeball.cluster.state.model.task_schedules import can_follow
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.wire.query import MAX_PAGE_BYTES
+from timeball.cluster.wire.timestamps import render_optional
 
 endpoints = Endpoints("timetables")
 
@@ -108,4 +114,6 @@ def _view(call: ApiCall, job: Job) -> messages.TaskScheduleView:
         next_at=next(iter(render_fires(job, call.services.now_ms(), 1)), None),
         follows_queue=follows_queue(call.services.state, job),
         app_queue=deployment_of(call.services.state, job),
+        exact_overlap=render_overlap(timetable),
+        resumes_at=render_optional(job.recurrence.resume_ms),
     )

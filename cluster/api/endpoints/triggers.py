@@ -50,7 +50,7 @@ from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.services.node import all_results
-from timeball.cluster.state.apply.timetables import OVERLAP
+from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.definitions import Options
@@ -79,7 +79,7 @@ _MAY_HAVE_RUN = (
     "may have run before, and their executions are no longer in the history."
     " Cancel the new executions if those times must not run twice"
 )
-_SKIPPED_BY_OVERLAP = f"skipped:{OVERLAP}"
+_SKIPPED_BY_OVERLAP = (f"skipped:{OVERLAP}", f"skipped:{BUFFER_FULL}")
 _STATUSES: dict[TriggerStatus, messages.TriggerStatusName] = api_names(
     TriggerStatus, messages.TriggerStatusName
 )
@@ -129,7 +129,7 @@ async def trigger_job(call: ApiCall) -> HandlerResult:
     if status == "duplicate":
         with suppress(Unavailable):
             execution = await find_execution(call, job_id, triggered.nominal_ms)
-    if execution is not None and execution.reason == _SKIPPED_BY_OVERLAP:
+    if execution is not None and execution.reason in _SKIPPED_BY_OVERLAP:
         status = "skipped"  # also for a retry, whose caller may have missed the first response
     execution_id = encode_execution_id(str(job_id), triggered.nominal_ms)
     message = messages.JobTriggered(status, str(job_id), execution_id)

@@ -112,6 +112,8 @@ def require_level_of(services: Services, plan: SchedulePlan) -> None:
     """Raise as `Services.require_level` does, if a member's release cannot store the schedule."""
     if plan.timetable is not None:
         feature = "an interval with `months`, `time_zone`, `after_end` or `immediately`"
+        if plan.timetable.overlap == definitions.BUFFER_ALL:
+            feature = "the overlap rule `buffer_all`"
         services.require_level(plan.timetable.required_level(), feature)
 
 

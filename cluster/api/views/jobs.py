@@ -17,6 +17,7 @@ from timeball.cluster.api.views.schedules import (
     NEXT_FIRES,
     render_exact,
     render_fires,
+    render_overlap,
     render_timetable,
 )
 from timeball.cluster.http.messages import Format
@@ -45,7 +46,7 @@ from timeball.cluster.state.schema.definitions import (
 )
 from timeball.cluster.state.schema.workflows import decode_steps
 from timeball.cluster.wire.ids import execution_state
-from timeball.cluster.wire.timestamps import render_timestamp
+from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
 JOB_STATES: Final[dict[str, JobState]] = {state.name.lower(): state for state in JobState}
 _RULE_BYTES: Final = 256
@@ -101,6 +102,7 @@ def job_view(
         payload=render_value(masked_call(payload) if listed or masked else payload, form),
         schedule=_schedule(job, executions),
         exact_schedule=render_exact(job.timetable),
+        exact_overlap=render_overlap(job.timetable),
         app=options.app or msgspec.UNSET,
         retry=render_policy(job.retry),
         idempotency_key=job.idempotency_key or None,
@@ -176,6 +178,8 @@ def timetable_view(
         skipped=recurrence.skipped,
         missed=recurrence.missed,
         runs=_runs(recurrence, executions),
+        resumes_at=render_optional(recurrence.resume_ms),
+        skips=recurrence.skips,
     )
 
 

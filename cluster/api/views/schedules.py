@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import date
 from typing import Any, cast
 
@@ -9,11 +10,12 @@ from msgspec import UNSET, to_builtins
 
 from timeball.client import messages
 from timeball.client.cron.days import WEEKDAYS
+from timeball.client.messages.schedules import SENT_BUFFER_ALL
 from timeball.cluster.health.schedule_health import Health
 from timeball.cluster.schedule.calendar_intervals import DAY_MS, anchor_date
 from timeball.cluster.schedule.cron.description import describe_expression, listed
 from timeball.cluster.schedule.errors import TimetableError
-from timeball.cluster.schedule.timetable import next_after_end, next_fires
+from timeball.cluster.schedule.timetable import next_after_end, next_fires, time_after
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
 from timeball.cluster.state.model.timetables import withdrawn_immediate_ms
@@ -74,6 +76,12 @@ def render_exact(timetable: definitions.Timetable | None) -> Any:
     return to_builtins(interval)
 
 
+def render_overlap(timetable: definitions.Timetable | None) -> Any:
+    """Render the field `exact_overlap`, for a rule that older clients cannot decode."""
+    is_newer = timetable is not None and timetable.overlap == definitions.BUFFER_ALL
+    return SENT_BUFFER_ALL if is_newer else UNSET
+
+
 def _recurring_fields(timetable: definitions.Timetable) -> dict[str, Any]:
     return {
         "start": render_optional(timetable.start_ms),
@@ -84,7 +92,7 @@ def _recurring_fields(timetable: definitions.Timetable) -> dict[str, Any]:
         "catch_up": cast(messages.CatchUp, timetable.catch_up),
         "catch_up_window_ms": timetable.catch_up_window_ms or None,
         "catch_up_limit": timetable.catch_up_limit,
-        "overlap": cast(messages.Overlap, timetable.overlap),
+        "overlap": definitions.BUFFER_ONE if render_overlap(timetable) else timetable.overlap,
         "pause_on_failure": timetable.pause_on_failure,
     }
 
@@ -134,6 +142,10 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
         return []
     after_ms, coming = upcoming(job, recurrence, now_ms, count)
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    if recurrence.skips:
+        skipped, next_ms = times_to_skip(recurrence, after_ms)
+        if skipped:
+            return _render_from(timetable, next_ms, coming) if next_ms and coming else []
     if immediate_ms := withdrawn_immediate_ms(job, recurrence):
         return _render_from(timetable, immediate_ms, coming)
     if coming and timetable.after_end and not recurrence.awaits_end:
@@ -141,6 +153,19 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
     if count and not begins_with_planned(recurrence, after_ms):
         return _render_next(timetable, after_ms, coming)
     return _render_from(timetable, planned_ms, coming) if planned_ms > after_ms else []
+
+
+def times_to_skip(recurrence: Recurrence, after_ms: int) -> tuple[list[int], int | None]:
+    """Return the known times after `after_ms` that `skip_next` leaves out, and the one after."""
+    times = [recurrence.skipping_ms] if recurrence.skipping_ms else []
+    next_ms = None
+    if recurrence.skips and not recurrence.awaits_end:
+        with suppress(TimetableError):
+            next_ms = time_after(recurrence.timetable, recurrence.planned_ms)
+            while next_ms is not None and len(times) < recurrence.skips:
+                times.append(next_ms)
+                next_ms = time_after(recurrence.timetable, next_ms)
+    return [time_ms for time_ms in times if time_ms > after_ms], next_ms
 
 
 def begins_with_planned(recurrence: Recurrence, after_ms: int) -> bool:
@@ -158,11 +183,11 @@ def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple
     """
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
     after_ms = now_ms - jitter_offset(job.id, timetable.jitter_ms)
-    after_ms = max(after_ms, min(job.created_ms, planned_ms - 1))
-    if timetable.after_end and not recurrence.awaits_end:  # the planner has yet to take its step
-        after_ms = max(after_ms, planned_ms)
+    after_ms = max(after_ms, min(job.created_ms, planned_ms - 1), recurrence.skip_to_ms)
+    if timetable.after_end and not (recurrence.awaits_end or recurrence.skipping_ms):
+        after_ms = max(after_ms, planned_ms)  # the planner has yet to take its step
     if timetable.max_runs:
-        pending = planned_ms > after_ms
+        pending = planned_ms > after_ms and not recurrence.skipping_ms
         count = min(count, max(timetable.max_runs - recurrence.made, 0) + pending)
     return after_ms, count
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.cluster.api.views.durable import Caller, waits_of
-from timeball.cluster.api.views.schedules import begins_with_planned, upcoming
+from timeball.cluster.api.views.schedules import begins_with_planned, times_to_skip, upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
 from timeball.cluster.state.model.records import (
     UNCOUNTED,
@@ -172,6 +172,11 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
         return []
     offset_ms = recurrence.offset_ms
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    skipped, next_ms = times_to_skip(recurrence, after_ms)
+    if skipped:
+        fires = [explain_from(timetable, time_ms, 1, offset_ms)[0] for time_ms in skipped]
+        fires = [fire._replace(excluded=True, why=["skipped on request"]) for fire in fires]
+        return fires + (explain_from(timetable, next_ms, count, offset_ms) if next_ms else [])
     if immediate_ms := withdrawn_immediate_ms(job, recurrence):
         return explain_from(timetable, immediate_ms, count, offset_ms)
     if not begins_with_planned(recurrence, after_ms):

@@ -28,6 +28,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from timeball.cluster.dispatch.recurring.missed_times import CountedTimes, WalkedTimes
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import (
     Walk,
     first_after,
@@ -48,7 +49,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.timetables import withdrawn_immediate_ms
-from timeball.cluster.state.schema.operations import Advance, OccurrenceOutcome
+from timeball.cluster.state.schema.operations import Adjustment, Advance, OccurrenceOutcome
 
 PAUSED: Final = "paused"
 """Skipped because the job was paused."""
@@ -65,6 +66,8 @@ caught up.
 """
 
 _MAX_TIMES_PER_STEP: Final = 4 * MAX_WALKED
+_MAX_ZONE_SHIFT_MS: Final = 3 * 3_600_000
+_ZONE_STEP_MS: Final = 15 * 60_000
 _UNBOUNDED: Final = 1 << 60
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _TIMETABLE: Final = Origin.TIMETABLE
@@ -85,7 +88,7 @@ def plan(
     `awake_ms`. Raises `TimetableError`.
     """
     recurrence = job.recurrence
-    if recurrence is None or not job.timetable_advances:
+    if recurrence is None or not recurrence.moves or recurrence.awaits_end:
         return None
     present_ms = now_ms - recurrence.offset_ms
     at_ms = recurrence.planned_ms
@@ -115,13 +118,47 @@ def plan(
     return step.each(following_ms)
 
 
+def adjustment(job: Job, now_ms: int) -> Adjustment | None:
+    """Return what has to precede a timetable's next step, if anything does."""
+    recurrence = job.recurrence
+    assert recurrence is not None
+    if recurrence.resume_ms:
+        is_over = recurrence.resume_ms <= now_ms
+        return Adjustment(job.id, job.version, recurrence.planned_ms) if is_over else None
+    to_ms = _shifted_by_zone(job, recurrence)
+    return Adjustment(job.id, job.version, recurrence.planned_ms, to_ms) if to_ms else None
+
+
+def _shifted_by_zone(job: Job, recurrence: Recurrence) -> int:
+    """Return the later time that new zone data gives the planned occurrence, or else 0.
+
+    The timetable once named the planned time. If it no longer does, the nearest time that it names
+    is the same occurrence. An earlier one needs no change, because no step goes back to it.
+    """
+    at_ms, timetable, executions = recurrence.planned_ms, recurrence.timetable, job.executions
+    assert isinstance(executions, Runs)
+    if not recurrence.has_zone or at_ms <= max(recurrence.passed_ms, job.created_ms):
+        return 0
+    try:
+        next_ms: int = _shared_first_after(timetable, at_ms) or 0
+        shift_ms = next_ms - at_ms
+        if not 0 < shift_ms <= _MAX_ZONE_SHIFT_MS or shift_ms % _ZONE_STEP_MS:
+            return 0
+        is_nearest = _shared_first_after(timetable, at_ms - shift_ms - 1) == next_ms
+    except TimetableError:  # the step parks the timetable
+        return 0
+    planned = executions.get(at_ms)
+    has_run = planned is not None and origin_of(planned) is _TIMETABLE
+    return next_ms if is_nearest and (has_run or recurrence.skipping_ms) else 0
+
+
 def undecided_occurrence(job: Job) -> Execution | None:
     """Return a job's planned occurrence, if the catch-up rule still applies to it.
 
     The rule does not apply once it has been leased, or if it became due before a pause.
     """
     recurrence, executions = job.recurrence, job.executions
-    if recurrence is None or not job.timetable_advances or type(executions) is Execution:
+    if recurrence is None or not recurrence.moves or recurrence.awaits_end:
         return None
     assert isinstance(executions, Runs)
     planned = executions.get(recurrence.planned_ms)

@@ -2,7 +2,8 @@
 
 A timetable whose planning fails is parked by a log operation: it stops, with its error visible on
 every node, until it is resumed or edited. Other timetables continue. A timetable that needs more of
-the cluster's catch-up budget waits where it is.
+the cluster's catch-up budget waits where it is. Timetables that are on time go before those that
+catch up, which go by priority.
 """
 
 # Compiled with mypyc.
@@ -10,7 +11,7 @@ the cluster's catch-up budget waits where it is.
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from typing import Any, Final
@@ -18,10 +19,18 @@ from typing import Any, Final
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.dispatch.recurring import catchup
+from timeball.cluster.dispatch.recurring.job_line import JobLine
 from timeball.cluster.dispatch.recurring.postponed import PostponedSteps
 from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema.operations import Advance, AdvanceTimetables, ParkTimetables
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import (
+    Adjustment,
+    AdjustTimetables,
+    Advance,
+    AdvanceTimetables,
+    ParkTimetables,
+)
 from timeball.cluster.state.schema.results import AdvanceResult
 
 _log = logging.getLogger(__name__)
@@ -63,13 +72,15 @@ class Planner:
         self._due: deque[Job] = deque()
         """A job that changes stays here and in `_upcoming`, and is checked when its turn comes."""
         self._postponed = PostponedSteps(context)
-        self._waiting: OrderedDict[Job, None] = OrderedDict()
+        self._late = JobLine()
+        """Jobs that were beyond the grace period on arrival, and may need catch-up budget."""
+        self.waiting = JobLine()
         """Jobs that wait for catch-up budget."""
         self._budget_timer: Handle | None = None
         self._more = False
         """True if waiting jobs have budget but were left for the next tick."""
-        self._steps: dict[Job, Advance | _Parking] = {}
-        """Proposed and postponed steps. Their jobs are not in `_waiting`."""
+        self._steps: dict[Job, Advance | Adjustment | _Parking] = {}
+        """Proposed and postponed steps. Their jobs are not in `waiting`."""
         self._reserved = 0
         """Catch-up runs in the proposed steps."""
         self._planned_by_ms = 0
@@ -82,6 +93,10 @@ class Planner:
             build=AdvanceTimetables, wanted=self._may_move, settled=self._settled,
             weigh=_occurrences_of, as_of=lambda: self._planned_by_ms,
         )  # fmt: skip
+        self._adjustments: ProposalBatcher[Adjustment] = ProposalBatcher(
+            "advance", context,
+            build=AdjustTimetables, wanted=self._may_move, settled=self._settled,
+        )  # fmt: skip
         self._parkings: ProposalBatcher[_Parking] = ProposalBatcher(
             "park", context,
             build=_park_all, wanted=self._may_park, settled=self._parked,
@@ -90,7 +105,11 @@ class Planner:
     def watch(self, job: Job, now_ms: int) -> None:
         """Take a job's next step at its `next_advance_ms`."""
         at_ms = job.next_advance_ms
-        if at_ms <= now_ms:
+        if self._adjust(job, now_ms):
+            return
+        if at_ms < now_ms - self._grace_ms:
+            self._late.add(job)
+        elif at_ms <= now_ms:
             self._due.append(job)
         elif (jobs := self._upcoming.get(at_ms)) is not None:
             jobs.append(job)
@@ -103,7 +122,7 @@ class Planner:
         """Whether `step` has something to do now."""
         postponed = self._postponed
         has_released = postponed.are_released and len(postponed.steps) > 0
-        has_work = len(self._due) > 0 or self._more or has_released
+        has_work = bool(self._due or self._late.priorities) or self._more or has_released
         return has_work and self._in_flight() < _STEPS_IN_FLIGHT
 
     def next_ms(self) -> int | None:
@@ -117,8 +136,8 @@ class Planner:
         """Forget a job's pending step, because the log advanced or changed the job."""
         step = self._steps.pop(job, None)
         if step is None:
-            if self._waiting:
-                self._waiting.pop(job, None)
+            self.waiting.discard(job)
+            self._late.discard(job)
         elif self._reserved and type(step) is Advance:
             self._reserved -= step.caught_up
 
@@ -131,7 +150,7 @@ class Planner:
             self._due.extend(self._upcoming.pop(heappop(self._times)))
         if self._postponed.steps:
             self._postponed.review(now_ms, is_planning=len(self._due) > 0)
-        if self._due or self._waiting:
+        if self._due or self._late.priorities or self.waiting.priorities:
             self._plan_some(now_ms)
         else:
             self._more = False
@@ -152,15 +171,20 @@ class Planner:
         while weight <= left and free > 0:
             if self._due:
                 job = self._due.popleft()
-            elif self._waiting and room > 0:
-                job = self._waiting.popitem(False)[0]
+            elif room > 0 and self.waiting.top_priority() >= max(self._late.top_priority(), 0):
+                job = self.waiting.pop()
+            elif self._late.priorities:
+                job = self._late.pop()
             else:
                 break
             free -= 1
-            if not job.timetable_advances or job in self._steps or job in self._waiting:
+            if not job.timetable_advances or job in self._steps or job in self.waiting.priorities:
                 continue
             if job.next_advance_ms > now_ms:  # it has changed, or the clock was set back
                 self._reschedule(job, now_ms)
+                continue
+            if job.recurrence is not None and job.recurrence.resume_ms:
+                self._adjust(job, now_ms)
                 continue
             advance = self._plan(job, now_ms, room)
             weight = catchup.weight(job, advance)
@@ -168,10 +192,10 @@ class Planner:
             if advance is not None:
                 room -= advance.caught_up
             elif job not in self._steps:  # or it is being parked
-                self._waiting[job] = None
+                self.waiting.add(job)
                 room = 0
-        self._more = bool(self._waiting) and room > 0
-        if self._waiting and not self._more:
+        self._more = bool(self.waiting.priorities) and room > 0
+        if self.waiting.priorities and not self._more:
             self._wait_for_budget()
 
     def close(self) -> None:
@@ -179,12 +203,13 @@ class Planner:
         if self._budget_timer is not None:
             self._budget_timer.cancel()
         self._advances.close()
+        self._adjustments.close()
         self._parkings.close()
         self._upcoming.clear()
         self._times.clear()
         self._due.clear()
         self._postponed.steps.clear()
-        self._waiting.clear()
+        self._late, self.waiting = JobLine(), JobLine()
         self._steps.clear()
 
     def _free_budget(self, now_ms: int) -> int:
@@ -199,6 +224,16 @@ class Planner:
     def _wake_up(self) -> None:
         self._budget_timer = None
         self._wake()
+
+    def _adjust(self, job: Job, now_ms: int) -> bool:
+        """Propose what has to precede a job's next step. Return whether anything does."""
+        adjustment = catchup.adjustment(job, now_ms)
+        if adjustment is None or self._state.level < feature_levels.ZONE_CHANGES:
+            return False
+        if job not in self._steps:
+            self._steps[job] = adjustment
+            self._adjustments.put(adjustment)
+        return True
 
     def _plan(self, job: Job, now_ms: int, room: int) -> Advance | None:
         """Propose a job's next step, and return it; None if it has none now."""
@@ -230,23 +265,25 @@ class Planner:
         self._steps[job] = parking
         self._parkings.put(parking)
 
-    def _may_move(self, advance: Advance) -> bool:
+    def _may_move(self, advance: Advance | Adjustment) -> bool:
         job = self._state.job(advance.job)
         return job is not None and self._steps.get(job) is advance
 
     def _may_park(self, parking: _Parking) -> bool:
         return self._steps.get(parking.job) is parking
 
-    def _settled(self, advances: Sequence[Advance], verdicts: Sequence[object]) -> None:
+    def _settled(
+        self, advances: Sequence[Advance | Adjustment], verdicts: Sequence[object]
+    ) -> None:
         for advance, verdict in zip(advances, verdicts, strict=True):
             job = None if verdict is _MOVED else self._state.job(advance.job)
             if job is None or self._steps.get(job) is not advance:
                 continue  # the log advanced it, and `moved` was notified
             self.moved(job)
-            if verdict is AdvanceResult.INVALID:
+            if verdict is AdvanceResult.INVALID and isinstance(advance, Advance):
                 self._park(job, f"advancing the schedule to {advance.planned_ms} was rejected")
             elif verdict is AdvanceResult.NO_BUDGET:
-                self._waiting[job] = None
+                self.waiting.add(job)
                 self._wait_for_budget()
             else:
                 self._due.append(job)

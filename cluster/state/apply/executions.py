@@ -277,7 +277,7 @@ def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> N
     The end of a triggered or replayed run also postpones a planned occurrence that has not begun.
     """
     job, planned = ended.job, recurrence.live.get(recurrence.planned_ms)
-    if recurrence.ended:
+    if recurrence.ended or recurrence.skipping_ms > store.log_time_ms - recurrence.offset_ms:
         return
     earliest_ms = recurrence.planned_ms
     if planned is not None:

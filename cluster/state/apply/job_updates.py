@@ -17,11 +17,8 @@ from timeball.cluster.state.apply.durable import deadlocks
 from timeball.cluster.state.apply.durable.tables import begin_turn, start_deadline
 from timeball.cluster.state.apply.executions import skip_as_expired
 from timeball.cluster.state.apply.jobs import create, shared_policy
-from timeball.cluster.state.apply.timetables import (
-    find_timetable,
-    reset_to_present,
-    skip_expired_of,
-)
+from timeball.cluster.state.apply.overlap import skip_expired_of
+from timeball.cluster.state.apply.timetables import find_timetable, reset_to_present
 from timeball.cluster.state.indexes.ended_schedules import is_repeat
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
@@ -284,11 +281,15 @@ def _change_recurring(
 
 def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable) -> None:
     offset_ms = jitter_offset(job.id, timetable.jitter_ms)
-    reset_to_present(store, job, recurrence, offset_ms)
+    assert isinstance(job.executions, Runs)
+    reset_to_present(store, recurrence, offset_ms)
     if recurrence.after_end and not timetable.after_end:  # no time was missed
         recurrence.planned_ms = max(recurrence.planned_ms, store.log_time_ms - offset_ms)
     elif timetable.after_end and recurrence.planned_ms not in recurrence.live:
         recurrence.passed_ms = recurrence.planned_ms  # there is no end to wait for
+    is_due = recurrence.planned_ms in job.executions or recurrence.skipping_ms > 0
+    if is_due and not timetable.after_end and store.level >= feature_levels.ZONE_CHANGES:
+        recurrence.passed_ms = recurrence.planned_ms  # the new rules need not name that time
     recurrence.follow(store.share_timetable(timetable), job.id)
     for execution in recurrence.live.values():
         begin_turn(store, execution)

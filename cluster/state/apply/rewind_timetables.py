@@ -78,6 +78,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     ]
     recurrence.ran_early = _merged(recurrence.ran_early + ran)
     recurrence.planned_ms = recurrence.passed_ms = resume_ms
+    recurrence.skipping_ms = 0
     if recurrence.successes:
         recall_successes(job)
     store.recharge_job(job)
@@ -92,7 +93,7 @@ def _went_ahead(recurrence: Recurrence, present_ms: int) -> bool:
         return True
     planned = recurrence.live.get(recurrence.planned_ms)
     waits = planned is not None and not planned.token and not recurrence.ended
-    return recurrence.planned_ms > present_ms and not waits
+    return recurrence.planned_ms > present_ms and not (waits or recurrence.skipping_ms)
 
 
 def _reopen(store: Store, job: Job, recurrence: Recurrence) -> bool:

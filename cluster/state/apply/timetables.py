@@ -1,4 +1,4 @@
-"""Operations on recurring jobs: advance, pause, resume, park, trigger and backfill.
+"""Operations on recurring jobs: advance, pause, resume, skip, park, trigger and backfill.
 
 The overlap rule is applied to each occurrence once, in the step at its due time. A step's entry
 therefore never has a log time earlier than the time at which the leader planned it, even if the
@@ -18,19 +18,17 @@ from typing import Final
 from msgspec.structs import astuple
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.apply import budget, cancellation
-from timeball.cluster.state.apply.durable import deadlocks, tables
+from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.executions import (
     add_execution,
     complete_if_idle,
     count_outcomes,
-    skip_as_expired,
     skip_occurrence,
     withdraw,
 )
+from timeball.cluster.state.apply.overlap import apply_overlap_rule, line_up
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.previous_success import recall_successes
 from timeball.cluster.state.model.records import (
     Execution,
@@ -44,12 +42,12 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
-from timeball.cluster.state.model.timetables import place_in_line, record_outcome, waits
-from timeball.cluster.state.model.transitions import TransitionEvent
+from timeball.cluster.state.model.timetables import is_planned, record_outcome
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
-from timeball.cluster.state.schema.definitions import BUFFER_ONE, SKIP
 from timeball.cluster.state.schema.operations import (
+    Adjustment,
+    AdjustTimetables,
     Advance,
     AdvanceTimetables,
     BackfillJob,
@@ -57,6 +55,7 @@ from timeball.cluster.state.schema.operations import (
     ParkTimetables,
     PauseJob,
     ResumeJob,
+    SkipNext,
     TriggerJob,
 )
 from timeball.cluster.state.schema.results import (
@@ -69,9 +68,8 @@ from timeball.cluster.state.schema.results import (
 )
 from timeball.cluster.state.store import Store
 
-OVERLAP: Final = "overlap"
-SUPERSEDED: Final = "superseded"
-"""Why the overlap rule dropped an occurrence: another was active, or a newer one became due."""
+REQUESTED: Final = "requested"
+"""Why `SkipNext` skipped a time."""
 QUEUE_FULL: Final = "queue_full"
 """Why an occurrence was skipped when earlier ones of its job were waiting in a full queue."""
 _WAITING_IN_FULL_QUEUE: Final = 100
@@ -113,7 +111,7 @@ def advance_timetables(store: Store, operation: AdvanceTimetables) -> list[Advan
 def _advance(store: Store, item: _Step) -> AdvanceResult:
     job = store.job_to_change(item.job)
     recurrence = None if job is None else job.recurrence
-    if job is None or recurrence is None or not job.timetable_advances:
+    if job is None or recurrence is None or not recurrence.moves or recurrence.awaits_end:
         return AdvanceResult.STALE
     if (item.version, item.after_ms) != (job.version, recurrence.planned_ms):
         return AdvanceResult.STALE
@@ -130,6 +128,8 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
         passed_ms = max(passed_ms, outcome.last_ms)
     recurrence.passed_ms = min(passed_ms, item.planned_ms)
     recurrence.planned_ms = item.planned_ms
+    if recurrence.skips:
+        _use_skips(recurrence, item)
     store.plan(job)
     came_due = _create_occurrences(store, job, item)
     for outcome in item.outcomes:
@@ -141,8 +141,11 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
         record_outcome(recurrence, outcome)
     if item.outcomes:
         store.recharge_schedule(job)
-    for execution in came_due:
-        apply_overlap_rule(store, execution)
+    if item.caught_up and store.level >= feature_levels.WAITING_CATCH_UP:
+        line_up(store, recurrence, came_due)
+    else:
+        for execution in came_due:
+            apply_overlap_rule(store, execution)
     if len(recurrence.live) > 2:  # more than the one that is due, and the next
         _skip_if_full(store, recurrence, came_due)
     store.touched.append(job)
@@ -152,6 +155,25 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
             store.ended_schedules.remember(job)
         complete_if_idle(store, job)
     return _MOVED
+
+
+def _use_skips(recurrence: Recurrence, item: _Step) -> None:
+    """Take the first times out of a step. Those that have no run anyway use up a skip too."""
+    if recurrence.skipping_ms:
+        item.outcomes.insert(0, _skipped_on_request(recurrence.skipping_ms))
+        recurrence.skipping_ms = 0
+    recurrence.skips = max(recurrence.skips - sum([one.count for one in item.outcomes]), 0)
+    while recurrence.skips and item.nominals:
+        nominal_ms = item.nominals.pop(0)
+        if nominal_ms == item.planned_ms:
+            recurrence.skipping_ms = nominal_ms
+        else:
+            item.outcomes.append(_skipped_on_request(nominal_ms))
+            recurrence.skips -= 1
+
+
+def _skipped_on_request(nominal_ms: int) -> OccurrenceOutcome:
+    return OccurrenceOutcome(nominal_ms, nominal_ms, 1, OutcomeKind.SKIPPED, REQUESTED)
 
 
 def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution]) -> None:
@@ -241,91 +263,84 @@ def _is_valid_outcome(outcome: OccurrenceOutcome) -> bool:
     )
 
 
-def apply_overlap_rule(store: Store, execution: Execution) -> None:
-    """Apply the overlap rule to an occurrence that has become due and was never leased."""
-    recurrence = execution.job.recurrence
-    assert recurrence is not None
-    if recurrence.allows_overlap or execution.state is not _SCHEDULED or execution.token:
-        return
-    skip_expired_of(store, recurrence)  # expired occurrences must not block this one
-    if execution.state is not _SCHEDULED:
-        return
-    if not (recurrence.asked or waits(execution, store.level)):
-        return  # as usual, none is ahead, and none was triggered
-    rule, place = recurrence.timetable.overlap, place_in_line(execution, store.level)
-    line = sorted(recurrence.live.values(), key=lambda one: place_in_line(one, store.level))
-    ahead = [other for other in line if place_in_line(other, store.level) < place]
-    # A late timetable may create this occurrence in front of a run that was triggered meanwhile.
-    behind = [other for other in line[len(ahead) + 1 :] if origin_of(other) is Origin.TRIGGER]
-    if store.level < feature_levels.OVERLAP_WITH_TRIGGERS:
-        behind = []
-    if not (ahead or behind):
-        return
-    if rule == SKIP:
-        skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
-    elif rule == BUFFER_ONE:
-        if any(origin_of(other) is not Origin.BACKFILL for other in (ahead + behind)[1:]):
-            skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
-        elif ahead and store.level >= feature_levels.WAIT_RULES:  # it now waits for its turn
-            store.will_change(execution)
-            tables.start_deadline(store, execution)
-            deadlocks.fail_deadlocked_calls(store, ahead[0])
-    else:
-        for other in [*ahead, execution] if behind else ahead:
-            _supersede(store, other)
-
-
-def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
-    """Skip the occurrences of a job that have expired, or will have when they are due."""
-    live = recurrence.live
-    if any(_will_expire(store, execution) for execution in live.values()):
-        for execution in [live[nominal_ms] for nominal_ms in sorted(live)]:
-            if _will_expire(store, execution):
-                skip_as_expired(store, execution, TransitionEvent.SKIP)
-
-
-def _will_expire(store: Store, execution: Execution) -> bool:
-    is_waiting = execution.state is _SCHEDULED and not execution.cancel_requested
-    return is_waiting and expires_by(execution, max(execution.due_ms, store.log_time_ms))
-
-
-def _supersede(store: Store, execution: Execution) -> None:
-    """Skip or cancel an occurrence because a newer one has become due."""
-    if origin_of(execution) is Origin.BACKFILL:
-        return  # each backfilled occurrence was explicitly requested
-    if execution.state is not _SCHEDULED:
-        if not execution.cancel_requested:
-            store.will_change(execution)
-            cancellation.cancel(store, execution, SUPERSEDED)
-    elif execution.token:
-        store.will_change(execution)
-        if not execution.missed_deadline:
-            execution.reason = SUPERSEDED
-        cancellation.cancel(store, execution, SUPERSEDED)
-    else:
-        skip_occurrence(store, execution, OutcomeKind.SKIPPED, SUPERSEDED)
-
-
-def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: int) -> None:
+def reset_to_present(store: Store, recurrence: Recurrence, offset_ms: int) -> None:
     """Withdraw the occurrence that is not yet due, and move the planned time back to log time.
 
     `offset_ms` is the jitter offset from now on. No nominal time that has been due is planned
     again, but the withdrawn one may be. With `after_end`, it moves back to the previous run's end.
     """
-    assert isinstance(job.executions, Runs)
-    pending = job.executions.get(recurrence.planned_ms)
-    if (
-        pending is not None
-        and pending.state is _SCHEDULED
-        and not pending.token
-        and pending.due_ms > store.log_time_ms
-        and origin_of(pending) is Origin.TIMETABLE
-    ):
-        withdraw(store, pending)
-        before_ms = min(pending.nominal_ms - 1, store.log_time_ms - offset_ms)
+    if _withdraw_planned(store, recurrence):
+        recurrence.skipping_ms = 0
+        before_ms = min(recurrence.planned_ms - 1, store.log_time_ms - offset_ms)
         if recurrence.after_end:
             before_ms = 0
         recurrence.planned_ms = max(recurrence.passed_ms, before_ms)
+
+
+def _withdraw_planned(store: Store, recurrence: Recurrence) -> bool:
+    """Return whether the planned time has yet to come, and if so withdraw its occurrence."""
+    pending = recurrence.live.get(recurrence.planned_ms)
+    if pending is not None and is_planned(pending, store.log_time_ms):
+        withdraw(store, pending)
+        return True
+    return recurrence.skipping_ms > max(store.log_time_ms - recurrence.offset_ms, 0)
+
+
+def skip_next(store: Store, operation: SkipNext) -> Changed:
+    """Give a timetable's next time no run, or the one after those that are skipped already."""
+    job = store.job_to_change(operation.job)
+    found = find_timetable(job)
+    if isinstance(found, ChangeStatus):
+        return Changed(found)
+    assert job is not None
+    is_behind = job.timetable_advances and job.next_advance_ms <= store.log_time_ms
+    if is_behind or not found.moves or found.skips >= bounds.MAX_SKIPS:
+        return Changed(ChangeStatus.OUTDATED, job.id, job.version)
+    store.unplan(job)
+    if _withdraw_planned(store, found):
+        found.skipping_ms = found.planned_ms
+    found.skips += 1
+    store.plan(job)
+    store.touched.append(job)
+    store.events.of_job(job, EventKind.JOB_UPDATED)
+    return Changed(ChangeStatus.CHANGED, job.id, job.version)
+
+
+def adjust_timetables(store: Store, operation: AdjustTimetables) -> list[AdvanceResult]:
+    """End pauses that have run out, and move planned times whose zone has new rules."""
+    return [_adjust(store, item) for item in operation.items]
+
+
+def _adjust(store: Store, item: Adjustment) -> AdvanceResult:
+    job = store.job_to_change(item.job)
+    recurrence = None if job is None else job.recurrence
+    if job is None or recurrence is None or not job.timetable_advances:
+        return AdvanceResult.STALE
+    if (item.version, item.after_ms) != (job.version, recurrence.planned_ms):
+        return AdvanceResult.STALE
+    if 0 < recurrence.resume_ms <= store.log_time_ms:
+        recurrence.skip_to_ms = recurrence.resume_ms - 1
+        _resume(store, job, recurrence)
+    elif recurrence.moves and item.after_ms < item.to_ms <= bounds.MAX_TIME_MS:
+        _move_planned(store, job, recurrence, item.to_ms)
+    else:
+        return AdvanceResult.STALE
+    return _MOVED
+
+
+def _move_planned(store: Store, job: Job, recurrence: Recurrence, to_ms: int) -> None:
+    """Replace the planned time. If its run has begun, the new time gets none."""
+    assert isinstance(job.executions, Runs)
+    pending = recurrence.live.get(recurrence.planned_ms)
+    store.unplan(job)
+    recurrence.planned_ms = to_ms
+    store.plan(job)
+    store.touched.append(job)
+    if recurrence.skipping_ms:
+        recurrence.skipping_ms = to_ms
+    elif pending is not None and not pending.token and origin_of(pending) is Origin.TIMETABLE:
+        withdraw(store, pending)
+        _create_occurrences(store, job, _Step(Advance(job.id, job.version, -1, (to_ms,), to_ms)))
 
 
 def _touch_unstarted(store: Store, recurrence: Recurrence) -> None:
@@ -336,23 +351,26 @@ def _touch_unstarted(store: Store, recurrence: Recurrence) -> None:
 
 
 def pause_job(store: Store, operation: PauseJob) -> Changed:
-    """Pause a timetable."""
+    """Pause a timetable, or change when its pause ends."""
     job = store.job_to_change(operation.job)
     found = find_timetable(job)
     if isinstance(found, ChangeStatus):
         return Changed(found)
     assert job is not None
-    if found.paused_ms:
+    if not 0 <= operation.until_ms <= bounds.MAX_TIME_MS:
+        return Changed(ChangeStatus.INVALID, job.id, job.version)
+    if found.paused_ms and found.resume_ms == operation.until_ms:
         return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
-    _pause(store, job, found, operation.reason[: bounds.MAX_REASON_CHARS])
+    _pause(store, job, found, operation.reason[: bounds.MAX_REASON_CHARS], operation.until_ms)
     return Changed(ChangeStatus.CHANGED, job.id, job.version)
 
 
-def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str) -> None:
+def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str, until_ms: int = 0) -> None:
     store.unplan(job)
-    reset_to_present(store, job, recurrence, recurrence.offset_ms)
-    recurrence.paused_ms = max(store.log_time_ms, 1)
-    recurrence.pause_reason = reason
+    reset_to_present(store, recurrence, recurrence.offset_ms)
+    recurrence.paused_ms = recurrence.paused_ms or max(store.log_time_ms, 1)
+    recurrence.pause_reason = reason or recurrence.pause_reason
+    recurrence.resume_ms = until_ms
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_PAUSED, reason)
@@ -363,7 +381,9 @@ def died(store: Store, execution: Execution) -> None:
     """Pause the job of an execution that has died or is overdue, if it has `pause_on_failure`."""
     job = execution.job
     recurrence = job.recurrence
-    if recurrence is not None and recurrence.timetable.pause_on_failure and recurrence.moves:
+    if recurrence is None or not recurrence.timetable.pause_on_failure:
+        return
+    if recurrence.moves or job.timetable_advances:  # a timed pause becomes a lasting one
         _pause(store, job, recurrence, FAILURE)
 
 
@@ -378,13 +398,17 @@ def resume_job(store: Store, operation: ResumeJob) -> Changed:
         return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
     if found.paused_ms and not operation.catch_up:
         found.skip_to_ms = max(store.log_time_ms - found.offset_ms, 0)
+    _resume(store, job, found)
+    return Changed(ChangeStatus.CHANGED, job.id, job.version)
+
+
+def _resume(store: Store, job: Job, recurrence: Recurrence) -> None:
     store.unplan(job)
-    found.paused_ms = 0
-    found.pause_reason = found.parked = ""
+    recurrence.paused_ms = recurrence.resume_ms = 0
+    recurrence.pause_reason = recurrence.parked = ""
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_RESUMED)
-    return Changed(ChangeStatus.CHANGED, job.id, job.version)
 
 
 def find_timetable(job: Job | None) -> Recurrence | ChangeStatus:

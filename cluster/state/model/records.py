@@ -31,6 +31,7 @@ from timeball.cluster.state.schema.definitions import (
     Options,
     RetryPolicy,
     Timetable,
+    zone_of,
 )
 from timeball.cluster.state.schema.durable import (
     Activity,
@@ -523,6 +524,10 @@ RecurrenceRecord: Any = layout(
     ("successes", "list[int]", []),  # feature level 18
     ("previous", "dict[int, int]", {}),
     ("deleted", "bool", False),
+    ("caught_up_ms", "int", 0),  # feature level 19
+    ("resume_ms", "int", 0),
+    ("skips", "int", 0),
+    ("skipping_ms", "int", 0),
 )
 RunDetails = tuple[Origin | None, Definition | None, int | None]
 """What `asked`, `begun` and `previous` of a `Recurrence` hold for one execution."""
@@ -545,7 +550,9 @@ class Recurrence:
     An empty list or dict may be shared with other schedules, so replace it instead of adding to it.
     """
 
-    __slots__ = slots(RecurrenceRecord, "after_end", "allows_overlap", "live", "offset_ms", "size")
+    __slots__ = slots(
+        RecurrenceRecord, "after_end", "allows_overlap", "has_zone", "live", "offset_ms", "size"
+    )
 
     def __init__(
         self, timetable: Timetable, planned_ms: int, made: int = 0, job_id: int = 0
@@ -572,6 +579,14 @@ class Recurrence:
         """Why it is parked; "" if it is not."""
         self.skip_to_ms = 0
         """Nominal times up to this one fell within a pause that has ended."""
+        self.resume_ms = 0
+        """When its pause ends by itself (0: never)."""
+        self.skips = 0
+        """How many of its next times get no run. Each time that passes uses one up."""
+        self.skipping_ms = 0
+        """The planned time, if it is the first of those. It has no execution and no outcome yet."""
+        self.caught_up_ms = 0
+        """The nominal time of the latest catch-up run; see `apply.overlap`."""
         self.live = Runs()
         """Executions that have not ended; derived from the records."""
         self.history: list[OccurrenceOutcome] = _EMPTY_LIST
@@ -600,6 +615,7 @@ class Recurrence:
         """One of its runs has deleted it. The job is not cancelled, so that this run can finish."""
         self.after_end = False
         self.allows_overlap = False
+        self.has_zone = False
         self.follow(timetable, job_id)
 
     def follow(self, timetable: Timetable, job_id: int) -> None:
@@ -608,6 +624,7 @@ class Recurrence:
         self.offset_ms = jitter_offset(job_id, timetable.jitter_ms)
         self.after_end = timetable.after_end
         self.allows_overlap = timetable.overlap == ALLOW
+        self.has_zone = any(zone_of(rule) not in ("", "UTC") for rule in timetable.rules)
 
     def set_origin(self, nominal_ms: int, origin: Origin) -> None:
         """Add to `asked`."""
@@ -680,6 +697,9 @@ class Recurrence:
             successes,
             previous,
         )
+        if self.caught_up_ms or self.resume_ms or self.skips or self.skipping_ms:
+            newer = (self.caught_up_ms, self.resume_ms, self.skips, self.skipping_ms)
+            return (*fields, self.deleted, *newer)
         if self.deleted:
             return (*fields, True)
         if successes or previous:
@@ -712,6 +732,10 @@ class Recurrence:
         recurrence.successes = record.successes or _EMPTY_LIST
         recurrence.previous = record.previous or _EMPTY_DICT
         recurrence.deleted = record.deleted
+        recurrence.caught_up_ms = record.caught_up_ms
+        recurrence.resume_ms = record.resume_ms
+        recurrence.skips = record.skips
+        recurrence.skipping_ms = record.skipping_ms
         return recurrence
 
     @property
@@ -722,7 +746,7 @@ class Recurrence:
     @property
     def awaits_end(self) -> bool:
         """Whether its next time depends on the end of the planned occurrence."""
-        return self.after_end and self.planned_ms > self.passed_ms
+        return self.after_end and self.planned_ms > self.passed_ms and not self.skipping_ms
 
 
 NOT_RECORDED: Final = -1
@@ -859,6 +883,7 @@ class Job:
         if recurrence is not None:
             recurrence.paused_ms = min(recurrence.paused_ms, now_ms)
             recurrence.skip_to_ms = min(recurrence.skip_to_ms, now_ms)
+            recurrence.caught_up_ms = min(recurrence.caught_up_ms, now_ms)
             recurrence.succeeded_ms = min(recurrence.succeeded_ms, now_ms)
 
     @property
@@ -878,10 +903,11 @@ class Job:
 
     @property
     def next_advance_ms(self) -> int:
-        """When the planned occurrence is due and the timetable advances."""
+        """When the planned occurrence is due and the timetable advances, or its pause ends."""
         recurrence = self.recurrence
         assert recurrence is not None
-        return min(recurrence.planned_ms + recurrence.offset_ms, MAX_TIME_MS)
+        due_ms = min(recurrence.planned_ms + recurrence.offset_ms, MAX_TIME_MS)
+        return recurrence.resume_ms or due_ms
 
     @property
     def timetable_ended(self) -> bool:
@@ -893,7 +919,11 @@ class Job:
     def timetable_advances(self) -> bool:
         """Whether the job recurs, and the planner takes its next step at `next_advance_ms`."""
         recurrence = self.recurrence
-        return recurrence is not None and recurrence.moves and not recurrence.awaits_end
+        if recurrence is None:
+            return False
+        if recurrence.moves:
+            return not recurrence.awaits_end
+        return recurrence.resume_ms > 0 and not recurrence.ended
 
 
 def run_details(execution: Execution) -> RunDetails:

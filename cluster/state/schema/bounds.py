@@ -85,6 +85,10 @@ MAX_API_KEY_QUEUES: Final = 32
 
 HISTORY_KEPT: Final = 100
 """Entries in a recurring job's timetable history."""
+MAX_BUFFERED: Final = 1_000
+"""Runs of one job that wait for their turn under the overlap rule `buffer_all`."""
+MAX_SKIPS: Final = 100
+"""Upcoming times of one job that are marked to be skipped."""
 
 ATTEMPTS_KEPT: Final = 25
 """The latest attempts kept per execution. Attempt numbers show how many were dropped."""

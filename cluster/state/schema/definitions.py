@@ -96,11 +96,12 @@ class Window(Exclusion, frozen=True, tag=2):
 
 
 CATCH_UP_RULES = ("none", "one", "all")
-ALLOW, SKIP, BUFFER_ONE, CANCEL_RUNNING = OVERLAPS = (
+ALLOW, SKIP, BUFFER_ONE, CANCEL_RUNNING, BUFFER_ALL = OVERLAPS = (
     "allow",
     "skip",
     "buffer_one",
     "cancel_running",
+    "buffer_all",
 )
 """What happens to an occurrence that becomes due while another of the same job is active."""
 
@@ -151,6 +152,8 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def required_level(self) -> int:
         """Return the feature level that its rules need."""
+        if self.overlap == BUFFER_ALL:
+            return feature_levels.BUFFER_ALL
         is_newer = Interval in map(type, self.rules)
         return feature_levels.INTERVAL_OPTIONS if is_newer else feature_levels.FIRST_LEVEL
 

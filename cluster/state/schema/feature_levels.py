@@ -180,3 +180,9 @@ INTERVAL_OPTIONS: Final = 18  # by the calendar, from the end of a run, or with 
 TASK_SCHEDULES: Final = 18  # those of `put_schedule` follow their task's declaration
 
 ERASURES: Final = 18  # and no event shows the values in a bulk action's filter
+
+WAITING_CATCH_UP: Final = 19  # no overlap rule skips a catch-up run
+BUFFER_ALL: Final = 19  # an overlap rule
+SKIP_NEXT: Final = 19
+TIMED_PAUSES: Final = 19  # of schedules
+ZONE_CHANGES: Final = 19  # a planned run follows new rules of its time zone

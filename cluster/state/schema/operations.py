@@ -297,6 +297,28 @@ class AdvanceTimetables(Operation, frozen=True, tag=9):
     items: Sequence[Advance]
 
 
+class Adjustment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A change to a timetable that is still at `version` and the planned time `after_ms`.
+
+    If its pause has run out, it resumes. If it is not paused, its planned time moves to `to_ms`,
+    because the rules of its time zone have changed.
+    """
+
+    job: int
+    version: int
+    after_ms: int
+    to_ms: int = 0
+
+
+class AdjustTimetables(Operation, frozen=True, tag=216):
+    """Prepare timetables for their next `Advance`. Result: one `AdvanceResult` each."""
+
+    LEVEL = feature_levels.TIMED_PAUSES
+    ITEMS = "items"
+
+    items: Sequence[Adjustment]
+
+
 class Replay(AdminOperation, frozen=True, tag=10):
     """Give dead executions a new attempt budget. Result: one `ItemResult` each.
 
@@ -339,11 +361,28 @@ class RaiseLevel(Operation, frozen=True, tag=12):
 class PauseJob(AdminOperation, frozen=True, tag=13):
     """Stop creating occurrences of a recurring job. Result: `Changed`.
 
-    The occurrence that is not yet due is withdrawn. Due, leased and retrying ones continue.
+    The occurrence that is not yet due is withdrawn. Due, leased and retrying ones continue. The
+    pause ends by itself at `until_ms` (level 19; 0: never).
     """
 
     job: int
     reason: str = ""
+    until_ms: int = 0
+
+    def required_level(self) -> int:
+        """Return the level of timed pauses, if it has an end."""
+        return feature_levels.TIMED_PAUSES if self.until_ms else self.LEVEL
+
+
+class SkipNext(AdminOperation, frozen=True, tag=215):
+    """Give a timetable's next time no run. Result: `Changed`.
+
+    It is `OUTDATED` while the timetable is stopped or has a past time to handle first.
+    """
+
+    LEVEL = feature_levels.SKIP_NEXT
+
+    job: int
 
 
 class ResumeJob(AdminOperation, frozen=True, tag=14):

@@ -116,7 +116,7 @@ class ChangeStatus(enum.IntEnum):
     TAKEN = 14
     """Another API key has the name or the digest."""
     OUTDATED = 15
-    """The dead letters changed after the leader had read them (see `archived.dead_letters`)."""
+    """The leader has to read the state again and retry; see `archived.dead_letters`, `SkipNext`."""
     NO_MEMORY = 16
     """The state has reached the part of its memory budget that new work may fill."""
     OVER_QUOTA = 17

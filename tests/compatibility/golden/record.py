@@ -1113,6 +1113,16 @@ class Recorder:
         if not recurring:
             return PutJob("nightly", self.job())
         job = rng.choice(recurring if rng.random() < 0.9 else jobs)
+        if self.machine.level >= feature_levels.SKIP_NEXT and rng.random() < 0.3:
+            job = rng.choice([one for one in recurring if one.timetable_advances] or [job])
+            later = operations.Adjustment(job.id, job.version, job.planned_ms, job.planned_ms + 50)
+            return rng.choice(
+                [
+                    operations.SkipNext(job.id),
+                    PauseJob(job.id, "", self.now_ms + 500),
+                    operations.AdjustTimetables([later]),
+                ]
+            )
         match rng.randrange(9):
             case 0:
                 upcoming = [one for one in recurring if one.next_advance_ms > self.now_ms]

@@ -269,6 +269,7 @@ def test_every_write_is_retried_with_the_same_request_id(connect, relay, queue) 
         lambda: client.update_job(job, priority=2),
         lambda: client.pause_job(job),
         lambda: client.resume_job(job),
+        lambda: client.skip_next(job),
         lambda: client.trigger_job(job),
         lambda: client.backfill_job(job, start="2021-01-01T00:00Z", until="2021-01-02T00:00Z"),
         lambda: client.put_queue(queue, QueueSettings()),

@@ -8,6 +8,22 @@ SCHEDULER = "cluster/dispatch/scheduler.py"
 
 RULES = (
     Mutant(
+        "catch-up-runs-skip-each-other",
+        "Catch-up runs wait in line, whatever the overlap rule.",
+        f"{TIMETABLES}::_advance",
+        "item.caught_up and store.level >= feature_levels.WAITING_CATCH_UP",
+        "False",
+        ["test_thirty_missed_days_run_in_order"],
+    ),
+    Mutant(
+        "new-zone-rules-double-a-run",
+        "A planned run follows new rules of its time zone.",
+        f"{CATCHUP}::adjustment",
+        "_shifted_by_zone(job, recurrence)",
+        "0",
+        ["test_planned_run_happens_once_after_the_rules_of_its_zone_change"],
+    ),
+    Mutant(
         "schedule-advances-twice",
         "A schedule advances only from its current planned time.",
         f"{TIMETABLES}::_advance",

@@ -23,6 +23,7 @@ from timeball.client.messages import (
 )
 
 OVERLAPS = ("allow", "skip", "skip", "buffer_one", "buffer_one", "cancel_running", "cancel_running")
+OVERLAPS += ("buffer_all",)
 MAX_JITTER_MS = 3_000
 STEPS_S = (1, 2, 5)
 DAY_MS = 86_400_000

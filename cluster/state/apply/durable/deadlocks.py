@@ -23,7 +23,7 @@ from timeball.cluster.state.model import timetables
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.timetables import first_in_line
-from timeball.cluster.state.schema.definitions import BUFFER_ONE, AttemptError
+from timeball.cluster.state.schema.definitions import BUFFER_ALL, BUFFER_ONE, AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
 from timeball.cluster.state.schema.feature_levels import KEY_RIGHTS, WAIT_RULES
 from timeball.cluster.state.store import Store
@@ -157,7 +157,7 @@ class _Search:
         if (recipient := self._polled(execution)) is not None:
             return self.is_stuck(recipient)
         is_waiting, timetable = False, execution.job.timetable
-        is_buffered = timetable is not None and timetable.overlap == BUFFER_ONE
+        is_buffered = timetable is not None and timetable.overlap in (BUFFER_ONE, BUFFER_ALL)
         is_ahead = is_buffered and timetables.is_planned(execution, self._store.log_time_ms)
         if (
             is_ahead

@@ -79,7 +79,7 @@ def _is_upcoming_run(execution: Execution, now_ms: int) -> bool:
     if recurrence is None or execution.token:
         return False
     planned = execution.job.timetable_advances and execution.nominal_ms == recurrence.planned_ms
-    return planned or execution.due_ms > now_ms
+    return (planned and recurrence.moves) or execution.due_ms > now_ms
 
 
 def _to_retry(execution: Execution, now_ms: int, workflows: Workflows) -> str:

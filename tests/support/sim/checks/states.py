@@ -39,6 +39,10 @@ def find_violations(
     for job in dict.fromkeys(one.job if isinstance(one, Execution) else one for one in touched):
         if job.timetable is not None and job.timetable.after_end and not job.timetable_ended:
             yield from _breaks_after_end(state, job)
+        if job.recurrence is not None and job.recurrence.skips:
+            own = [e for e in job.recurrence.live.values() if origin_of(e) is Origin.TIMETABLE]
+            if any(not e.token and e.due_ms > state.log_time_ms for e in own):
+                yield f"skip: {job.id} has planned a run, though it skips its next time"
     for record in touched:
         if isinstance(record, Execution) and _made_in_a_pause(state, record):
             yield (
@@ -155,7 +159,7 @@ def _made_in_a_pause(state: StateMachine, execution: Execution) -> bool:
 def _waiting(state: StateMachine, job: Job, old_overlap_index: int) -> list[int]:
     """Return the nominal times that wait behind another of their job, if there are too many.
 
-    Backfilled runs and times that the timetable has not reached do not count. A job whose rule may
+    Backfills, catch-up runs and times that are not reached yet do not count. A job whose rule may
     have changed, or that had a dead letter replayed, is not checked. The rule of the early levels
     lets a late timetable add a run in front of a triggered one, and every release must apply it so.
     """
@@ -172,7 +176,7 @@ def _waiting(state: StateMachine, job: Job, old_overlap_index: int) -> list[int]
     new = [e.nominal_ms for e in triggered] + [
         e.nominal_ms
         for e in planned
-        if e.nominal_ms < recurrence.planned_ms
+        if recurrence.caught_up_ms < e.nominal_ms < recurrence.planned_ms
         and not (
             e.sequence // NUMBERED_PER_ENTRY <= old_overlap_index
             and any(t.sequence < e.sequence and e.due_ms < t.due_ms for t in triggered)

@@ -15,7 +15,7 @@ class Requested(Event, frozen=True, kw_only=True, tag="timetable_asked"):
     number: int
     """Sequence number of the source's requests."""
     action: str
-    """put, create, update, pause, resume, trigger, backfill or cancel."""
+    """put, create, update, pause, resume, skip, trigger, backfill or cancel."""
     line: int
     """Sequence number of the source's timetables."""
     judge_us: int
@@ -32,7 +32,7 @@ class Requested(Event, frozen=True, kw_only=True, tag="timetable_asked"):
     request_id: str = ""
     start_ms: int = 0
     until_ms: int = 0
-    """The range of a backfill."""
+    """The range of a backfill, or the end of a pause."""
 
 
 class Responded(Event, frozen=True, kw_only=True, tag="timetable_told"):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cached_property
+from math import inf
 
 from support.sim.checks.timetable_events import (
     QUEUE,
@@ -206,11 +207,14 @@ def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterato
     named = set(beats(schedule, min(first - 1, created_ms), planned_ms))
     if is_immediate and first <= created_ms:
         named.update(firsts and [first])  # a pause withdraws a run that jitter delays
-    elif is_immediate and not any(
-        is_excluded(schedule, at) for at in range(asked_ms, created_ms + 1)
+    elif (
+        is_immediate
+        and not timetable.skips
+        and not any(is_excluded(schedule, at) for at in range(asked_ms, created_ms + 1))
     ):
         yield f"{job_id}: did not run immediately: created at {created_ms}, first at {first}"
-    if total != len(named):
+    is_skipping = timetable.skips and planned_ms in named and total == len(named) - 1
+    if total != len(named) and not is_skipping:  # that time is counted once it has passed
         yield (
             f"{job_id}: counts {total} times, its schedule names {len(named)} from {first} to"
             f" {planned_ms}: {timetable}"
@@ -250,14 +254,20 @@ def judge_pauses(seen: Timetables) -> Iterator[str]:
     """
     paused: dict[str, Responded] = {}
     doubtful: set[str] = set()
+    ends_ms: dict[str, float] = defaultdict(lambda: inf)  # of the timed pauses that may be in force
     for event in seen.run.events:
         match event:
+            case Requested(action="pause") if event.until_ms:
+                ends_ms[event.job_id] = min(ends_ms[event.job_id], event.until_ms)
+                if _is_doubtful(seen.answer(event)):
+                    doubtful.add(event.job_id)
             case Requested(action="resume"):
+                end_ms = ends_ms.pop(event.job_id, inf)
                 before = paused.pop(event.job_id, None)
                 if _is_doubtful(seen.answer(event)):
                     doubtful.add(event.job_id)
                 elif before is not None and not event.catch_up and not seen.skewed:
-                    yield from _ran_though_skipped(seen, before, event)
+                    yield from _ran_though_skipped(seen, before, event, end_ms)
             case Responded(status="changed" | "unchanged"):
                 asked = next(
                     one
@@ -269,6 +279,7 @@ def judge_pauses(seen: Timetables) -> Iterator[str]:
             case Delivered(job_id=job_id) if job_id in paused:
                 view = seen.run.executions.get(event.execution_id)
                 late = event.nominal_ms * 1000 > _in_force_us(paused[job_id])
+                late = late and event.nominal_ms < ends_ms[job_id]
                 if late and view is not None and view.origin == "timetable":
                     yield f"{event.execution_id}: delivered in a pause since {paused[job_id].at_us}"
 
@@ -281,7 +292,9 @@ def _in_force_us(pause: Responded) -> int:
     return pause.at_us + MAX_LOOKAHEAD_MS * 1000
 
 
-def _ran_though_skipped(seen: Timetables, pause: Responded, resume: Requested) -> Iterator[str]:
+def _ran_though_skipped(
+    seen: Timetables, pause: Responded, resume: Requested, end_ms: float
+) -> Iterator[str]:
     """After a resume that skips, no occurrence from the pause runs."""
     explained = seen.explained.get(resume.job_id)
     if explained is None:
@@ -289,8 +302,23 @@ def _ran_though_skipped(seen: Timetables, pause: Responded, resume: Requested) -
     jitter_ms = max(schedule.jitter_ms for schedule in seen.schedules(explained))
     for view in seen.of_origin(resume.job_id, "timetable"):
         nominal_ms = instant_ms(view.nominal_at)
+        if nominal_ms >= end_ms:
+            continue
         if _in_force_us(pause) < nominal_ms * 1000 < resume.judge_us - jitter_ms * 1000:
             yield f"{view.execution_id}: made, though it fell into a pause whose times are skipped"
+
+
+def judge_skips(seen: Timetables) -> Iterator[str]:
+    """No more times are skipped on request than were asked for, and each request takes one."""
+    for job_id, explained in seen.explained.items():
+        answers = [seen.answer(x) for x in seen.asked if (x.action, x.job_id) == ("skip", job_id)]
+        certain = sum(one is not None and one.status == "changed" for one in answers)
+        view = explained.answer.timetable
+        taken = sum(line.count for line in explained.answer.past if line.reason == "requested")
+        if taken + view.skips > certain + sum(map(_is_doubtful, answers)):
+            yield f"{job_id}: skips {taken} and {view.skips} times, after {len(answers)} requests"
+        if view.skipped + view.missed + view.coalesced + view.skips < certain:
+            yield f"{job_id}: {certain} skips were acknowledged: {view}"
 
 
 def judge_triggers(seen: Timetables) -> Iterator[str]:
@@ -470,6 +498,7 @@ RULES = {
     "accounting": judge_accounting,
     "max_runs": judge_max_runs,
     "pause": judge_pauses,
+    "skip": judge_skips,
     "trigger": judge_triggers,
     "backfill": judge_backfills,
     "failure": judge_failures,

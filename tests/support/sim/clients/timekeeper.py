@@ -1,7 +1,7 @@
 """The simulator's timekeepers: clients that each exercise one recurring job.
 
-A timekeeper puts or creates the job. It pauses, resumes, triggers, backfills, updates and cancels
-it, and puts another under the same name. It retries unanswered requests with the same request id.
+A timekeeper puts or creates the job. It pauses, resumes, skips, triggers, backfills, updates and
+cancels it, and puts another under the same name. It retries unanswered requests with the same id.
 Every request has a distinct payload, so a delivery shows which definition it belongs to.
 """
 
@@ -76,7 +76,7 @@ class Timekeeper(Client):
         elif roll < 0.34:
             await self._cancel()
         elif roll < 0.5 and self._style != "left alone":
-            await self._pause()
+            await rng.choice([self._pause, self._pause, self._pause_briefly, self._skip])()
         elif roll < 0.95 and self._style == "edited":
             await (self._make() if self._named and rng.random() < 0.4 else self._update())
 
@@ -123,7 +123,7 @@ class Timekeeper(Client):
                     **_told(answer),
                 )
             )
-        if _is_problem(answer) and answer.status in (404, 409):
+        if _is_problem(answer) and answer.status in (404, 409) and action != "skip":
             self._start_over()
         return answer
 
@@ -210,15 +210,24 @@ class Timekeeper(Client):
         if isinstance(view, messages.JobView):
             self._version = view.version
 
-    async def _pause(self) -> None:
+    async def _skip(self) -> None:
+        path = f"/v1/jobs/{self._job_id}/skip"
+        answer = await self._ask("skip", "POST", path, kind=messages.JobChanged)
+        self._expect(answer, 404, 409, 429)
+
+    async def _pause_briefly(self) -> None:
+        await self._pause(self.around.true_ms() + self.rng.choice([500, 3_000, 13_000]))
+
+    async def _pause(self, until_ms: int = 0) -> None:
         answer = await self._ask(
             "pause",
             "POST",
             f"/v1/jobs/{self._job_id}/pause",
-            messages.PauseRequest("the timekeeper rests"),
+            messages.PauseRequest("the timekeeper rests", until_ms or None),
             kind=messages.JobChanged,
+            until_ms=until_ms,
         )
-        self._expect(answer, 404, 409)
+        self._expect(answer, 404, 409, *[400] * bool(until_ms))
         if isinstance(answer, messages.JobChanged):
             self._paused = True
             await asyncio.sleep(self.rng.choice([0.0, 0.0, 1.0, 12.0]))
@@ -310,8 +319,8 @@ class EarlyPauser(Timekeeper):
 
 
 def _is_problem(answer: Any) -> bool:
-    """Whether it is an error, other than those to expect of an interval's options."""
-    expected = ("`immediately` needs feature level", "no past times to backfill")
+    """Whether it is an error, other than those to expect of newer options."""
+    expected = ("needs feature level", "no past times to backfill")
     return isinstance(answer, messages.Problem) and not any(x in answer.detail for x in expected)
 
 
@@ -383,6 +392,9 @@ class Closing:
         assert timetable is not None
         if timetable.parked is not None:
             return [f"parked: {job.job_id}: {timetable.parked}"]
+        resumes_at = None if timetable.ended else timetable.resumes_at
+        if resumes_at and self._around.true_ms() - instant_ms(resumes_at) > LATE_MS:
+            return [f"stuck: {job.job_id}: is still paused after {resumes_at}"]
         if timetable.ended or timetable.paused is not None:
             return []
         is_unfinished = job.execution_counts.keys() - {"succeeded", "dead", "cancelled", "skipped"}

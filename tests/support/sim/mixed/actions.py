@@ -7,6 +7,7 @@ a job just as it begins a step.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -28,7 +29,7 @@ from support.sim.mixed.draws import (
 )
 from support.sim.mixed.programs import OF_ONE_SUBMIT, REQUEST, SIGNAL
 from timeball.client import Workflow, messages
-from timeball.client.errors import NotFound
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.definitions import OVERLAPS
 
@@ -227,6 +228,14 @@ class Operator:
         await self._client.pause_job(job_id := self._schedule_id())
         await self._later()
         await self._client.resume_job(job_id)
+
+    async def act_pause_schedule_briefly(self) -> None:
+        until_ms = self._workload.around.true_ms() + 5_000
+        with contextlib.suppress(InvalidRequest):  # an outage may outlast it
+            await self._client.pause_job(self._schedule_id(), until=until_ms)
+
+    async def act_skip_next(self) -> None:
+        await self._client.skip_next(self._schedule_id())
 
     async def act_park_schedule(self) -> None:
         self._workload.unplannable.add(job_id := self._schedule_id())

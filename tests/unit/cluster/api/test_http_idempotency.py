@@ -55,6 +55,7 @@ async def writes(api):
         "put at version": ("PUT", "/v1/jobs/by-name/report", changed, {"if_match": '"1"'}),
         "pause": ("POST", f"{job}/pause", None, {}),
         "resume": ("POST", f"{paused}/resume", None, {}),
+        "skip": ("POST", f"{job}/skip", None, {}),
         "cancel": ("POST", f"{job}/cancel", None, {}),
         "delete": ("DELETE", job, None, {}),
         "backfill": ("POST", f"{job}/backfill", past, {}),
@@ -106,6 +107,14 @@ async def test_repeated_admin_write_has_no_effect_and_gets_the_first_response(ap
     api.log.machine.load(list(api.log.machine.dump()))  # as a later leader would
     assert await send(api, write) == first
     assert effects(api) == before
+
+
+async def test_repeated_skip_leaves_out_one_run(api):
+    api.log.apply(RaiseLevel(feature_levels.RECEIPTS, feature_levels.SKIP_NEXT))
+    job = f"/v1/jobs/{await api.create(HOURLY)}"
+    for _ in range(2):
+        await send(api, ("POST", f"{job}/skip", None, {}))
+    assert (await api.request("GET", job)).body["timetable"]["skips"] == 1
 
 
 async def test_repeated_drain_of_a_version_does_not_undo_a_later_resume(api):

@@ -1,0 +1,49 @@
+"""A line of recurring jobs that the planner takes by priority, and then in order of arrival."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from timeball.cluster.state.model.records import Job
+from timeball.wheel import PRIORITIES
+
+
+class JobLine:
+    """Holds each job once. `priorities` has its priority on arrival, which an edit may change."""
+
+    def __init__(self) -> None:
+        self.priorities: dict[Job, int] = {}
+        self.by_queue: dict[str, OrderedDict[Job, None]] = {}
+        self._queues: dict[Job, str] = {}
+        self._lines: list[OrderedDict[Job, None]] = [OrderedDict() for _ in range(PRIORITIES)]
+
+    def add(self, job: Job) -> None:
+        """Append a job, unless it is in the line."""
+        if job not in self.priorities:
+            self.priorities[job], self._queues[job] = job.priority, job.queue
+            self._lines[job.priority][job] = None
+            self.by_queue.setdefault(job.queue, OrderedDict())[job] = None
+
+    def discard(self, job: Job) -> None:
+        """Remove a job, if it is in the line."""
+        if job in self.priorities:
+            del self._lines[self.priorities.pop(job)][job]
+            queue = self._queues.pop(job)
+            del self.by_queue[queue][job]
+            if not self.by_queue[queue]:
+                del self.by_queue[queue]
+
+    def top_priority(self) -> int:
+        """Return the priority of the first job; -1 if there is none."""
+        priority = PRIORITIES - 1
+        while priority >= 0 and not self._lines[priority]:
+            priority -= 1
+        return priority
+
+    def pop(self) -> Job:
+        """Remove and return the first job. There must be one."""
+        job = next(iter(self._lines[self.top_priority()]))
+        self.discard(job)
+        return job

@@ -1,0 +1,133 @@
+"""The overlap rule: what happens to an occurrence that becomes due while another is active.
+
+Backfilled runs and catch-up runs keep their place in line: no rule skips them, and they do not
+count as buffered. `model.timetables` has the order of the line.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.apply import cancellation
+from timeball.cluster.state.apply.durable import deadlocks, tables
+from timeball.cluster.state.apply.executions import skip_as_expired, skip_occurrence
+from timeball.cluster.state.model.expiry import expires_by
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Origin,
+    OutcomeKind,
+    Recurrence,
+    origin_of,
+)
+from timeball.cluster.state.model.timetables import first_in_line, is_ahead, place_in_line, waits
+from timeball.cluster.state.model.transitions import TransitionEvent
+from timeball.cluster.state.schema import bounds, feature_levels
+from timeball.cluster.state.schema.definitions import BUFFER_ONE, CANCEL_RUNNING, SKIP
+from timeball.cluster.state.store import Store
+
+OVERLAP: Final = "overlap"
+SUPERSEDED: Final = "superseded"
+"""Why the overlap rule dropped an occurrence: another was active, or a newer one became due."""
+BUFFER_FULL: Final = "buffer_full"
+"""Why `buffer_all` skipped an occurrence."""
+_SCHEDULED: Final = ExecutionState.SCHEDULED
+
+
+def apply_overlap_rule(store: Store, execution: Execution) -> None:
+    """Apply the overlap rule to an occurrence that has become due and was never leased."""
+    recurrence = execution.job.recurrence
+    assert recurrence is not None
+    if recurrence.allows_overlap or execution.state is not _SCHEDULED or execution.token:
+        return
+    skip_expired_of(store, recurrence)  # expired occurrences must not block this one
+    if execution.state is not _SCHEDULED:
+        return
+    if not (recurrence.asked or waits(execution, store.level)):
+        return  # as usual, none is ahead, and none was triggered
+    rule, place = recurrence.timetable.overlap, place_in_line(execution, store.level)
+    line = sorted(recurrence.live.values(), key=lambda one: place_in_line(one, store.level))
+    ahead = [other for other in line if place_in_line(other, store.level) < place]
+    # A late timetable may create this occurrence in front of a run that was triggered meanwhile.
+    behind = [other for other in line[len(ahead) + 1 :] if origin_of(other) is Origin.TRIGGER]
+    if store.level < feature_levels.OVERLAP_WITH_TRIGGERS:
+        behind = []
+    if not (ahead or behind):
+        return
+    if rule == SKIP:
+        skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
+    elif rule == CANCEL_RUNNING:
+        for other in [*ahead, execution] if behind else ahead:
+            _supersede(store, recurrence, other)
+    else:
+        buffered = sum(not _keeps_place(recurrence, other) for other in (ahead + behind)[1:])
+        if buffered >= (1 if rule == BUFFER_ONE else bounds.MAX_BUFFERED):
+            reason = OVERLAP if rule == BUFFER_ONE else BUFFER_FULL
+            skip_occurrence(store, execution, OutcomeKind.SKIPPED, reason)
+        elif ahead and store.level >= feature_levels.WAIT_RULES:
+            _wait_behind(store, ahead[0], [execution])
+
+
+def line_up(store: Store, recurrence: Recurrence, runs: list[Execution]) -> None:
+    """Let catch-up runs wait for their turns. They have become due, and are sorted by time."""
+    if recurrence.allows_overlap or not runs:
+        return
+    skip_expired_of(store, recurrence)
+    runs = [one for one in runs if one.state is _SCHEDULED]
+    if not runs:
+        return
+    if recurrence.timetable.overlap == CANCEL_RUNNING:
+        for other in [recurrence.live[nominal_ms] for nominal_ms in sorted(recurrence.live)]:
+            if not _keeps_place(recurrence, other) and is_ahead(other, runs[0], store.level):
+                _supersede(store, recurrence, other)
+    recurrence.caught_up_ms = runs[-1].nominal_ms
+    if (first := first_in_line(runs[0].job, store.level)) is not None:
+        _wait_behind(store, first, runs)
+
+
+def _keeps_place(recurrence: Recurrence, execution: Execution) -> bool:
+    """Whether it is a backfilled run, a catch-up run, or one that catch-up runs wait behind."""
+    origin = origin_of(execution)
+    if origin is Origin.TIMETABLE:
+        return execution.nominal_ms <= recurrence.caught_up_ms
+    return origin is Origin.BACKFILL
+
+
+def _wait_behind(store: Store, first: Execution, runs: list[Execution]) -> None:
+    for execution in runs:
+        store.will_change(execution)
+        tables.start_deadline(store, execution)
+    deadlocks.fail_deadlocked_calls(store, first)
+
+
+def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
+    """Skip the occurrences of a job that have expired, or will have when they are due."""
+    live = recurrence.live
+    if any(_will_expire(store, execution) for execution in live.values()):
+        for execution in [live[nominal_ms] for nominal_ms in sorted(live)]:
+            if _will_expire(store, execution):
+                skip_as_expired(store, execution, TransitionEvent.SKIP)
+
+
+def _will_expire(store: Store, execution: Execution) -> bool:
+    is_waiting = execution.state is _SCHEDULED and not execution.cancel_requested
+    return is_waiting and expires_by(execution, max(execution.due_ms, store.log_time_ms))
+
+
+def _supersede(store: Store, recurrence: Recurrence, execution: Execution) -> None:
+    """Skip or cancel an occurrence because a newer one has become due."""
+    if origin_of(execution) is Origin.BACKFILL:
+        return  # each backfilled occurrence was explicitly requested
+    if execution.state is not _SCHEDULED:
+        if not execution.cancel_requested:
+            store.will_change(execution)
+            cancellation.cancel(store, execution, SUPERSEDED)
+    elif execution.token:
+        store.will_change(execution)
+        if not execution.missed_deadline:
+            execution.reason = SUPERSEDED
+        cancellation.cancel(store, execution, SUPERSEDED)
+    elif not _keeps_place(recurrence, execution):
+        skip_occurrence(store, execution, OutcomeKind.SKIPPED, SUPERSEDED)
