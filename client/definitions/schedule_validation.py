@@ -83,12 +83,12 @@ def check_combination(every: Interval, field: str) -> None:
     if every.interval_ms and every.months:
         raise InvalidRequest.at(f"{field}.months", "give either an interval or months, not both")
     if every.after_end:
-        for name, why in _NOT_AFTER_END.items():
-            if getattr(every, name) != getattr(_PLAIN, name):
-                raise InvalidRequest.at(f"{field}.{name}", f"not allowed with after_end; {why}")
         if every.overlap not in ("allow", "skip"):
             detail = "not allowed with after_end, whose runs never overlap"
             raise InvalidRequest.at(f"{field}.overlap", detail)
+        for name, why in _NOT_AFTER_END.items():
+            if getattr(every, name) != getattr(_PLAIN, name):
+                raise InvalidRequest.at(f"{field}.{name}", f"not allowed with after_end; {why}")
     if every.time_zone and every.interval_ms % DAY_MS:
         raise InvalidRequest.at(
             f"{field}.time_zone",

@@ -62,6 +62,8 @@ def _schedule(schedule: messages.Schedule | None) -> Table:
     else:
         table = _rule(schedule)
     table |= _changed(schedule, _DEFAULT_JOB.schedule, keys.RECURRING)
+    if schedule.overlap == "buffer_all":  # which has another default
+        table["catch_up"] = schedule.catch_up
     if schedule.exclude:
         table["exclude"] = [_exclusion(exclusion) for exclusion in schedule.exclude]
     return table

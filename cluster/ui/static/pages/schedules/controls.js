@@ -1,4 +1,4 @@
-/** Pauses, resumes, triggers and backfills a schedule. */
+/** Pauses, resumes, skips, triggers and backfills a schedule. */
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
 import { choice, field } from "../../components/forms.js";
@@ -6,7 +6,7 @@ import { path, send } from "../../lib/api.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
-import { DAY, fromInput, now, toInput, zoneName } from "../../lib/time.js";
+import { DAY, dateTime, fromInput, now, toInput, zoneName } from "../../lib/time.js";
 
 /** Begins the tag that names the file or module that manages a schedule. */
 export const OWNER_TAG = "managed-by:";
@@ -47,16 +47,38 @@ export async function trigger(job) {
 /** @param {Api.JobView} job */
 function pauseDialog(job) {
   /** @param {Record<string, string>} values */
-  async function submit({ reason }) {
-    await send("POST", path`v1/jobs/${job.job_id}/pause`, { reason });
+  async function submit({ reason, until }) {
+    await send("POST", path`v1/jobs/${job.job_id}/pause`, {
+      reason,
+      until: until ? fromInput(until) : undefined,
+    });
     return `Paused ${nameOf(job)}.`;
   }
   return formDialog(
     { title: `Pause schedule ${nameOf(job)}`, confirm: "Pause", submit },
-    field("Reason", "reason", "", {
+    html`${field("Reason", "reason", "", {
       maxlength: 500,
       hint: "Optional. Shown as the reason why it did not run.",
-    }),
+    })}
+    ${field("Until", "until", "", {
+      type: "datetime-local",
+      hint: `Optional. It resumes by itself at this time in ${zoneName()}.`,
+    })}`,
+  );
+}
+
+/** @param {Api.JobView} job */
+export function skipDialog(job) {
+  async function submit() {
+    /** @type {Api.JobChanged} */
+    const { next_fires } = await send("POST", path`v1/jobs/${job.job_id}/skip`);
+    const next = next_fires.length ? ` The next is at ${dateTime(next_fires[0])}.` : "";
+    return `Skipped a run of ${nameOf(job)}.${next}`;
+  }
+  const run = job.next_fires.length ? `run at ${dateTime(job.next_fires[0])}` : "next run";
+  return formDialog(
+    { title: `Skip the next run of ${nameOf(job)}`, confirm: "Skip", submit },
+    html`<p>The ${run} will not take place. You cannot undo this.</p>`,
   );
 }
 

@@ -24,6 +24,7 @@ export const OVERLAP = {
   allow: "Run both",
   skip: "Skip the new run",
   buffer_one: "Let one run wait",
+  buffer_all: "Let every run wait",
   cancel_running: "Cancel the active run",
 };
 /** @type {Record<Api.CatchUp, string>} */
@@ -52,9 +53,11 @@ const TYPES = {
 };
 const UNITS = { days: "days", weeks: "weeks", months: "months" };
 
-/** @param {{schedule: unknown, exact_schedule?: Api.Interval}} view */
+/** @param {{schedule: unknown, exact_schedule?: Api.Interval, exact_overlap?: string}} view */
 export function scheduleOf(view) {
-  return /** @type {Timetable} */ (view.exact_schedule ?? view.schedule);
+  const schedule = /** @type {Timetable} */ (view.exact_schedule ?? view.schedule);
+  const overlap = /** @type {Api.Overlap} */ (view.exact_overlap ?? schedule.overlap);
+  return { ...schedule, overlap };
 }
 
 /**
@@ -142,6 +145,15 @@ export function editDialog(job, schedule) {
   );
 }
 
+/**
+ * Selects the default that the API has for `buffer_all`.
+ * @param {Event} event
+ */
+function suggestCatchUp(event) {
+  const { form, value } = /** @type {HTMLSelectElement} */ (event.target);
+  if (form && value === "buffer_all") form.catch_up.value = "all";
+}
+
 /** @param {{schedule: Timetable}} props */
 export function Editor({ schedule }) {
   const [values, setValues] = useState(/** @type {Record<string, string> | null} */ (null));
@@ -185,7 +197,7 @@ export function Editor({ schedule }) {
         ${checkbox("Also run when the schedule is created", "immediately", interval?.immediately)}
       </div>
       <div hidden=${type === "after_end"}>
-        <div class="pair">
+        <div class="pair" onInput=${suggestCatchUp}>
           ${choice("If a run is still active", "overlap", schedule.overlap, OVERLAP)}
           ${choice("Runs missed in an outage", "catch_up", schedule.catch_up, CATCH_UP)}
         </div>

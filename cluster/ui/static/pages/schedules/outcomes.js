@@ -13,6 +13,8 @@ const REASONS = {
   overlap: "Overlap: an earlier run was still active.",
   superseded: "A later run replaced it while it waited.",
   queue_full: "Its queue was full, and earlier runs were still waiting.",
+  buffer_full: "Its buffer of waiting runs was full.",
+  requested: "Skipped on request.",
   paused: "The schedule was paused.",
   expired: "It expired before a worker could start it.",
 };

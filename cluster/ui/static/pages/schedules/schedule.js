@@ -14,7 +14,7 @@ import { dateTime } from "../../lib/time.js";
 import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
 import { payloadDetails } from "../tasks/arguments.js";
-import { backfillDialog, quickControls } from "./controls.js";
+import { backfillDialog, quickControls, skipDialog } from "./controls.js";
 import { CATCH_UP, editDialog, OVERLAP, ownerOf, scheduleOf } from "./editor.js";
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
 import { fireList } from "./preview.js";
@@ -43,6 +43,8 @@ export function SchedulePage({ id, query }) {
         data?.job.state === "active" &&
         canSteer(data.job.queue) && [
           quickControls(data.job),
+          scheduleState(data.job) === "active" &&
+            dialogButton("Skip next run", "", () => skipDialog(data.job)),
           can("submit", data.job.queue) &&
             !data.job.exact_schedule?.after_end &&
             dialogButton("Backfill", "", () => backfillDialog(data.job)),
@@ -67,7 +69,7 @@ function scheduleState({ state, timetable }) {
  * @param {string | undefined} at
  */
 function details({ job, explained, schedule }, at) {
-  const { paused, parked, runs, skipped, missed, coalesced } = explained.timetable;
+  const { paused, resumes_at, parked, runs, skipped, missed, coalesced } = explained.timetable;
   const past = explained.past.filter(({ fate }) => fate !== "planned");
   const { health } = explained;
   const afterEnd = schedule.type === "interval" && schedule.after_end;
@@ -77,7 +79,7 @@ function details({ job, explained, schedule }, at) {
   return html`
     ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
     ${trouble && notice(toneOf(health.status) === "bad" ? "bad" : "warning", trouble)}
-    ${paused && notice("warning", html`<strong>Paused since ${dateTime(paused.since_at)}.</strong> ${paused.reason && `Reason: ${paused.reason}`}`)}
+    ${paused && notice("warning", html`<strong>Paused since ${dateTime(paused.since_at)}.</strong> ${resumes_at && `It resumes at ${dateTime(resumes_at)}. `}${paused.reason && `Reason: ${paused.reason}`}`)}
     <div class="card body">
       ${facts([
         ["Queue", link("queues", job.queue)],

@@ -47,8 +47,9 @@ async function answer(job, atMs) {
   if (atMs + MINUTE <= toMs(job.created_at)) {
     return { tone: "info", text: `The schedule did not exist until ${dateTime(job.created_at)}.` };
   }
-  const { paused, parked, planned_at } = timetable;
-  if (paused && toMs(paused.since_at) < atMs + MINUTE) {
+  const { paused, parked, planned_at, resumes_at } = timetable;
+  const isOver = resumes_at && toMs(resumes_at) <= atMs;
+  if (paused && !isOver && toMs(paused.since_at) < atMs + MINUTE) {
     const reason = paused.reason ? ` Reason: ${paused.reason}` : "";
     return {
       tone: "warning",

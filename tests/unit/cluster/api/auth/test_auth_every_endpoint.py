@@ -26,7 +26,7 @@ PUBLIC = {"getHealth", "getReadiness", "getInstance"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "holdLimit|declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
-    "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
+    "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job|skipNext"
     "|(pause|resume|continue)Execution"
     "|sendRequest|getReply"
     "|listTasks|(enqueue|preview)Task|findTaskSchedules"
@@ -51,7 +51,7 @@ GRANTED = {
 }
 """The operation ids that each role may call, as the security guide states them."""
 GRANTED["operate"] = GRANTED["read"] + (
-    "|replay(Matching)?Dead|(start|stop)Bulk|endSleep|(pause|drain|resume)Queue"
+    "|replay(Matching)?Dead|(start|stop)Bulk|endSleep|(pause|drain|resume)Queue|skipNext"
     "|(cancel|delete|pause|resume)Job|(pause|resume|continue)Execution|(cancel|retry)Workflow"
 )
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
