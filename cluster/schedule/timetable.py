@@ -87,7 +87,8 @@ def next_after_end(timetable: Timetable, ended_ms: int, now_ms: int) -> int | No
     """
     rule = timetable.rules[0]
     assert isinstance(rule, Every)
-    next_ms = timetable.start_ms if timetable.start_ms > ended_ms else ended_ms + rule.interval_ms
+    begins_ms = timetable.begins_ms
+    next_ms = begins_ms if begins_ms > ended_ms else ended_ms + rule.interval_ms
     return _first_allowed(timetable, max(next_ms, now_ms))
 
 
@@ -176,7 +177,7 @@ def union_times(named: Sequence[Every | Cron | At], after_ms: int) -> Iterator[i
 def bounds(timetable: Timetable, after_ms: int, to_ms: int) -> tuple[int, int]:
     """The part of `after_ms` < t <= `to_ms` that lies from the timetable's start to its end."""
     last_ms = min(timetable.until_ms or LAST_INSTANT_MS, LAST_INSTANT_MS)
-    return max(after_ms, timetable.start_ms - 1, -1), min(to_ms, last_ms)
+    return max(after_ms, timetable.begins_ms - 1, -1), min(to_ms, last_ms)
 
 
 class _WalkCost:

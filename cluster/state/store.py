@@ -42,7 +42,14 @@ from timeball.cluster.state.indexes.registries import (
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts, add_count
 from timeball.cluster.state.model.events import EventBatch
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, RunDetails, Runs
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    Recurrence,
+    RunDetails,
+    Runs,
+)
 from timeball.cluster.state.model.sizes import (
     OUTCOME_BYTES,
     execution_bytes,
@@ -303,6 +310,15 @@ class Store:
                 self.finished.append(EndedJob(job, self.log_time_ms))
                 self.finished_bytes += kept_bytes(job)
                 self.memory.finished += job.size
+
+    def reopen_timetable(self, job: Job, recurrence: Recurrence) -> None:
+        """Undo `end_timetable` for a job whose name is free. The caller measures the job again."""
+        recurrence.ended = False
+        self.recurring.add(job)
+        if recurrence.name:
+            self.names[recurrence.name] = job
+            self.ended_schedules.forget(recurrence.name)
+        self.plan(job)
 
     def count_other_bytes(self) -> None:
         """Update `memory.other`. Call it at the end of an entry, and after loading a snapshot."""

@@ -48,7 +48,7 @@ from timeball.cluster.api.parsing.job_changes import (
     zone_warnings,
 )
 from timeball.cluster.api.parsing.job_options import parse_changed_options
-from timeball.cluster.api.parsing.jobs import JobParser, parse_retry_policy
+from timeball.cluster.api.parsing.jobs import parse_retry_policy
 from timeball.cluster.api.parsing.named_limits import parse_uses
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
@@ -66,7 +66,8 @@ from timeball.cluster.api.parsing.tasks import called_task, split_app, task_afte
 from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.views.jobs import marked_call, render_next_fires
 from timeball.cluster.api.writes.admin import Write
-from timeball.cluster.api.writes.scheduled_workflows import check_update, parse_put, parse_steps
+from timeball.cluster.api.writes.schedule_puts import parse_put
+from timeball.cluster.api.writes.scheduled_workflows import check_update, parse_steps
 from timeball.cluster.api.writes.task_schedules.callers import calling_run
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.children import unfinished_children
@@ -99,9 +100,13 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
     "/v1/jobs/by-name/{name}",
     summary="Create or replace a named recurring job",
     description="""
-    Of concurrent puts, the last in the log wins. The job keeps the name until its schedule ends or
+    Of concurrent puts, the last in the log wins. The job keeps the name until no run lies ahead or
     it is cancelled. After that, a put creates a new job, whose versions start at 1. A paused job
     stays paused.
+
+    An edit with a future `until` is accepted even if it leaves no run. Until then, the next put
+    goes on with the schedule's anchor, count of runs and previous success, and in the same job if
+    that has unfinished runs. With `of_task`, so does any later put with the same `start`.
 
     A put gets 409 if the existing job has another queue, partition key or concurrency key, or would
     gain or lose its `steps`.
@@ -148,12 +153,11 @@ async def _put(
     call: ApiCall, write: Write[Changed], body: messages.JobPut, only_new: bool
 ) -> Changed:
     name, workflow = call.request.parameters["name"], await parse_steps(call, body)
-    job = call.named_job(name)
-    if job is None:
+    if call.named_job(name) is None:
         require_own_name(call, name, body.queue)
-    new = parse_put(JobParser(call), name, body, workflow, job).job
-    write.context = "\n".join(zone_warnings(job, new.timetable))
-    return await write.propose(operations.PutJob(name, new, only_new))
+    put = parse_put(call, name, body, workflow)
+    write.context = "\n".join(put.warnings)
+    return await write.propose(operations.PutJob(name, put.job, only_new, put.own_job))
 
 
 async def _replace(
@@ -168,13 +172,13 @@ async def _replace(
         job = call.named_job(name)
     if job is None:
         raise PreconditionFailed(f"no job is named {name!r}: omit If-Match to create it")
-    new = parse_put(JobParser(call), name, body, workflow, job).job
-    write.context = "\n".join(zone_warnings(job, new.timetable))
-    require_same_keys(call, job, new)
+    put = parse_put(call, name, body, workflow)
+    write.context = "\n".join(put.warnings)
+    require_same_keys(call, job, put.job)
     version = condition.version_of(job, named=True)
     if version is None:
         raise version_mismatch(request, job.version)
-    change = replacement(new, services.state.level)
+    change = replacement(put.job, services.state.level)
     return await write.propose(operations.UpdateJob(job.id, version, change))
 
 
@@ -268,7 +272,11 @@ def _parse_change(
     if body.timeout_ms is not msgspec.UNSET:
         given["timeout_ms"] = body.timeout_ms or 0
     if body.schedule is not msgspec.UNSET:
-        plan = parse_schedule(body.schedule, "", services.now_ms(), former=job.timetable).settled()
+        now_ms, level = services.now_ms(), services.state.level
+        plan = parse_schedule(
+            body.schedule, "", now_ms, former=job.timetable, level=level
+        ).settled()
+        warnings += filter(None, [plan.warning])
         require_level_of(services, plan)
         if plan.timetable is not None:
             given["timetable"] = plan.timetable
@@ -582,7 +590,7 @@ def _render_change(
     fires = []
     if job is not None:
         fires = render_next_fires(job, services.state.executions_of(job), services.now_ms())
-    warnings = [*warnings_for(body), *more_warnings]
+    warnings = list(dict.fromkeys([*warnings_for(body), *more_warnings]))
     lacks: tuple[str, ...] = ()
     if named and job is not None and job.options.workflow is None:  # steps have their own queues
         lacks = queue_lacks(services, job)

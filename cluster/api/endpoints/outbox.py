@@ -36,7 +36,8 @@ from timeball.cluster.api.writes.keyed_messages import (
     parse_send_or_start,
     start_error,
 )
-from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_steps
+from timeball.cluster.api.writes.schedule_puts import parse_put
+from timeball.cluster.api.writes.scheduled_workflows import parse_steps
 from timeball.cluster.api.writes.task_schedules.callers import calling_run
 from timeball.cluster.api.writes.task_schedules.lookups import CallersTask, require_reachable
 from timeball.cluster.history.lookups import may_see_workflow
@@ -90,6 +91,7 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     jobs: dict[int, ParsedJob] = {}
     proposed: dict[int, InlineFuture[Any]] = {}
     latest: dict[LineName | str, str] = {}
+    changed_at: dict[str, int] = {}
     await services.admit_batch()
     try:
         await services.time_slice.begin()
@@ -98,6 +100,13 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
         _require_scope(call, body.rows)
         for place, row in enumerate(body.rows):
             outcome: object
+            if row.schedule is not None and not services.state.row_receipts.find(row.key):
+                # An edit depends on what the schedule's previous row has made of it.
+                name = row.schedule.of_task.name if row.schedule.of_task else row.schedule.name
+                previous, changed_at[name] = changed_at.get(name, -1), place
+                if previous in proposed:
+                    (outcomes[previous],) = await all_results([proposed.pop(previous)])
+                    await services.time_slice.begin()
             try:
                 outcome = await _parse(call, row)
             except _ROW_ERRORS as error:
@@ -109,6 +118,8 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
                     change, job = outcome
                     send = operations.SendRow(row.key, body.seen_index, job, None, after, change)
                     proposed[place] = call.proposer(send)
+                elif after and not services.state.row_receipts.find(after):
+                    outcome = services.state.row_receipts.find(row.key)  # or else it is stale
             elif isinstance(outcome, ParsedJob):
                 jobs[place] = outcome
                 after = _previous_submit(latest, row.key, outcome.job)
@@ -215,7 +226,7 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     ):
         raise InvalidRequest.at("schedule.name", "this name is taken: choose another one")
     try:
-        new = None if put is None else parse_put(JobParser(call), name, put, workflow, job).job
+        new = None if put is None else parse_put(call, name, put, workflow)
     except Conflict as error:
         raise InvalidRequest(error.detail) from error
     job_id = change.seen_job_id
@@ -223,7 +234,9 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     deleted = None if put is not None else job or call.ended_schedule(name)
     spared_ms = None if deleted is None else calling_run(call, deleted.id, change.caller)
     queue = change.queue if job is None or task is None else job.queue
-    return NamedChange(name, queue, seen, spared_ms), new
+    if new is None:
+        return NamedChange(name, queue, seen, spared_ms), None
+    return NamedChange(name, queue, seen, own_job=new.own_job), new.job
 
 
 def _render(

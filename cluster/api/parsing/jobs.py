@@ -215,7 +215,7 @@ class JobParser:
         if plan is None:
             if self._now_ms is None:
                 self._now_ms = self._services.now_ms()
-            plan = parse_schedule(schedule, prefix, self._now_ms, former=former)
+            plan = parse_schedule(schedule, prefix, self._now_ms, former=former, level=self._level)
             require_level_of(self._services, plan)
         if not (self._repeatable or key):  # otherwise it may be a retry, which the log decides
             plan.settled()
@@ -277,6 +277,8 @@ class JobParser:
         weight = weight_of(job) if recurs else len(payload) + _OVERHEAD_BYTES + settings.weight
         may_warn = recurs or expires_at is not None or 0 < plan.first_ms < _MIN_PLAUSIBLE_MS
         warnings = warnings_for(spec, prefix) if may_warn else None
+        if warnings is not None and plan.warning:
+            warnings.append(plan.warning)
         if (marked or stored is not value) and spec.limits:
             warnings = [*(warnings or ()), *warnings_of_secrets(spec.limits, stored, prefix)]
         return ParsedJob(job, weight, recurs, plan.over, warnings)

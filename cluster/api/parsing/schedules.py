@@ -14,21 +14,23 @@ from collections.abc import Iterator, Sequence
 from datetime import date
 from typing import Any, Final, cast
 
-from msgspec.structs import replace
-
 from timeball.client import messages
 from timeball.client.definitions.cron_dialects import canonical_expression, canonical_zone
 from timeball.client.definitions.schedule_validation import check_combination
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.schedules import time_zone_of
+from timeball.cluster.api.parsing.start_warnings import start_warning
+from timeball.cluster.schedule.edits import edited
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.timetable import first_time, time_after
 from timeball.cluster.schedule.validation import validate
 from timeball.cluster.schedule.zones import zone_names
 from timeball.cluster.services.node import Services
+from timeball.cluster.state.model.schedule_migration import to_level_18
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.state.schema.canonical import canonical_settings
+from timeball.cluster.state.schema.feature_levels import SCHEDULE_RECORDS
 from timeball.cluster.wire.timestamps import parse_timestamp
 
 Rule = definitions.Every | definitions.Cron | definitions.At
@@ -40,7 +42,7 @@ class SchedulePlan:
 
     `meaning` describes the request independently of the current time, for fingerprints. A
     timetable's first time is `first_ms`. If it has no future time, `first_ms` is negative and
-    `over` is the error.
+    `over` is the error, unless it is an edit whose `until` has yet to come.
     """
 
     def __init__(
@@ -50,12 +52,14 @@ class SchedulePlan:
         delay_ms: int = 0,
         timetable: definitions.Timetable | None = None,
         over: InvalidRequest | None = None,
+        warning: str = "",
     ) -> None:
         self.meaning: Final = meaning
         self.first_ms: Final = first_ms
         self.delay_ms: Final = delay_ms
         self.timetable: Final = timetable
         self.over: Final = over
+        self.warning: Final = warning
 
     def settled(self) -> SchedulePlan:
         """Return this plan, or raise `over` if it has no future time."""
@@ -69,10 +73,7 @@ _After: Final = messages.After
 _AT_ONCE: Final = SchedulePlan(("now",))
 _NEVER_MS = -1
 """A time that the state machine rejects."""
-_CLOCK_LEAD_MS = 10_000
-"""How far a caller's clock may be ahead of the leader's."""
-_MIN_LONG_INTERVAL_MS = 60_000
-"""From this interval on, two runs within `_CLOCK_LEAD_MS` are not what the caller means."""
+NO_FUTURE_TIME: Final = "the schedule has no future run time"
 _DATES = re.compile(r"\A(\d{4}-\d\d-\d\d)(?:/(\d{4}-\d\d-\d\d))?\Z", re.ASCII)
 _FIRST_DAY = date(1970, 1, 1).toordinal()
 _WIRE_NAMES = {
@@ -91,10 +92,11 @@ def parse_schedule(
     *,
     after_ms: int | None = None,
     former: definitions.Timetable | None = None,
+    level: int = SCHEDULE_RECORDS,
 ) -> SchedulePlan:
     """Evaluate a schedule at `now_ms`. A timetable's first time is after `after_ms` (default: now).
 
-    `former` is the timetable that this one replaces; see `_default_anchor`.
+    `former` is the timetable that this one replaces; see `edited`. `level` is the cluster's.
 
     The caller decides whether to reject a timetable without future times: a create may be a retry
     of one that succeeded earlier, which only the log knows.
@@ -105,7 +107,7 @@ def parse_schedule(
     if once is not None:
         return once
     timetable = cast("messages.Timetable", schedule)
-    return _TimetableParser(timetable, f"{prefix}schedule").plan(now_ms, after_ms, former)
+    return _TimetableParser(timetable, f"{prefix}schedule").plan(now_ms, after_ms, former, level)
 
 
 def require_level_of(services: Services, plan: SchedulePlan) -> None:
@@ -138,7 +140,7 @@ class _TimetableParser:
         self._field = field
 
     def plan(
-        self, now_ms: int, after_ms: int | None, former: definitions.Timetable | None
+        self, now_ms: int, after_ms: int | None, former: definitions.Timetable | None, level: int
     ) -> SchedulePlan:
         spec = list(self._requested_rules())
         exclusions = tuple(self._exclusions())
@@ -156,17 +158,31 @@ class _TimetableParser:
             definitions.SKIP if getattr(schedule, "after_end", False) else schedule.overlap,
             schedule.pause_on_failure,
         )
-        timetable = definitions.Timetable(_anchored(spec, start_ms, now_ms, former), *bounds)
-        first_ms = self._first(timetable, now_ms, after_ms)
+        timetable = definitions.Timetable(tuple(map(_rule, spec)), *bounds)
         meaning = ("timetable", spec, *canonical_settings(timetable)[1:])
-        if timetable.immediately and first_ms == now_ms:
-            second_ms = self._first(timetable, now_ms, now_ms)
-            timetable = _without_double_start(timetable, now_ms, second_ms, former)
-        if first_ms is not None:
-            return SchedulePlan(meaning, first_ms, 0, timetable)
-        field = f"{self._field}{self._limiting(timetable)}"
-        over = InvalidRequest.at(field, "the schedule has no future run time")
-        return SchedulePlan(meaning, _NEVER_MS, 0, timetable, over)
+        unanchored = [n for n, rule in enumerate(spec) if rule[0] == "every" and rule[2] is None]
+        needs_run = former is None or timetable.until_ms < now_ms
+        try:
+            validate(timetable, needs_run=needs_run)
+            timetable = edited(former, timetable, unanchored, now_ms)
+            first_ms = time_after(timetable, now_ms if after_ms is None else after_ms)
+            if after_ms is None and timetable.immediately:
+                first_ms = first_time(timetable, now_ms)
+        except TimetableError as error:
+            raise InvalidRequest.at(self._wire_field(error.field), error.detail) from error
+        over, warning = None, ""
+        if first_ms is None and needs_run:
+            over = InvalidRequest.at(f"{self._field}{self._limiting(timetable)}", NO_FUTURE_TIME)
+        if former is not None and 0 in unanchored:
+            warning = start_warning(former, timetable, now_ms)
+        return SchedulePlan(
+            meaning,
+            _NEVER_MS if first_ms is None else first_ms,
+            0,
+            timetable if level >= SCHEDULE_RECORDS else to_level_18(timetable),
+            over,
+            warning and f"{self._field}.start: {warning}",
+        )
 
     # --- parts -------------------------------------------------------------------------------
 
@@ -218,20 +234,7 @@ class _TimetableParser:
     def _bound(self, name: str, value: str | int | None) -> int:
         return 0 if value is None else max(parse_timestamp(value, f"{self._field}.{name}"), 1)
 
-    # --- evaluation --------------------------------------------------------------------------
-
-    def _first(
-        self, timetable: definitions.Timetable, now_ms: int, after_ms: int | None
-    ) -> int | None:
-        try:
-            validate(timetable)
-            return (
-                first_time(timetable, now_ms)
-                if after_ms is None
-                else time_after(timetable, after_ms)
-            )
-        except TimetableError as error:
-            raise InvalidRequest.at(self._wire_field(error.field), error.detail) from error
+    # --- errors ------------------------------------------------------------------------------
 
     def _wire_field(self, field: str) -> str:
         """Translate a timetable field path to the path in the request."""
@@ -268,74 +271,13 @@ def _interval_options(rule: messages.Every | messages.EveryRule, field: str) -> 
     return options if any(options) else ()
 
 
-def _anchored(
-    spec: Sequence[tuple[Any, ...]],
-    start_ms: int,
-    now_ms: int,
-    former: definitions.Timetable | None,
-) -> tuple[Rule, ...]:
-    """Build the rules. The n-th interval replaces the former n-th interval."""
-    former_rules = former.rules if former and not former.after_end else ()
-    intervals = iter([rule for rule in former_rules if isinstance(rule, definitions.Every)])
-    rules: list[Rule] = []
-    for kind, *fields in spec:
-        if kind == "every":
-            interval_ms, anchor_ms, *options = fields
-            build: Any = definitions.Interval if options else definitions.Every
-            replaced = next(intervals, None)
-            if anchor_ms is None:
-                unanchored = build(interval_ms, 0, *options)
-                anchor_ms = _default_anchor(unanchored, start_ms, now_ms, replaced)
-            rules.append(build(interval_ms, anchor_ms, *options))
-        elif kind == "cron":
-            rules.append(definitions.Cron(*fields))
-        else:
-            rules.append(definitions.At(*fields))
-    return tuple(rules)
-
-
-def _default_anchor(
-    rule: definitions.Every, start_ms: int, now_ms: int, former: definitions.Every | None
-) -> int:
-    """Return the anchor with which an interval counts from the schedule's start, or else from now.
-
-    An edit keeps the former anchor, so that frequent edits do not postpone a long interval, unless
-    the job would then not run at a future start. By the calendar, a start always gives the day and
-    the time of day.
-    """
-    if isinstance(rule, definitions.Interval) and rule.after_end:
-        return 0
-    if start_ms and definitions.zone_of(rule):
-        return start_ms
-    interval_ms, former_ms = rule.interval_ms, None
-    if former is not None and not (definitions.zone_of(former) and former.anchor_ms > now_ms):
-        former_ms = former.anchor_ms
-    if start_ms <= now_ms:
-        return (start_ms or now_ms) if former_ms is None else former_ms
-    if former_ms is not None and (start_ms - former_ms) % interval_ms == 0:
-        return former_ms
-    # Nothing runs before its anchor. A future one would outlast an edit that removes the start.
-    return max(now_ms - (now_ms - start_ms) % interval_ms, start_ms % interval_ms)
-
-
-def _without_double_start(
-    timetable: definitions.Timetable,
-    now_ms: int,
-    second_ms: int | None,
-    former: definitions.Timetable | None,
-) -> definitions.Timetable:
-    """Leave out the run at a start that is only moments away, because the immediate run is for it.
-
-    Such a start is the present on a caller's clock that is ahead. An edit leaves the same run out.
-    """
-    rule = cast("definitions.Interval", timetable.rules[0])
-    start_ms = timetable.start_ms or rule.anchor_ms
-    if rule.after_end or 0 < rule.interval_ms < _MIN_LONG_INTERVAL_MS:
-        return timetable
-    if start_ms > now_ms + _CLOCK_LEAD_MS or start_ms == timetable.until_ms:
-        return timetable
-    is_double = second_ms == start_ms if former is None else former.start_ms == start_ms + 1
-    return replace(timetable, start_ms=start_ms + 1) if is_double else timetable
+def _rule(requested: tuple[Any, ...]) -> Rule:
+    kind, *fields = requested
+    if kind == "every":
+        interval_ms, anchor_ms, *options = fields
+        build: Any = definitions.Interval if options else definitions.Every
+        return cast("Rule", build(interval_ms, anchor_ms or 0, *options))
+    return definitions.Cron(*fields) if kind == "cron" else definitions.At(*fields)
 
 
 def _zone(name: str, field: str) -> str:

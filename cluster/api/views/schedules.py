@@ -18,7 +18,7 @@ from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import next_after_end, next_fires, time_after
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
-from timeball.cluster.state.model.timetables import withdrawn_immediate_ms
+from timeball.cluster.state.model.timetables import owed_immediate_ms
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
@@ -146,7 +146,7 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
         skipped, next_ms = times_to_skip(recurrence, after_ms)
         if skipped:
             return _render_from(timetable, next_ms, coming) if next_ms and coming else []
-    if immediate_ms := withdrawn_immediate_ms(job, recurrence):
+    if immediate_ms := owed_immediate_ms(job, recurrence):
         return _render_from(timetable, immediate_ms, coming)
     if coming and timetable.after_end and not recurrence.awaits_end:
         return _render_after_end(timetable, planned_ms, after_ms)

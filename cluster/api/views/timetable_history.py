@@ -28,7 +28,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.model.timetables import outcome_of, withdrawn_immediate_ms
+from timeball.cluster.state.model.timetables import outcome_of, owed_immediate_ms
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
@@ -177,7 +177,7 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
         fires = [explain_from(timetable, time_ms, 1, offset_ms)[0] for time_ms in skipped]
         fires = [fire._replace(excluded=True, why=["skipped on request"]) for fire in fires]
         return fires + (explain_from(timetable, next_ms, count, offset_ms) if next_ms else [])
-    if immediate_ms := withdrawn_immediate_ms(job, recurrence):
+    if immediate_ms := owed_immediate_ms(job, recurrence):
         return explain_from(timetable, immediate_ms, count, offset_ms)
     if not begins_with_planned(recurrence, after_ms):
         return explain_fires(timetable, after_ms, count, offset_ms)

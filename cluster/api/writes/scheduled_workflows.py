@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import cast, get_args
+from typing import get_args
 
 from msgspec import UNSET
-from msgspec.structs import asdict, replace
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, TooLarge
@@ -14,19 +13,13 @@ from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.encoding.masking import without_repeats
 from timeball.cluster.api.encoding.payloads import EMPTY, render_value
 from timeball.cluster.api.errors.rejections import conflict_at, require_workflows
-from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.views.jobs import marked_call, masked_call, render_policy, render_settings
-from timeball.cluster.api.writes.task_schedules.following import Following
-from timeball.cluster.api.writes.task_schedules.lookups import CallersTask
 from timeball.cluster.api.writes.workflow_graphs import parse_graph
 from timeball.cluster.http.messages import Format
-from timeball.cluster.schedule.timetable import first_after
-from timeball.cluster.services.scope import ScopedCall
-from timeball.cluster.state.indexes.ended_schedules import is_repeat
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import Interval, StoredWorkflow
+from timeball.cluster.state.schema.definitions import StoredWorkflow
 from timeball.cluster.state.schema.workflows import decode_steps, encode_steps
 
 MAX_EDGES = 20_000
@@ -82,74 +75,6 @@ def _check_size(items: Collection[object], most: int, what: str) -> None:
             f"{len(items):,} {what}, more than a recurring job's limit of {most:,}: let a step add"
             " the others when it runs",
         )
-
-
-def parse_put(
-    parser: JobParser,
-    name: str,
-    body: messages.JobPut,
-    workflow: StoredWorkflow | None,
-    job: Job | None,
-) -> ParsedJob:
-    """Convert a put whose steps are `workflow`. `job` is the job that it replaces, if any."""
-    parser.call.require_limits_of(job)
-    if job is not None and (workflow is None) != (job.options.workflow is None):
-        detail = "a job cannot gain or lose its steps: cancel it and create it again"
-        raise conflict_at("steps", detail)
-    ended = parser.call.ended_schedule(name) if job is None and body.of_task else None
-    if ended is not None and (repeat := parse_repeat(parser.call, name, body, workflow, ended)):
-        return repeat
-    parsed = _parse_definition(parser, name, body, workflow, job)
-    return parsed if ended is None else _without_second_immediate_run(parsed, ended)
-
-
-def _without_second_immediate_run(parsed: ParsedJob, ended: Job) -> ParsedJob:
-    """A put that takes up an ended schedule from the same start goes on at its next regular time.
-
-    Otherwise a subscription whose `until` is removed again would be billed twice for one period.
-    """
-    new, former = parsed.job.timetable, ended.timetable
-    if new is None or former is None or not (new.immediately and former.immediately):
-        return parsed
-    anchor_ms = cast("Interval", new.rules[0]).anchor_ms
-    if new.after_end or anchor_ms != cast("Interval", former.rules[0]).anchor_ms:
-        return parsed
-    if (first_ms := first_after(new, max(parsed.job.first_ms, anchor_ms))) is None:
-        raise InvalidRequest.at("schedule", "the schedule has no future run time")
-    job = replace(parsed.job, first_ms=first_ms)
-    return ParsedJob(job, parsed.weight, parsed.recurs, parsed.over, parsed.warnings)
-
-
-def parse_repeat(
-    call: ScopedCall, name: str, body: messages.JobPut, workflow: StoredWorkflow | None, ended: Job
-) -> ParsedJob | None:
-    """Convert a put that repeats a schedule which has ended; None if it defines another."""
-    # With a request id, a schedule without future times is no error.
-    parsed = _parse_definition(JobParser(call, request_id="repeat"), name, body, workflow, ended)
-    new = parsed.job
-    if body.of_task is None:
-        is_own = messages.owner_of(body.tags) == messages.owner_of(ended.options.tags)
-    elif is_own := CallersTask(call, body.of_task).owns(ended):  # perhaps under a former name
-        new = replace(new, options=replace(new.options or NO_OPTIONS, task=ended.options.task))
-    is_same = is_own and is_repeat(ended, new)
-    return ParsedJob(new, parsed.weight, parsed.recurs, None, None) if is_same else None
-
-
-def _parse_definition(
-    parser: JobParser,
-    name: str,
-    body: messages.JobPut,
-    workflow: StoredWorkflow | None,
-    job: Job | None,
-) -> ParsedJob:
-    fields = asdict(body)
-    del fields["steps"], fields["of_task"]
-    parsed = parser.build(messages.NewJob(**fields), "", None if job is None else job.timetable)
-    new = parsed.job
-    if workflow is not None:
-        new = replace(new, options=replace(new.options or NO_OPTIONS, workflow=workflow))
-    new = Following(parser.call.services).for_put(parser.call, name, new, body.of_task)
-    return ParsedJob(new, parsed.weight, parsed.recurs, parsed.over, parsed.warnings)
 
 
 def check_update(body: messages.JobUpdate, job: Job) -> None:

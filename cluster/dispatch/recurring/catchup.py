@@ -48,7 +48,7 @@ from timeball.cluster.state.model.records import (
     Runs,
     origin_of,
 )
-from timeball.cluster.state.model.timetables import withdrawn_immediate_ms
+from timeball.cluster.state.model.timetables import owed_immediate_ms
 from timeball.cluster.state.schema.operations import Adjustment, Advance, OccurrenceOutcome
 
 PAUSED: Final = "paused"
@@ -96,7 +96,7 @@ def plan(
         return None
     step = _Step(job, recurrence, present_ms, limit)
     old_ms = present_ms - grace_ms
-    immediate_ms = withdrawn_immediate_ms(job, recurrence)
+    immediate_ms = owed_immediate_ms(job, recurrence)
     if immediate_ms and first_time(recurrence.timetable, immediate_ms) == immediate_ms:
         return step.immediate(immediate_ms, old_ms)
     if recurrence.after_end:

@@ -18,6 +18,7 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import EXPIRED, expires_by, expires_ms
 from timeball.cluster.state.model.previous_success import add_success, begin_run
 from timeball.cluster.state.model.records import (
+    NO_IMMEDIATE_RUN,
     OVERDUE_REASONS,
     Execution,
     ExecutionState,
@@ -285,6 +286,8 @@ def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> N
             return
         withdraw(store, planned)
         earliest_ms = recurrence.passed_ms
+    if recurrence.immediate_ms:  # this run has taken its place, if it was owed
+        recurrence.immediate_ms = NO_IMMEDIATE_RUN
     store.unplan(job)
     now_ms = store.log_time_ms - recurrence.offset_ms
     recurrence.planned_ms = recurrence.passed_ms = max(earliest_ms, now_ms)
@@ -442,6 +445,8 @@ def complete_if_idle(store: Store, job: Job) -> None:
         job.state = _COMPLETED
         if job.recurrence is not None:
             store.events.of_job(job, EventKind.JOB_COMPLETED)
+            if store.level >= feature_levels.SCHEDULE_RECORDS:
+                store.ended_schedules.add_last_success(job)
         if job.idempotency_key:
             store.keys.release(job.id)
 

@@ -32,8 +32,15 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     Runs,
 )
+from timeball.cluster.state.model.schedule_migration import immediate_ms_of
+from timeball.cluster.state.model.schedule_records import go_on_from, takes_up
 from timeball.cluster.state.model.sizes import definition_bytes
-from timeball.cluster.state.model.task_schedules import after_edit, in_place_of, only_describes_put
+from timeball.cluster.state.model.task_schedules import (
+    after_edit,
+    changes_place,
+    in_place_of,
+    only_describes_put,
+)
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
@@ -70,23 +77,52 @@ def put_job(store: Store, operation: PutJob) -> Changed:
         return Changed(ChangeStatus.INVALID)
     named = store.names.get(name)
     if named is None:
-        ended = store.ended_schedules.by_name.get(name)
-        is_for_task = new.options is not None and new.options.put is not None
-        if ended is not None and is_for_task and not operation.only_new and is_repeat(ended, new):
-            return Changed(ChangeStatus.UNCHANGED, ended.id, ended.version)
-        return _create(store, new, name)
+        return _put_without_job(store, operation)
     job = store.job_to_change(named.id)
     if job is None:
         return Changed(ChangeStatus.OTHER_VERSION)
     if operation.only_new:
         return Changed(ChangeStatus.OTHER_VERSION, job.id, job.version)
-    new = in_place_of(job, new)
+    return _replace(store, job, in_place_of(job, new))
+
+
+def _put_without_job(store: Store, operation: PutJob) -> Changed:
+    """Take up the record that the name's last job has left, or begin a new one."""
+    name, new = operation.name, operation.job
+    finished = store.ended_schedules.by_name.get(name)
+    if finished is None:
+        return _create(store, new, name, None)
+    goes_on = store.level >= feature_levels.SCHEDULE_RECORDS and takes_up(
+        new, finished, store.log_time_ms, operation.own_job
+    )
+    is_for_task = new.options is not None and new.options.put is not None
+    if (goes_on or is_for_task) and not operation.only_new and is_repeat(finished, new):
+        return Changed(ChangeStatus.UNCHANGED, finished.id, finished.version)
+    if not goes_on:
+        return _create(store, new, name, None)
+    job = None if operation.only_new else store.job_to_change(finished.id)
+    if job is None or job.state is not JobState.ACTIVE or not _fits(job, in_place_of(job, new)):
+        return _create(store, replace(new, first_ms=0), name, finished.recurrence)
+    # Its last runs are unfinished. The same job goes on, so that `overlap` still covers them.
+    recurrence = job.recurrence
+    assert recurrence is not None
+    go_on_from(recurrence, store.log_time_ms, keeps_last_end=recurrence.after_end)
+    store.reopen_timetable(job, recurrence)
+    store.recharge_job(job)
+    store.touched.append(job)
+    return _replace(store, job, in_place_of(job, new))
+
+
+def _fits(job: Job, new: NewJob) -> bool:
+    """Return whether a definition agrees with a job in all that cannot change."""
     options = new.options or NO_OPTIONS
-    if (new.queue, new.partition_key, options.concurrency_key) != (
-        job.queue,
-        job.partition_key,
-        job.options.concurrency_key,
-    ):
+    is_same_kind = (options.workflow is None) == (job.options.workflow is None)
+    return is_same_kind and not changes_place(job, new.queue, new.partition_key, options)
+
+
+def _replace(store: Store, job: Job, new: NewJob) -> Changed:
+    options = new.options or NO_OPTIONS
+    if changes_place(job, new.queue, new.partition_key, options):
         return Changed(ChangeStatus.FIXED, job.id, job.version)
     change = Change(
         new.payload,
@@ -98,8 +134,8 @@ def put_job(store: Store, operation: PutJob) -> Changed:
     return _change(store, job, change, options.replacing(job.options))
 
 
-def _create(store: Store, new: NewJob, name: str) -> Changed:
-    created = create(store, new, name)
+def _create(store: Store, new: NewJob, name: str, record: Recurrence | None) -> Changed:
+    created = create(store, new, name, None, record)
     if created.status is CreateStatus.CREATED:
         return Changed(ChangeStatus.CREATED, created.job, 1)
     return Changed(ChangeStatus[created.status.name])  # without a key, it is never a duplicate
@@ -283,6 +319,8 @@ def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable
     offset_ms = jitter_offset(job.id, timetable.jitter_ms)
     assert isinstance(job.executions, Runs)
     reset_to_present(store, recurrence, offset_ms)
+    if timetable.immediately and store.level >= feature_levels.SCHEDULE_RECORDS:
+        recurrence.immediate_ms = recurrence.immediate_ms or immediate_ms_of(job, recurrence)
     if recurrence.after_end and not timetable.after_end:  # no time was missed
         recurrence.planned_ms = max(recurrence.planned_ms, store.log_time_ms - offset_ms)
     elif timetable.after_end and recurrence.planned_ms not in recurrence.live:

@@ -26,6 +26,7 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     AT_INSTANT,
     NO_EXECUTIONS,
+    NO_IMMEDIATE_RUN,
     Execution,
     ExecutionState,
     Job,
@@ -33,6 +34,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     Runs,
 )
+from timeball.cluster.state.model.schedule_records import copy_record, go_on_from
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, own_bytes, settings_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import bounds, feature_levels
@@ -147,10 +149,17 @@ def _create_all(store: Store, operation: CreateJobs) -> list[Created]:
     return answer
 
 
-def create(store: Store, new: NewJob, name: str = "", settings: _Settings | None = None) -> Created:
+def create(
+    store: Store,
+    new: NewJob,
+    name: str = "",
+    settings: _Settings | None = None,
+    record: Recurrence | None = None,
+) -> Created:
     """Check and create one job, or return the job that holds its idempotency key.
 
-    `settings` replace the job's own.
+    `settings` replace the job's own. A recurring job that takes up a `record` has no first run: the
+    planner goes on from the record.
     """
     fields: _Fields = astuple(new)
     queue, _, first_ms, delay_ms, _, _, _, _, _, key, _, _, key_rule = fields
@@ -183,7 +192,7 @@ def create(store: Store, new: NewJob, name: str = "", settings: _Settings | None
     if refusal is not None:
         return Created(CreateStatus[refusal.name], 0, 0, queue=queue)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    job = _add_job(store, fields, settings, nominal_ms, name, size)
+    job = _add_job(store, fields, settings, nominal_ms, name, size, record)
     return Created(_CREATED, job.id, nominal_ms)
 
 
@@ -197,7 +206,7 @@ def create_accepted(store: Store, new: NewJob) -> Execution:
         _merge(store, waiting, new, settings.policy)
         return waiting
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    job = _add_job(store, fields, settings, nominal_ms, "", _size_of(fields, settings))
+    job = _add_job(store, fields, settings, nominal_ms, "", _size_of(fields, settings), None)
     assert isinstance(job.executions, Execution)
     return job.executions
 
@@ -309,7 +318,13 @@ def _size_of(fields: _Fields, settings: _Settings) -> int:
 
 
 def _add_job(
-    store: Store, fields: _Fields, settings: _Settings, nominal_ms: int, name: str, size: int
+    store: Store,
+    fields: _Fields,
+    settings: _Settings,
+    nominal_ms: int,
+    name: str,
+    size: int,
+    record: Recurrence | None,
 ) -> Job:
     (
         queue,
@@ -343,9 +358,7 @@ def _add_job(
     )
     job.size = size
     if timetable is not None:
-        recurrence = Recurrence(store.share_timetable(timetable), nominal_ms, 1, job.id)
-        # Nominal times before the job's creation have passed, even if jitter would delay them.
-        recurrence.passed_ms = min(store.log_time_ms, nominal_ms - 1)
+        recurrence = _new_recurrence(store, job, timetable, nominal_ms, record)
         recurrence.name = name
         job.recurrence = recurrence
         due_ms = job.next_advance_ms
@@ -354,12 +367,29 @@ def _add_job(
     elif settings.debounced and options.debounce is not None:
         due_ms = debounced_due_ms(options.debounce, nominal_ms, nominal_ms)
     store.add_job(job)
-    add_execution(store, job, nominal_ms, due_ms, job.id)
+    if record is None:
+        add_execution(store, job, nominal_ms, due_ms, job.id)
     if (first_ms or delay_ms) and timetable is None and store.level >= feature_levels.TIME_REPAIR:
         job.delay_ms = AT_INSTANT if first_ms else delay_ms
     if key:
         _hold_key(store, job, fingerprint, key_rule or DEFAULT_KEY_RULE, nominal_ms)
     return job
+
+
+def _new_recurrence(
+    store: Store, job: Job, timetable: Timetable, first_ms: int, record: Recurrence | None
+) -> Recurrence:
+    now_ms, made = store.log_time_ms, 1 if record is None else 0
+    recurrence = Recurrence(store.share_timetable(timetable), first_ms, made, job.id)
+    if record is not None:
+        copy_record(record, recurrence)
+        go_on_from(recurrence, now_ms, keeps_last_end=record.after_end and recurrence.after_end)
+        return recurrence
+    # Nominal times before the job's creation have passed, even if jitter would delay them.
+    recurrence.passed_ms = min(now_ms, first_ms - 1)
+    if timetable.immediately and store.level >= feature_levels.SCHEDULE_RECORDS:
+        recurrence.immediate_ms = first_ms if first_ms <= now_ms else NO_IMMEDIATE_RUN
+    return recurrence
 
 
 def shared_policy(store: Store, retry: RetryPolicy | None) -> RetryPolicy | None:

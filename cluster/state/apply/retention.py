@@ -122,7 +122,9 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     store.counters.keys_forgotten += store.keys.shrink(allowed, steps)
     store.count_other_bytes()
     if (ended := store.ended_schedules).size:
-        ended.shrink(allowed_bytes(store, ended.size, _ENDED_SCHEDULES_PART), steps)
+        ended.shrink(
+            allowed_bytes(store, ended.size, _ENDED_SCHEDULES_PART), steps, store.log_time_ms
+        )
         store.count_other_bytes()
 
 

@@ -101,12 +101,7 @@ def _reopen(store: Store, job: Job, recurrence: Recurrence) -> bool:
     if recurrence.name in store.names or not store.keys.hold_again(job.id, store.log_time_ms):
         return False
     job.state = JobState.ACTIVE
-    recurrence.ended = False
-    store.recurring.add(job)
-    if recurrence.name:
-        store.names[recurrence.name] = job
-        store.ended_schedules.forget(recurrence.name)
-    store.plan(job)
+    store.reopen_timetable(job, recurrence)
     return True
 
 

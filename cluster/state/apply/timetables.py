@@ -152,7 +152,7 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
     if item.ended:
         store.end_timetable(job)
         if store.level >= feature_levels.ENDED_SCHEDULES:
-            store.ended_schedules.remember(job)
+            store.ended_schedules.remember(job, store.level, store.log_time_ms)
         complete_if_idle(store, job)
     return _MOVED
 

@@ -112,20 +112,24 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
     for a row: the job's id, and in `status` its version, or 0 if it was cancelled.
     """
     named, key = store.names.get(change.name), change.name.ljust(MAX_KEY_CHARS + 1)
+    ended = store.ended_schedules.by_name.get(change.name)
     if named is None and job is None:
-        if (ended := store.ended_schedules.by_name.get(change.name)) is not None:
+        if ended is not None:
             jobs.delete_job(store, ended.id, False, change.spared_ms)
         return ChangeStatus.UNCHANGED
     if named is not None and named.queue != change.queue and named.options.put is None:
         return ChangeStatus.FIXED
     present = (0, 0) if named is None else (named.id, named.version)
-    if not _may_replace(present, change.seen, store.outbox.find(key)):
+    states = [present]
+    if ended is not None and store.level >= feature_levels.SCHEDULE_RECORDS:
+        states.append((ended.id, ended.version))  # that its job has finished is no change
+    if not any(_may_replace(each, change.seen, store.outbox.find(key)) for each in states):
         return ChangeStatus.OTHER_VERSION
     if job is None:
         jobs.delete_job(store, present[0], False, change.spared_ms)
         changed = Changed(ChangeStatus.CHANGED, present[0], 0)
     else:
-        changed = put_job(store, PutJob(change.name, job))
+        changed = put_job(store, PutJob(change.name, job, own_job=change.own_job))
     if changed.status in _APPLIED:
         index = store.applied_index
         store.outbox.put(RowReceipt(key, changed.job, changed.version, released_index=index))

@@ -1,8 +1,9 @@
-"""Remembers the schedules with an owner that have had their last time, by `until` or `max_runs`.
+"""Keeps the records of the named schedules that have had their last time, by `until` or `max_runs`.
 
-An application puts the same schedule again and again, perhaps months later, and that must not start
-it again. So a copy of the job outlives retention. It has no runs, and a digest for its payload. It
-is dropped when its job is cancelled or erased, when another takes the name, or for lack of memory.
+An application puts a schedule again, perhaps months later, and that must not repeat its runs. So a
+copy of the job outlives retention. It has no runs, and a digest for its payload. It is dropped when
+its job is cancelled or erased, or when another takes the name. Once the schedule has ended, it is
+also dropped for lack of memory, or if it has no owner.
 """
 
 from __future__ import annotations
@@ -10,18 +11,18 @@ from __future__ import annotations
 import hashlib
 from collections import OrderedDict
 from contextlib import suppress
-from typing import Final
+from heapq import heappop, heappush
 
 import msgspec
 
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Job, JobState, Recurrence, Runs
+from timeball.cluster.state.model.schedule_records import copy_record, has_ended, owner_tag
 from timeball.cluster.state.model.sizes import job_bytes
 from timeball.cluster.state.model.task_schedules import differences, home_of, settings_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import NewJob
-
-_OWNER_TAG: Final = "managed-by:"
+from timeball.cluster.state.schema.feature_levels import SCHEDULE_RECORDS
 
 
 class EndedSchedules:
@@ -33,26 +34,45 @@ class EndedSchedules:
         self.homes: dict[str, dict[str, int]] = {}
         """Counts the schedules of tasks, by app and by `home_of`."""
         self.size = 0
+        self._ownerless: list[tuple[int, int]] = []
+        """A heap of the `until` and id of the copies without an owner. Some may be gone."""
 
-    def remember(self, job: Job) -> None:
-        """Keep a copy of a job whose timetable has just ended, if it has a name and an owner."""
-        recurrence, options = job.recurrence, job.options
+    def remember(self, job: Job, level: int, now_ms: int) -> None:
+        """Keep a copy of a job whose timetable has just ended, if a later put may need it."""
+        recurrence, has_records = job.recurrence, level >= SCHEDULE_RECORDS
         assert recurrence is not None
-        if recurrence.name and any(tag.startswith(_OWNER_TAG) for tag in options.tags):
-            ended = Recurrence(recurrence.timetable, 0, 0, job.id)
-            ended.name, ended.ended = recurrence.name, True
-            head = job.id, job.queue, _digest(job.payload, options.task), 0, job.retry
-            copy = Job(
-                *head, job.priority, job.partition_key, job.timeout_ms, "", Runs(), ended, options
-            )
-            copy.state, copy.version = JobState.COMPLETED, job.version
-            self.add(copy)
+        is_needed = owner_tag(job.options) or (has_records and not has_ended(job, now_ms))
+        if recurrence.name and is_needed:
+            self.add(_copy(job, _digest(job.payload, job.options.task), has_records))
+            self._drop_ownerless(now_ms)
+
+    def add_last_success(self, job: Job) -> None:
+        """Update the copy of a job whose last run has ended."""
+        if (before := self.by_id.get(job.id)) is not None:
+            copy = _copy(before, before.payload, True)
+            record, own = copy.recurrence, job.recurrence
+            assert record is not None
+            assert own is not None
+            record.successes = max(record.successes, own.successes[-1:])
+            self.by_name[record.name] = self.by_id[copy.id] = copy
 
     def add(self, copy: Job) -> None:
         """Add a copy whose name is free."""
         assert copy.recurrence is not None
         self.by_name[copy.recurrence.name] = self.by_id[copy.id] = copy
         self._count(copy, 1)
+        if not owner_tag(copy.options):
+            heappush(self._ownerless, (copy.recurrence.timetable.until_ms, copy.id))
+
+    def _drop_ownerless(self, now_ms: int) -> None:
+        """Drop two that have ended for each copy that is added."""
+        heap, keep = self._ownerless, len(self.by_id) - 2
+        while heap and heap[0][0] < now_ms and len(self.by_id) > keep:
+            until_ms, job_id = heappop(heap)
+            copy = self.by_id.get(job_id)
+            is_current = copy and copy.timetable and copy.timetable.until_ms == until_ms
+            if copy is not None and is_current and not owner_tag(copy.options):
+                self.forget_job(job_id)
 
     def forget(self, name: str) -> None:
         """Drop the copy with this name, if there is one."""
@@ -72,11 +92,28 @@ class EndedSchedules:
         if (copy := self.by_id.get(job_id)) is not None and copy.recurrence is not None:
             self.forget(copy.recurrence.name)
 
-    def shrink(self, max_bytes: int, steps: int) -> None:
-        """Drop up to `steps` of the oldest, while all take more than `max_bytes`."""
-        for _ in range(steps):
-            if self.size > max_bytes:
-                self.forget(next(iter(self.by_name)))
+    def shrink(self, max_bytes: int, steps: int, now_ms: int) -> None:
+        """Drop up to `steps` of the oldest that have ended, while all exceed `max_bytes`."""
+        for _ in range(min(steps, len(self.by_name))):
+            if self.size <= max_bytes:
+                return
+            name, copy = next(iter(self.by_name.items()))
+            if copy.planned_ms and not has_ended(copy, now_ms):  # it has a record, from level 19
+                self.by_name.move_to_end(name)
+            else:
+                self.forget(name)
+
+
+def _copy(job: Job, payload: bytes, with_record: bool) -> Job:
+    assert job.recurrence is not None
+    ended = Recurrence(job.recurrence.timetable, 0, 0, job.id)
+    ended.name, ended.ended = job.recurrence.name, True
+    if with_record:
+        copy_record(job.recurrence, ended)
+    head = job.id, job.queue, payload, 0, job.retry, job.priority, job.partition_key
+    copy = Job(*head, job.timeout_ms, "", Runs(), ended, job.options)
+    copy.state, copy.version = JobState.COMPLETED, job.version
+    return copy
 
 
 def is_repeat(ended: Job, new: NewJob) -> bool:

@@ -528,7 +528,9 @@ RecurrenceRecord: Any = layout(
     ("resume_ms", "int", 0),
     ("skips", "int", 0),
     ("skipping_ms", "int", 0),
+    ("immediate_ms", "int", 0),
 )
+NO_IMMEDIATE_RUN: Final = -1
 RunDetails = tuple[Origin | None, Definition | None, int | None]
 """What `asked`, `begun` and `previous` of a `Recurrence` hold for one execution."""
 
@@ -613,6 +615,8 @@ class Recurrence:
         """No further occurrence will be created."""
         self.deleted = False
         """One of its runs has deleted it. The job is not cancelled, so that this run can finish."""
+        self.immediate_ms = 0
+        """The nominal time of its immediate run, or `NO_IMMEDIATE_RUN`; 0 if not recorded."""
         self.after_end = False
         self.allows_overlap = False
         self.has_zone = False
@@ -697,9 +701,15 @@ class Recurrence:
             successes,
             previous,
         )
-        if self.caught_up_ms or self.resume_ms or self.skips or self.skipping_ms:
+        if (
+            self.caught_up_ms
+            or self.resume_ms
+            or self.skips
+            or self.skipping_ms
+            or self.immediate_ms
+        ):
             newer = (self.caught_up_ms, self.resume_ms, self.skips, self.skipping_ms)
-            return (*fields, self.deleted, *newer)
+            return (*fields, self.deleted, *newer, self.immediate_ms)
         if self.deleted:
             return (*fields, True)
         if successes or previous:
@@ -736,6 +746,7 @@ class Recurrence:
         recurrence.resume_ms = record.resume_ms
         recurrence.skips = record.skips
         recurrence.skipping_ms = record.skipping_ms
+        recurrence.immediate_ms = record.immediate_ms
         return recurrence
 
     @property

@@ -25,6 +25,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
+from timeball.cluster.state.model.schedule_migration import immediate_ms_of
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
@@ -128,14 +129,12 @@ def outcome_of(execution: Execution) -> OccurrenceOutcome:
     return OccurrenceOutcome(execution.nominal_ms, execution.nominal_ms, 1, kind, reason)
 
 
-def withdrawn_immediate_ms(job: Job, recurrence: Recurrence) -> int:
+def owed_immediate_ms(job: Job, recurrence: Recurrence) -> int:
     """Return the time of an immediate run that has to be planned again, or else 0.
 
     An edit or a pause withdraws it while jitter delays it, and no rule may name its time.
     """
-    if recurrence.fired or recurrence.coalesced or recurrence.skipped or recurrence.missed:
+    if recurrence.made or not recurrence.timetable.immediately:
         return 0
-    if recurrence.after_end and recurrence.asked:  # a triggered run has taken its place
-        return 0
-    is_withdrawn = recurrence.planned_ms < job.created_ms and recurrence.timetable.immediately
-    return recurrence.planned_ms + 1 if is_withdrawn else 0
+    immediate_ms = recurrence.immediate_ms or immediate_ms_of(job, recurrence)
+    return immediate_ms if recurrence.planned_ms < immediate_ms else 0

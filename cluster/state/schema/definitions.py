@@ -72,6 +72,15 @@ class Interval(Every, frozen=True, tag=4):
     immediately: bool = False
 
 
+class BegunInterval(Interval, frozen=True, tag=5):
+    """An `Interval` whose start was the present by its caller's clock (level 19).
+
+    Its times begin at `begins_ms` instead of at that start; see `schedule.edits`.
+    """
+
+    begins_ms: int = 0
+
+
 def zone_of(rule: Rule) -> str:
     """Return the time zone whose clocks a rule follows; "" if it follows none."""
     return rule.time_zone if isinstance(rule, (Cron, Interval)) else ""
@@ -115,7 +124,7 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     `jitter_ms`, `overlap`, `pause_on_failure` and `after_end`; the leader's planner reads the rest.
     """
 
-    rules: tuple[Every | Cron | At | Interval, ...]
+    rules: tuple[Every | Cron | At | Interval | BegunInterval, ...]
     start_ms: int = 0
     until_ms: int = 0
     max_runs: int = 0
@@ -134,13 +143,26 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def after_end(self) -> bool:
         """Whether each time counts from the end of the previous run."""
         rule = self.rules[0]
-        return type(rule) is Interval and rule.after_end
+        return isinstance(rule, Interval) and rule.after_end
 
     @property
     def immediately(self) -> bool:
         """Whether the job's first nominal time is its creation."""
         rule = self.rules[0]
-        return type(rule) is Interval and rule.immediately
+        return isinstance(rule, Interval) and rule.immediately
+
+    @property
+    def begins_ms(self) -> int:
+        """The lower bound of the rules' times, which is usually `start_ms`."""
+        rule = self.rules[0]
+        return rule.begins_ms if type(rule) is BegunInterval else self.start_ms
+
+    def beginning_at(self, begins_ms: int) -> Timetable:
+        """Return the timetable of an `Interval` with another `begins_ms`."""
+        fields = msgspec.structs.astuple(self.rules[0])[: len(Interval.__struct_fields__)]
+        begun = msgspec.structs.replace(BegunInterval(*fields), begins_ms=begins_ms)
+        rule = Interval(*fields) if begins_ms == self.start_ms else begun
+        return msgspec.structs.replace(self, rules=(rule,))
 
     @property
     def time_zone(self) -> str:
@@ -154,6 +176,8 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the feature level that its rules need."""
         if self.overlap == BUFFER_ALL:
             return feature_levels.BUFFER_ALL
+        if BegunInterval in map(type, self.rules):
+            return feature_levels.SCHEDULE_RECORDS
         is_newer = Interval in map(type, self.rules)
         return feature_levels.INTERVAL_OPTIONS if is_newer else feature_levels.FIRST_LEVEL
 

@@ -179,6 +179,8 @@ INTERVAL_OPTIONS: Final = 18  # by the calendar, from the end of a run, or with 
 
 TASK_SCHEDULES: Final = 18  # those of `put_schedule` follow their task's declaration
 
+SCHEDULE_RECORDS: Final = 19  # they outlive their jobs, and the next put takes them up
+
 ERASURES: Final = 18  # and no event shows the values in a bulk action's filter
 
 WAITING_CATCH_UP: Final = 19  # no overlap rule skips a catch-up run

@@ -485,7 +485,8 @@ class PutJob(AdminOperation, frozen=True, tag=18):
     """Create the recurring job with this name, or replace its definition. Result: `Changed`.
 
     A job gives up its name when it ends. Queue, partition key and concurrency key cannot change.
-    With `only_new`, an existing job is left unchanged.
+    With `only_new`, an existing job is left unchanged. `own_job` (level 19) is the job that has or
+    had the name, if it belongs to the caller's task, whose name or queue may have changed since.
     """
 
     NEW_WORK = True
@@ -493,10 +494,11 @@ class PutJob(AdminOperation, frozen=True, tag=18):
     name: str
     job: NewJob
     only_new: bool = False
+    own_job: int = 0
 
     def required_level(self) -> int:
         """Return the level that the job needs."""
-        return self.job.required_level()
+        return max(self.job.required_level(), self.own_job and feature_levels.SCHEDULE_RECORDS)
 
 
 class ParkTimetables(Operation, frozen=True, tag=19):
@@ -835,6 +837,8 @@ class SendRow(Operation, frozen=True, tag=43):
             return feature_levels.SPARED_RUNS
         work = self.message or self.workflow or self.job
         level = self.LEVEL if self.schedule is None else feature_levels.OUTBOX_SCHEDULES
+        if self.schedule is not None and self.schedule.own_job:
+            level = feature_levels.SCHEDULE_RECORDS
         return max(level, work.required_level() if work else 0)
 
     def item_count(self) -> int:

@@ -22,6 +22,8 @@ class NamedChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Its id and version when the row was written: (0, 0) if there was none, None if unknown."""
     spared_ms: int | None = None
     """As in `CancelJobs`."""
+    own_job: int = 0
+    """As in `PutJob`."""
 
 
 class RowReceipt(msgspec.Struct, frozen=True, array_like=True, gc=False):

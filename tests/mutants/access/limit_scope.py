@@ -26,9 +26,9 @@ RULES = (
     Mutant(
         "limit-of-schedule-dropped-by-key",
         "A key cannot replace a schedule whose limit it was not given.",
-        "cluster/api/writes/scheduled_workflows.py::parse_put",
-        "parser.call.require_limits_of(job)",
-        "pass",
+        "cluster/api/writes/schedule_puts.py::require_replaceable",
+        "call.require_limits_of(job := call.named_job(name))",
+        "job = call.named_job(name)",
         ["test_key_cannot_change_or_start_a_schedule_that_has_another_limit"],
     ),
     Mutant(

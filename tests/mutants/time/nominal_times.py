@@ -69,8 +69,8 @@ RULES = (
         "start-is-left-out",
         "A schedule's start time is inclusive.",
         f"{TIMETABLE}::bounds",
-        "timetable.start_ms - 1",
-        "timetable.start_ms",
+        "timetable.begins_ms - 1",
+        "timetable.begins_ms",
         ["test_schedule_start_and_until_are_inclusive"],
     ),
     Mutant(

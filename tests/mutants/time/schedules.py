@@ -66,8 +66,8 @@ RULES = (
     Mutant(
         "times-before-the-creation",
         "A job has no occurrence of a time before its creation, however wide its jitter.",
-        "cluster/state/apply/jobs.py::_add_job",
-        "min(store.log_time_ms, nominal_ms - 1)",
+        "cluster/state/apply/jobs.py::_new_recurrence",
+        "min(now_ms, first_ms - 1)",
         "0",
         ["test_pause_before_the_first_run_resets_the_planned_time_to_the_creation_time"],
     ),

@@ -120,7 +120,7 @@ class CodeReconciler:
         self._body = body
         self._state = call.services.state
         self._reconciler = Reconciler(call)
-        self._reconciler.parser.planned_limits = planned_limits
+        self._reconciler.parser.jobs.planned_limits = planned_limits
         self._names = {each.name for each in body.jobs}.union(body.others)
         self._queues = {each.job.queue for each in body.jobs}.union(body.queues or ())
         self._submitted: dict[str, list[tuple[Job, bool]]] = {}
@@ -172,10 +172,13 @@ class CodeReconciler:
         if messages.owner_of(fields["tags"]) or len(fields["tags"]) >= messages.MAX_TAGS:
             detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
             raise InvalidRequest.at(f"{prefix}tags", detail)
-        definition = messages.NewJob(**{**fields, "tags": (*fields["tags"], _OWNER)})
-        former = None if job is None else job.timetable
+        definition = messages.JobPut(**{**fields, "tags": (*fields["tags"], _OWNER)})
         app = app_of_module(declared.module)[:MAX_QUEUE_CHARS]
-        parsed = self._reconciler.parser.build(definition, prefix, former, app)
+        parsed = self._reconciler.parser.parse(
+            name, definition, None, restarts=True, prefix=prefix, app=app
+        )
+        if parsed.is_repeat and known is not None and known.fingerprint == declared.fingerprint:
+            return Step(_ended(name))
         new = parsed.job
         assert new.timetable is not None
         if parsed.over is not None:

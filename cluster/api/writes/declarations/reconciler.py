@@ -29,11 +29,10 @@ from timeball.cluster.api.parsing.job_changes import (
     replacement,
     require_own_name,
     require_same_keys,
-    zone_warnings,
 )
-from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.views.schedules import describe_timetable
-from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_repeat, parse_steps
+from timeball.cluster.api.writes.schedule_puts import PutParser, SchedulePut, require_replaceable
+from timeball.cluster.api.writes.scheduled_workflows import parse_steps
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.counts import QueueCounts
@@ -65,8 +64,7 @@ class Reconciler:
         """`reserved` is the number of other jobs that the caller is about to create."""
         self._call = call
         self._state = call.services.state
-        # With a request id, a schedule without future times is reported instead of raised.
-        self.parser = JobParser(call, request_id="reconcile")
+        self.parser = PutParser(call)
         self._created = reserved
         self._queues: dict[str, QueueCounts] = {}
         """The required tag sets of each queue, as they would be after the puts so far."""
@@ -107,10 +105,10 @@ class Reconciler:
             job = self._call.named_job(named.name)
             if job is None:
                 require_own_name(self._call, named.name, named.job.queue)
-                ended = self._call.ended_schedule(named.name)
-                if ended and parse_repeat(self._call, named.name, named.job, workflow, ended):
-                    return Put(CheckedJob("ended"))
-            parsed = parse_put(self.parser, named.name, named.job, workflow, job)
+            require_replaceable(self._call, named.name, workflow)
+            parsed = self.parser.parse(named.name, named.job, workflow, restarts=False)
+            if parsed.is_repeat:
+                return Put(CheckedJob("ended"))
             checked, new = self.compare(job, parsed), parsed.job
         except TimeballError as error:
             checked = CheckedJob("refused", problem=error.problem())
@@ -118,7 +116,7 @@ class Reconciler:
             checked = replace(checked, job_id=str(job.id), version=job.version, owner=owner_of(job))
         return Put(checked, new)
 
-    def compare(self, job: Job | None, parsed: ParsedJob) -> CheckedJob:
+    def compare(self, job: Job | None, parsed: SchedulePut) -> CheckedJob:
         """Return how a definition would change a job. Raises what the put would be refused with."""
         new = parsed.job
         assert new.timetable is not None
@@ -137,7 +135,7 @@ class Reconciler:
             status,
             changes=changes,
             description=describe_timetable(new.timetable),
-            warnings=[*(parsed.warnings or ()), *zone_warnings(job, new.timetable)],
+            warnings=parsed.warnings,
         )
 
     def owned_job(self, name: str, owner: str) -> Job | None:

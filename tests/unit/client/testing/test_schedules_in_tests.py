@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from timeball import App, Cron, Every, Workflow, current_execution
-from timeball.client import InvalidRequest, UsageWarning
+from timeball.client import UsageWarning
 from timeball.testing import ImmediateCluster, RecordingCluster, SyncVirtualCluster
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -71,8 +71,8 @@ def test_immediate_run_is_repeated_after_an_end_only_for_another_start(cluster):
     assert runs == [START, START + 31 * DAY]
 
     remind.put_schedule("ann", monthly(start=START, until=START + 40 * DAY))
-    with pytest.raises(InvalidRequest, match="no future run time"):
-        remind.put_schedule("ann", monthly(start=START, until=START + 41 * DAY))
+    remind.put_schedule("ann", monthly(start=START, until=START + 41 * DAY))
+    cluster.advance(days=9)
     remind.put_schedule("ann", monthly(start=cluster.now))
     cluster.run_due()
     assert runs[2:] == [cluster.now]

@@ -1,0 +1,131 @@
+"""Converts the put of a named schedule, from a request, an outbox, a file or a declaration.
+
+The leader finds the schedule that a put edits, because `schedule.edits` needs its timetable. A job
+may finish before the put is applied, so the state machine asks `takes_up` again.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec.structs import asdict, replace
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest
+from timeball.cluster.api.errors.rejections import conflict_at
+from timeball.cluster.api.parsing.job_changes import zone_warnings
+from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.parsing.schedules import NO_FUTURE_TIME
+from timeball.cluster.api.writes.task_schedules.following import Following
+from timeball.cluster.api.writes.task_schedules.lookups import CallersTask
+from timeball.cluster.schedule.timetable import time_after
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.indexes.ended_schedules import is_repeat
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.schedule_records import takes_up
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import NewJob, StoredWorkflow
+from timeball.cluster.state.schema.feature_levels import SCHEDULE_RECORDS
+
+
+class SchedulePut(NamedTuple):
+    """A put in log form."""
+
+    job: NewJob
+    warnings: list[str]
+    over: InvalidRequest | None
+    """The error to return because the schedule has no future time."""
+    own_job: int = 0
+    """As in `PutJob`."""
+    is_repeat: bool = False
+    """Whether it does nothing, because it repeats the definition of a job that has finished."""
+
+
+def parse_put(
+    call: ScopedCall, name: str, body: messages.JobPut, workflow: StoredWorkflow | None
+) -> SchedulePut:
+    """Convert a single put whose steps are `workflow`, or raise the error that refuses it."""
+    require_replaceable(call, name, workflow)
+    put = PutParser(call).parse(name, body, workflow, restarts=body.of_task is None)
+    if put.over is not None:
+        raise put.over
+    return put
+
+
+def require_replaceable(call: ScopedCall, name: str, workflow: StoredWorkflow | None) -> None:
+    """Raise if the job of this name exists, and the caller cannot give it these steps."""
+    call.require_limits_of(job := call.named_job(name))
+    if job is not None and (workflow is None) != (job.options.workflow is None):
+        detail = "a job cannot gain or lose its steps: cancel it and create it again"
+        raise conflict_at("steps", detail)
+
+
+class PutParser:
+    """Converts the puts of one request."""
+
+    def __init__(self, call: ScopedCall) -> None:
+        self._call = call
+        # With a request id, a schedule without future times is reported instead of raised.
+        self.jobs = JobParser(call, request_id="put")
+
+    def parse(
+        self,
+        name: str,
+        body: messages.JobPut,
+        workflow: StoredWorkflow | None,
+        *,
+        restarts: bool,
+        prefix: str = "",
+        app: str = "",
+    ) -> SchedulePut:
+        """Convert one put. With `restarts`, even an identical one starts an ended schedule again.
+
+        `prefix` and `app` are as in `JobParser.build`.
+        """
+        call, services, fields = self._call, self._call.services, asdict(body)
+        del fields["steps"], fields["of_task"]
+
+        def edit_of(job: Job | None) -> SchedulePut:
+            former = None if job is None else job.timetable
+            parsed = self.jobs.build(messages.NewJob(**fields), prefix, former, app)
+            new = parsed.job
+            if workflow is not None:
+                new = replace(new, options=replace(new.options or NO_OPTIONS, workflow=workflow))
+            new = Following(services).for_put(call, name, new, body.of_task)
+            warnings = [*(parsed.warnings or ()), *zone_warnings(job, new.timetable)]
+            return SchedulePut(new, warnings, parsed.over)
+
+        finished = call.ended_schedule(name)
+        former = finished or call.named_job(name)
+        put, own_job = edit_of(former), 0
+        if former is not None and body.of_task and CallersTask(call, body.of_task).owns(former):
+            own_job = former.id
+        has_records = services.state.level >= SCHEDULE_RECORDS
+        if finished is not None:
+            goes_on = takes_up(put.job, finished, services.now_ms(), own_job)
+            repeat = _as_repeat(put.job, finished, own_job)
+            if repeat is not None and ((goes_on and has_records) or not restarts):
+                return SchedulePut(repeat, [], None, is_repeat=True)
+            if not goes_on:
+                return edit_of(None)
+            if not has_records:
+                return _from_next_time(put, services.now_ms())
+        return put._replace(own_job=own_job) if has_records else put
+
+
+def _as_repeat(new: NewJob, finished: Job, own_job: int) -> NewJob | None:
+    """Return a put as the state machine recognises it, if it repeats a finished job."""
+    options = new.options or NO_OPTIONS
+    if own_job:  # perhaps under a former name
+        new = replace(new, options=replace(options, task=finished.options.task))
+    elif options.put or messages.owner_of(options.tags) != messages.owner_of(finished.options.tags):
+        return None
+    return new if is_repeat(finished, new) else None
+
+
+def _from_next_time(put: SchedulePut, now_ms: int) -> SchedulePut:
+    """Below feature level 19 the state takes up no record, so the put says where to go on."""
+    assert put.job.timetable is not None
+    if (first_ms := time_after(put.job.timetable, now_ms)) is None:
+        return put._replace(over=InvalidRequest.at("schedule", NO_FUTURE_TIME))
+    return put._replace(job=replace(put.job, first_ms=first_ms))

@@ -1,0 +1,71 @@
+"""A schedule's record: what an edit keeps, and which put takes it up after its job has finished.
+
+The record is the job's `Recurrence`, and the anchor in its timetable (see `schedule.edits`). A job
+finishes when no run lies ahead, which may be before its schedule ends. `EndedSchedules` then keeps
+the record. The reference states the rules, under "The life of a schedule".
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.model import schedule_migration as migration
+from timeball.cluster.state.model.records import NO_IMMEDIATE_RUN, Job, Recurrence
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import At, NewJob, Options
+
+_OWNER_TAG: Final = "managed-by:"
+
+
+def owner_tag(options: Options) -> str:
+    """Return the tag that names a job's owner; "" if it has none."""
+    return next((tag for tag in options.tags if tag.startswith(_OWNER_TAG)), "")
+
+
+def has_ended(finished: Job, now_ms: int) -> bool:
+    """Return whether the schedule of a finished job has ended, or only waits for its `until`."""
+    record = finished.recurrence
+    assert record is not None
+    timetable = record.timetable
+    return (
+        timetable.until_ms < now_ms
+        or 0 < timetable.max_runs <= record.made
+        or all(type(x) is At and x.times_ms[-1] <= timetable.until_ms for x in timetable.rules)
+    )
+
+
+def takes_up(new: NewJob, finished: Job, now_ms: int, own_job: int) -> bool:
+    """Return whether a put edits the schedule of a finished job, or else begins a new round.
+
+    `own_job` is as in `PutJob`.
+    """
+    options, former = new.options or NO_OPTIONS, finished.timetable
+    assert former is not None
+    assert new.timetable is not None
+    owners = {owner_tag(options), owner_tag(finished.options)} - {""}
+    if finished.id != own_job and (len(owners) > 1 or new.queue != finished.queue):
+        return False
+    if not has_ended(finished, now_ms):
+        return True
+    start_ms = new.timetable.start_ms
+    starts = former.start_ms, migration.from_level_18(former, start_ms).start_ms
+    return options.put is not None and start_ms > 0 and start_ms in starts
+
+
+def copy_record(source: Recurrence, target: Recurrence) -> None:
+    """Copy what outlives a job. The source has no planned run, and owes no immediate one."""
+    target.planned_ms = target.passed_ms = source.planned_ms
+    if source.after_end and source.planned_ms:  # the end of the last run, less the job's jitter
+        target.planned_ms += source.offset_ms - target.offset_ms
+    target.made = migration.runs_of(source)
+    target.immediate_ms = NO_IMMEDIATE_RUN
+    target.paused_ms, target.pause_reason = source.paused_ms, source.pause_reason
+    target.resume_ms, target.skips = source.resume_ms, source.skips
+    target.successes = source.successes[-1:]
+
+
+def go_on_from(record: Recurrence, now_ms: int, *, keeps_last_end: bool) -> None:
+    """Move a record that is taken up to the present: it has missed no time while it had none."""
+    if not (keeps_last_end and record.planned_ms):
+        record.planned_ms = max(record.planned_ms, now_ms - record.offset_ms)
+    record.passed_ms = record.planned_ms
