@@ -1,0 +1,150 @@
+"""Does to one schedule of a virtual cluster what its application, workers and operators do."""
+
+import asyncio
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+from support.schedule_life.model import CRON, STEPS
+from timeball import App, Cron, Every, Retry
+from timeball.client import InvalidRequest, NotFound, Worker, messages
+from timeball.client.definitions.times import normalized
+from timeball.client.tasks import schedule_lookups, schedules
+
+NAME = "default.ann"
+RETRY = Retry(max_attempts=100)
+
+
+def _release(name, **options):
+    async def bill(card: int) -> None: ...
+
+    return App("shop").task(name=name, retry=RETRY, **options)(bill)
+
+
+RELEASES = (
+    _release("bill"),
+    _release("bill", priority=7),
+    _release("charge", aliases=["bill"]),
+)
+
+
+def _schedule(definition):
+    names = ("start", "until", "max_runs", "catch_up", "overlap")
+    options = {name: getattr(definition, name) for name in names}
+    if definition.plan == CRON:
+        return normalized(Cron(CRON, **options))
+    step = {"months": 1} if definition.plan == "monthly" else {"interval": STEPS[definition.plan]}
+    return normalized(Every(immediately=definition.immediately, **step, **options))
+
+
+def _time(ms):
+    return None if ms is None else datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=ms)
+
+
+class Driver:
+    """Its worker speaks the protocol and claims only on request, so idle months cost nothing."""
+
+    def __init__(self, cluster, kind):
+        self.cluster, self.client, self.kind = cluster, cluster.client(), kind
+        self.job_id, self._leases = "", []
+        self._release, self._declared, self._numbered = 0, None, 0
+
+    @property
+    def _task(self):
+        return RELEASES[self._release]
+
+    async def put(self, definition, way):
+        """Return whether it was accepted. `way` is "put", "outbox" or "update"."""
+        schedule, card = _schedule(definition), definition.card
+        try:
+            if way == "update":
+                payload = self._task.envelope(card) if self.kind == "task" else _payload(card)
+                await self.client.update_job(self.job_id, schedule=schedule, payload=payload)
+            elif way == "outbox":
+                job = schedules._job(self._task, schedule, (card,), {})
+                return await self._send_row(messages.JobPut(**job))
+            elif self.kind == "task":
+                self.job_id = (await self._task.aput_schedule("ann", schedule, card)).job_id
+            else:
+                result = await self._put_job(schedule=schedule, payload=_payload(card), retry=RETRY)
+                self.job_id = result.job_id or self.job_id
+                return result.status != "refused"
+        except InvalidRequest:
+            return False
+        return True
+
+    async def _put_job(self, **job):
+        if self.kind == "plain":
+            return await self.client.put_job(NAME, **job)
+        if self.kind == "file":
+            named = messages.NamedJob(NAME, messages.JobPut(tags=("managed-by:file",), **job))
+            return (await self.client.apply_schedules(messages.ScheduleApply((named,)))).results[0]
+        self._numbered += job != self._declared
+        self._declared = job
+        declared = messages.DeclaredJob(NAME, "shop", str(self._numbered), messages.JobPut(**job))
+        return (await self.client.declare_schedules(messages.ScheduleDeclaration((declared,))))[0]
+
+    async def _send_row(self, job):
+        of_task = schedule_lookups.of_task(self._task, "ann")
+        seen = await self.client.find_schedules(of_task)
+        change = messages.ScheduleChange(
+            NAME, "default", [], job, seen.place.job_id, seen.place.version, of_task
+        )
+        self._numbered += 1
+        row = messages.OutboxRow(f"{self._numbered:016}", schedule=change)
+        sent = await self.client.send_outbox_rows([row], seen_index=seen.applied_index)
+        self.job_id = (await self.client.find_schedules(of_task)).place.job_id
+        return sent.results[0].status == "accepted"
+
+    async def delete(self, way):
+        self._declared = None
+        if way == "outbox":
+            assert await self._send_row(None)
+        elif self.kind == "task":
+            await self._task.adelete_schedule("ann")
+        else:
+            with suppress(NotFound):
+                await self.client.cancel(self.job_id)
+
+    async def has_job(self):
+        with suppress(NotFound):
+            return bool(await self.client.job_by_name(NAME))
+        return False
+
+    async def claim(self):
+        claimed = await self.client.claim(worker="w", max_executions=100, lease_ms=3_600_000)
+        self._leases = sorted(claimed.executions, key=lambda each: each.nominal_ms)
+        return [
+            (_time(x.nominal_ms), x.payload["args"]["card"], _time(x.previous_success_ms))
+            for x in self._leases
+        ]
+
+    async def report(self, outcome):
+        held, self._leases = [(x.execution_id, x.token) for x in self._leases], []
+        if held and outcome == "succeed":
+            await self.client.complete([messages.Success(*x) for x in held])
+        elif held:
+            how = {"retry_after_ms": 0, "non_retryable": outcome == "die"}
+            await self.client.fail([messages.Failure(*x, **how) for x in held])
+
+    async def deploy(self):
+        """Let a real worker declare the task's next release. It gets no run."""
+        self._release = min(self._release + 1, len(RELEASES) - 1)
+        await self.client.pause_queue("default")
+        async with Worker(self.cluster.client(), tasks=[self._task]):
+            await asyncio.sleep(1)
+        await self.client.resume_queue("default")
+
+    async def lose_leader(self, length):
+        """Have no leader for a while. The next one knows only what a snapshot has."""
+        node, time = self.cluster._node, self.cluster._time
+
+        def restart():
+            node.group.state.load(list(node.group.state.dump()))
+            time.set_wall_clock(time.now_ms + length // timedelta(milliseconds=1))
+
+        await node.set_clock(restart, is_switch=False)
+        await self.cluster.advance()
+
+
+def _payload(card):
+    return {"args": {"card": card}}

@@ -1,0 +1,218 @@
+"""The five rules of a schedule's life (docs/reference/cron.md), without any code of the product."""
+
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from itertools import count
+
+from dateutil.relativedelta import relativedelta
+
+DAY = timedelta(days=1)
+CLOCK_ERROR = timedelta(seconds=10)
+STEPS = {"monthly": relativedelta(months=1), "weekly": 7 * DAY, "ten days": 10 * DAY}
+CRON = "0 4 1,15 * *"
+
+
+@dataclass(frozen=True)
+class Definition:
+    plan: str
+    """A key of `STEPS`, or `CRON`."""
+    start: datetime | None = None
+    until: datetime | None = None
+    max_runs: int | None = None
+    immediately: bool = False
+    catch_up: str = "one"
+    overlap: str = "skip"
+    card: int = 0
+    """The task's argument."""
+
+
+@dataclass(eq=False)
+class Run:
+    time: datetime
+    is_catch_up: bool = False
+    began_with: tuple | None = None
+    """Its time, its argument and its previous success."""
+    is_running: bool = False
+
+
+@dataclass(eq=False)
+class Record:
+    definition: Definition
+    handled: datetime
+    anchor: datetime | None = None
+    runs: int = 0
+    skips: int = 0
+    is_paused: bool = False
+    resumes_at: datetime | None = None
+    successes: list[datetime] = field(default_factory=list)
+    line: list[Run] = field(default_factory=list)
+
+    def times(self):
+        """Yield the times that have not been handled, regardless of `max_runs`."""
+        plan, start, until = self.definition.plan, self.definition.start, self.definition.until
+        for n in count():
+            if plan == CRON:
+                time = self.handled.replace(day=1, hour=4, minute=0, second=0, microsecond=0)
+                time += relativedelta(months=n // 2, days=n % 2 * 14)
+            else:
+                time = self.anchor + n * STEPS[plan]
+            if until and time > until:
+                return
+            if time > self.handled and time >= (start or time):
+                yield time
+
+    @property
+    def is_used_up(self):
+        return self.runs >= (self.definition.max_runs or self.runs + 1)
+
+    @property
+    def has_job(self):
+        return self.is_paused or (not self.is_used_up and any(self.times()))
+
+    def has_ended(self, now):
+        return not self.has_job and (self.is_used_up or self.definition.until < now)
+
+    def define(self, new, now):
+        """Rule 1: only the definition changes. An interval keeps its anchor, unless it must."""
+        start, was_monthly = new.start, self.definition.plan == "monthly"
+        is_now = start and new.immediately and abs(start - now) <= CLOCK_ERROR
+        if was_monthly and self.anchor and self.anchor > now:
+            self.anchor = None
+        if new.plan == CRON:
+            self.anchor = None
+        elif start and new.plan == "monthly":
+            self.anchor = start
+        elif start and start > now and not (is_now and self.anchor):
+            if not self.anchor or (start - self.anchor) % STEPS[new.plan]:
+                self.anchor = now - (now - start) % STEPS[new.plan]
+        else:
+            self.anchor = self.anchor or start or now
+        self.definition = new
+        if is_now and not self.is_paused:
+            self.handled = max(self.handled, start)  # rule 4
+
+    def add(self, run):
+        """Apply `overlap` to a run that is due."""
+        overlap = self.definition.overlap
+        if overlap == "cancel_running":
+            self.line = [x for x in self.line if x.is_catch_up and not x.began_with]
+        elif not run.is_catch_up:  # rule 5
+            is_buffer_full = any(not x.is_catch_up for x in self.line[1:])
+            if (overlap == "skip" and self.line) or (overlap == "buffer_one" and is_buffer_full):
+                return
+        self.line.append(run)
+
+
+class Model:
+    """One name's schedules. `kind` is "task", "declared", "file" or "plain".
+
+    `decided_by` lists the rules from 2 on, each time that one has decided something.
+    """
+
+    def __init__(self, kind, now):
+        self.kind, self.now = kind, now
+        self.record, self.rounds, self.decided_by = None, [], []
+
+    @property
+    def has_job(self):
+        return self.record is not None and self.record.has_job
+
+    def put(self, new):
+        """Return whether it must be accepted."""
+        record, now = self.record, self.now
+        if record and record.has_ended(now):
+            if new == record.definition and self.kind != "plain":
+                return True
+            if not (self.kind == "task" and new.start and new.start == record.definition.start):
+                record = None
+        if new.until and new.until < now:
+            return False
+        if record is None:
+            return self._begin(new)
+        rule = None if record.has_job else 3 if record.has_ended(now) else 2
+        if rule:
+            record.handled = now
+        record.define(new, now)
+        if rule or not any(time > now for time in record.times()):
+            self.decided_by.append(rule or 2)
+        elif new.immediately and new.start and abs(new.start - now) <= CLOCK_ERROR:
+            self.decided_by.append(4)
+        return True
+
+    def _begin(self, new):
+        record = Record(new, handled=self.now)
+        record.define(new, self.now)
+        ends_before_start = new.start and new.until and new.until < new.start
+        if ends_before_start or not (new.immediately or record.has_job):
+            return False
+        if new.immediately:
+            record.runs, record.line = 1, [Run(self.now)]
+        self.record = record
+        self.rounds.append(record)
+        return True
+
+    def delete(self):
+        self.rounds.remove(self.record)
+        self.record = None
+
+    def trigger(self):
+        self.record.add(Run(self.now))
+
+    def skip_next(self):
+        self.record.skips += 1
+
+    def pause(self, until):
+        self.record.is_paused, self.record.resumes_at = True, until
+
+    def resume(self, at):
+        self._take_times(at)
+        self.record.is_paused, self.record.resumes_at = False, None
+
+    def pass_time(self, length, *, is_outage=False):
+        self.now += length
+        record = self.record
+        if record and record.resumes_at and record.resumes_at <= self.now:
+            self.resume(record.resumes_at)
+        if not self.has_job or record.is_paused:
+            return
+        times = self._take_times(self.now)
+        if is_outage:
+            times = {"none": [], "one": times[-1:], "all": times}[record.definition.catch_up]
+            if times and record.definition.overlap != "allow":
+                self.decided_by.append(5)
+        for time in times:
+            if not record.is_used_up:
+                record.runs += 1
+                record.add(Run(time, is_outage))
+
+    def _take_times(self, end):
+        record, times = self.record, []
+        for time in record.times():
+            if time > end:
+                break
+            times.append(time)
+        skips = min(record.skips, len(times))
+        record.handled, record.skips = max(record.handled, end), record.skips - skips
+        return times[skips:]
+
+    def claim(self):
+        """Start the runs that may start, and return what each gets."""
+        claimed = []
+        for record in self.rounds:
+            may_overlap = record.definition.overlap == "allow"
+            for run in record.line if may_overlap else record.line[:1]:
+                previous = max((x for x in record.successes if x < run.time), default=None)
+                run.began_with = run.began_with or (run.time, record.definition.card, previous)
+                run.is_running = True
+                claimed.append(run.began_with)
+        return sorted(claimed, key=lambda each: each[0])
+
+    def report(self, outcome):
+        """End the running attempts with "succeed", "retry" or "die"."""
+        for record in self.rounds:
+            for run in [x for x in record.line if x.is_running]:
+                run.is_running = False
+                if outcome != "retry":
+                    record.line.remove(run)
+                if outcome == "succeed":
+                    record.successes.append(run.time)

@@ -1,0 +1,177 @@
+"""Draws the life of a subscription, and tells it to the model and to a node, which must agree."""
+
+import asyncio
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+from hypothesis import strategies as st
+
+from support.schedule_life.driver import Driver
+from support.schedule_life.model import CRON, DAY, STEPS, Definition, Model
+from timeball.client.testing import VirtualCluster
+
+BEGINNING = datetime(2027, 1, 30, 12, tzinfo=UTC)
+MINUTE, SECOND = timedelta(minutes=1), timedelta(seconds=1)
+STARTS = (None, 0, 0.02, 3, -3, 12 * 86_400, -45 * 86_400)
+"""In seconds from now: by a clock that is right or wrong, after a trial, or imported."""
+
+
+def _step(name, *choices):
+    return st.tuples(st.just(name), *map(st.sampled_from, choices))
+
+
+def stories(*, new_options=True):
+    """Each is a kind of schedule, its first definition, and steps: methods of `Telling`."""
+    overlaps = ["skip", "allow", "buffer_one", "cancel_running", *["buffer_all"] * new_options]
+    values = {
+        "plan": [*STEPS, CRON],
+        "start": STARTS,
+        "max_runs": [None, None, 1, 2, 3, 4],
+        "immediately": [True, False],
+        "catch_up": ["all", "one", "none"],
+        "overlap": overlaps,
+    }
+    ways = ["put", "outbox", "update"]
+    steps = [
+        *(_step("edit", [name], choices, ways) for name, choices in values.items()),
+        *(_step("edit", ["until"], days, ways) for days in ([None], [3, 6], [20, 50])),
+        _step("edit", ["card"], [0, 1, 2], ways),
+        _step("delete", ways),
+        *(_step("wait", days, [True, False]) for days in ([1, 2], [9, 16], [35, 70])),
+        _step("attempt", ["slow", "retry", "die"]),
+        _step("outage", [0, 12, 40, 70]),
+        _step("pause", [None, *[5, 25] * new_options]),
+        *map(_step, ["resume", "trigger", "compact", "deploy", *["skip_next"] * new_options]),
+    ]
+    return st.tuples(
+        st.sampled_from(["task", "task", "declared", "file", "plain"]),
+        st.fixed_dictionaries({name: st.sampled_from(each) for name, each in values.items()}),
+        st.lists(st.one_of(steps), min_size=8, max_size=20),
+    )
+
+
+class Difference(AssertionError):
+    """The node has not done what the model does. `rules` have decided something until then."""
+
+    def __init__(self, text, rules):
+        super().__init__(text)
+        self.rules = rules
+
+
+def tell(story):
+    """Raises `Difference`."""
+    asyncio.run(_tell(*story))
+
+
+async def _tell(kind, first, steps):
+    async with VirtualCluster(start=BEGINNING, temporary_store=False) as cluster:
+        telling = Telling(Model(kind, BEGINNING), Driver(cluster, kind))
+        for step in [("put", first, "put"), *steps, ("resume",), ("wait", 35, True)]:
+            await telling.take(step)
+
+
+class Telling:
+    """Each step has a minute of the day to itself, so none coincides with a run."""
+
+    def __init__(self, model, driver):
+        self.model, self.driver, self.client = model, driver, driver.client
+        self.definition, self.taken = Definition(CRON), []
+
+    async def take(self, step):
+        self.taken.append(f"{self.model.now:%m-%d %H:%M} {step}")
+        await getattr(self, step[0])(*step[1:])
+        await self._pass(MINUTE)
+        self._compare("has a job", await self.driver.has_job(), self.model.has_job)
+
+    def _compare(self, what, actual, expected):
+        if actual != expected:
+            lines = [f"{what}: {actual}", f"expected: {expected}", self.model.kind, *self.taken]
+            raise Difference("\n".join(lines), self.model.decided_by)
+
+    async def _pass(self, length):
+        self.model.pass_time(length)
+        await self.driver.cluster.advance_to(self.model.now)
+
+    async def edit(self, name, value, way):
+        await self.put({name: value}, way)
+
+    async def put(self, changes, way):
+        changes = dict(changes)
+        for name, unit in (("start", SECOND), ("until", DAY)):
+            if changes.get(name) is not None:
+                changes[name] = self.model.now + changes[name] * unit
+        new = replace(self.definition, **changes)
+        self.definition = new = replace(new, immediately=new.immediately and new.plan != CRON)
+        is_accepted = await self.driver.put(new, self._possible(way))
+        if self.model.put(new):
+            self._compare("accepted", is_accepted, True)
+
+    def _possible(self, way):
+        can_update = self.model.has_job and self.model.kind != "declared"
+        return way if (can_update if way == "update" else self.model.kind == "task") else "put"
+
+    async def delete(self, way):
+        if self.model.record:
+            self.model.delete()
+            await self.driver.delete(self._possible(way))
+
+    async def wait(self, days, has_workers):
+        """Workers come at least once between two times of any plan."""
+        await self._report("succeed")
+        for passed in range(0, days, 7):
+            while has_workers and await self.attempt("succeed"):
+                pass
+            await self._pass(min(days - passed, 7) * DAY)
+        while has_workers and await self.attempt("succeed"):
+            pass
+
+    async def attempt(self, outcome):
+        """A slow attempt outlasts the edits that follow it."""
+        await self._report("succeed")
+        runs = self.model.claim()
+        self._compare("runs", await self.driver.claim(), runs)
+        if outcome != "slow":
+            await self._report(outcome)
+        return runs
+
+    async def _report(self, outcome):
+        self.model.report(outcome)
+        await self.driver.report(outcome)
+
+    async def outage(self, days):
+        """One of no days is a failover."""
+        if days:
+            await self._report("succeed")
+        self.model.pass_time(days * DAY, is_outage=True)
+        await self.driver.lose_leader(days * DAY)
+
+    async def pause(self, days):
+        if self.model.has_job:
+            until = days and self.model.now + days * DAY
+            self.model.pause(until)
+            await self.client.pause_job(self.driver.job_id, **({"until": until} if days else {}))
+
+    async def resume(self):
+        if self.model.has_job:
+            self.model.resume(self.model.now)
+            await self.client.resume_job(self.driver.job_id)
+
+    async def skip_next(self):
+        record = self.model.record
+        if self.model.has_job and not (record.is_paused or record.skips):
+            self.model.skip_next()
+            await self.client.skip_next(self.driver.job_id)
+
+    async def trigger(self):
+        if self.model.has_job:
+            if self.model.record.definition.overlap == "cancel_running":
+                await self._report("succeed")
+            self.model.trigger()
+            await self.client.trigger_job(self.driver.job_id)
+
+    async def compact(self):
+        await self.client.compact()
+
+    async def deploy(self):
+        if self.model.kind == "task":
+            await self.driver.deploy()
