@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, cast
 
 from timeball.client.api import facts
+from timeball.client.api.base import log_warnings
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
@@ -27,12 +29,15 @@ from timeball.client.handlers.context import CURRENT
 from timeball.client.hooks.enqueue import OutgoingCall, inherit_sensitive
 from timeball.client.messages import (
     OWNER_TAG,
+    At,
+    AtRule,
     JobChanged,
     NewJob,
     Recurring,
     ScheduleChange,
     TaskSchedules,
     Timetable,
+    Union,
 )
 from timeball.client.outbox import adapters, schedule_changes
 from timeball.client.outbox.waiting import is_test_cluster
@@ -58,6 +63,7 @@ _CHECK_MS = 2_000
 
 A failover wait replaces it: only a call that has taken that long spares the later ones their wait.
 """
+_warned_of_repeat = threading.Event()
 
 
 class DeclaredSchedule(NamedTuple):
@@ -118,18 +124,21 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         self.declared_schedules.append(new)
 
     def put_schedule(
-        self, name: str, schedule: Timetable, /, *args: P.args, **kwargs: P.kwargs
+        self, name: str, schedule: Timetable | At, /, *args: P.args, **kwargs: P.kwargs
     ) -> JobChanged | _NoneInTransaction:
         """Create or update the schedule `name`, which calls the task with these arguments.
 
-        It uses the current client, and stays until `delete_schedule`. A repeat changes nothing,
-        even after `until` or `max_runs` has ended the schedule; a changed put starts it again.
+        It uses the current client, and stays until `delete_schedule`. An edit keeps the schedule's
+        dates, its count of runs and its pause. Once `until` or `max_runs` has ended it, a repeat
+        does nothing, and a changed put begins a new round unless it has the same `start`. An `At`
+        with a future time makes a timer, which the next put moves.
+
         It follows the task through deploys, except for the options that `with_options` has set.
         Inside Django's `atomic()`, it returns None, and the change is made if and only if the
         transaction commits: through the outbox, or without one just after the commit.
 
         Raises:
-            TypeError: The arguments do not match, or the schedule does not recur.
+            TypeError: The arguments do not match, or the schedule is a delay.
             Conflict: Another task, or a declaration, uses this name in the queue.
             TimeballError: As for `Client.put_job`.
         """
@@ -141,7 +150,7 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         return cast("JobChanged", _change_now(self, name, job))
 
     async def aput_schedule(
-        self, name: str, schedule: Timetable, /, *args: P.args, **kwargs: P.kwargs
+        self, name: str, schedule: Timetable | At, /, *args: P.args, **kwargs: P.kwargs
     ) -> JobChanged | _NoneInTransaction:
         """Like `put_schedule`, for async code."""
         if blocking := await _in_transaction_thread(self.put_schedule, self, name):
@@ -338,9 +347,11 @@ def _options(
 
 
 def _job(
-    task: Any, schedule: Timetable, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    task: Any, schedule: Timetable | At, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the keywords of `put_job`."""
+    if isinstance(schedule, At):
+        schedule = Union([schedule], overlap="buffer_one")  # no other run may skip its only one
     options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
     tags = (*options.get("tags", ()), OWNER_TAG + task_owner(task.name))
     job = NewJob(payload=call, limits=options.get("limits", ()))
@@ -351,7 +362,22 @@ def _job(
 async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> JobChanged:
     found = await _find(client, task, name)
     described = lookups.of_task(task, name) if found.follows_tasks else None
-    return await client.put_job(found.place.job_name, **job, of_task=described)
+    changed = await client.put_job(found.place.job_name, **job, of_task=described)
+    if found.place.has_ended and changed.status == "unchanged":
+        _warn_of_repeat(task, job["schedule"])
+    return changed
+
+
+def _warn_of_repeat(task: Any, schedule: Timetable) -> None:
+    """Warn once: a program may put all its schedules whenever it starts, and mean this result."""
+    is_list = isinstance(schedule, Union) and all(type(x) is AtRule for x in schedule.schedules)
+    if schedule.start is None and not is_list and not _warned_of_repeat.is_set():
+        _warned_of_repeat.set()
+        text = (
+            f"{task.name}: put_schedule has repeated a schedule that has ended, so nothing runs. "
+            "To begin another round, call delete_schedule first, or give it a new `start`"
+        )
+        log_warnings([text])
 
 
 async def _delete(client: Client, task: Any, name: str) -> bool:
@@ -416,6 +442,7 @@ async def _find(
             error, Conflict
         ):  # the probe lacks the options that cannot change
             raise error
+        log_warnings([x for x in checked.warnings if x.startswith("schedule.start:")])
     return found
 
 

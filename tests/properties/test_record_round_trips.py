@@ -63,6 +63,7 @@ NOT_LOG_TIMES = fields(
     Timetable="start_ms until_ms catch_up_window_ms jitter_ms",
     Every="anchor_ms",
     Interval="anchor_ms",
+    BegunInterval="anchor_ms begins_ms",
     Erasures="_recipients",
     At="times_ms",
     Options="expires_ms deadline_ms cleanup_timeout_ms",

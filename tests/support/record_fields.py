@@ -104,6 +104,7 @@ NOT_IN_SNAPSHOTS = fields(
     KeyState="epoch",
     Recurrence="after_end",
     Receipt="_numbers",
+    EndedSchedules="_ownerless",
     _Line="newest",  # one that has been leased counts as none
 )
 """Caches, what lasts for one entry, and derived fields that have one value in all samples."""

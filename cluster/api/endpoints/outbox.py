@@ -232,6 +232,8 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     job_id = change.seen_job_id
     seen = None if job_id is None else (int(job_id or 0), change.seen_version)
     deleted = None if put is not None else job or call.ended_schedule(name)
+    if deleted is not None and task is not None and task.was_put_elsewhere(deleted):
+        return NamedChange("", change.queue), None  # no job has this name
     spared_ms = None if deleted is None else calling_run(call, deleted.id, change.caller)
     queue = change.queue if job is None or task is None else job.queue
     if new is None:

@@ -23,6 +23,7 @@ from timeball.cluster.api.writes.task_schedules.lookups import (
 )
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.schedule_records import has_ended
 from timeball.cluster.state.model.task_schedules import can_follow
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import feature_levels
@@ -73,9 +74,13 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
         if (hidden := call.services.state.named(name)) is not None and task.owns(hidden):
             require_reachable(call, hidden)
         ended = call.ended_schedule(name)
-        ended_id = str(ended.id) if ended is not None and task.owns(ended) else ""
-        return messages.SchedulePlace(name, ended_job_id=ended_id), None
+        if ended is None or not task.owns(ended) or task.was_put_elsewhere(ended):
+            return messages.SchedulePlace(name), None
+        is_over = has_ended(ended, call.services.now_ms())
+        return messages.SchedulePlace(name, ended_job_id=str(ended.id), has_ended=is_over), None
     owner, is_own = messages.owner_of(job.options.tags), task.owns(job)
+    if is_own and task.was_put_elsewhere(job):
+        return messages.SchedulePlace(name), None
     place = messages.SchedulePlace(name, str(job.id), job.version, owner, not is_own)
     return place, job if is_own else None
 

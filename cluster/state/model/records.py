@@ -895,6 +895,7 @@ class Job:
             recurrence.paused_ms = min(recurrence.paused_ms, now_ms)
             recurrence.skip_to_ms = min(recurrence.skip_to_ms, now_ms)
             recurrence.caught_up_ms = min(recurrence.caught_up_ms, now_ms)
+            recurrence.immediate_ms = min(recurrence.immediate_ms, now_ms)
             recurrence.succeeded_ms = min(recurrence.succeeded_ms, now_ms)
 
     @property

@@ -165,7 +165,7 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         put = options.put
         if put is not None:
             texts = (put.home, put.declared_in, put.name, put.app_queue, *put.given)
-            size += _STRUCT + _strings_bytes(texts)
+            size += _STRUCT + _strings_bytes(texts) + len(put.put_in)
         workflow = options.workflow
         if workflow is not None:
             size += _STRUCT + len(workflow.steps) + _strings_bytes(workflow.queues)

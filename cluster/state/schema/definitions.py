@@ -305,12 +305,14 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
         end = len(fields)
         while end > _FIRST_LEVEL_OPTIONS and fields[end - 1] == self.__struct_defaults__[end - 1]:
             end -= 1
-        if self.on_end is not None:
-            return tuple(x.stored() if x is self.on_end else x for x in fields[:end])
+        if self.on_end is not None or self.put is not None:
+            return tuple(x.stored() if type(x) in (Reaction, TaskPut) else x for x in fields[:end])
         return fields[:end]
 
     def required_level(self) -> int:
         """Return the feature level of the newest field that is set."""
+        if self.put is not None and self.put.put_in:
+            return feature_levels.SCHEDULE_RECORDS
         newest = self.__struct_fields__[len(self.stored()) - 1]
         return OPTION_LEVELS.get(newest, feature_levels.FIRST_LEVEL)
 

@@ -27,10 +27,17 @@ class TaskPut(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The name that the put gave, unless the job's name shows it."""
     app_queue: str = ""
     """As in `Lineage`."""
+    put_in: str = ""
+    """The queue that the latest put named; "" if that was `home`, with the job in it (level 19)."""
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields as a snapshot contains them."""
+        fields = msgspec.structs.astuple(self)
+        return fields if self.put_in else fields[:-1]
 
     def is_valid(self) -> bool:
         """Check the limits."""
-        texts = (self.home, self.declared_in, self.app_queue, *self.given)
+        texts = (self.home, self.declared_in, self.app_queue, self.put_in, *self.given)
         return (
             bool(self.home)
             and max(len(self.given), *map(len, texts)) <= MAX_QUEUE_CHARS

@@ -42,6 +42,7 @@ from timeball.cluster.state.schema.declarations import (
 from timeball.cluster.state.schema.definitions import (
     At,
     Batch,
+    BegunInterval,
     Cron,
     Dates,
     Debounce,
@@ -417,7 +418,7 @@ class Recorder:
         """Append entries that put, edit, lease and move the schedule of a task."""
         rng, hourly = self.rng, Timetable((Every(3_600_000, 0),))
         for _ in range(count):
-            put = TaskPut("p", rng.choice([(), ("queue",)]), "", "é")
+            put = TaskPut("p", rng.choice([(), ("queue",)]), "", "é", put_in="q")
             options = Options(rng.choice(["", "k"]), tags=("managed-by:task:a",), task="a", put=put)
             queue, now_ms = rng.choice("pq"), self.machine.log_time_ms
             new = NewJob(queue, b"\x80", now_ms + 1, timetable=hourly, options=options)
@@ -456,6 +457,16 @@ class Recorder:
                 append(AdvanceTimetables([last]), put)
             if name == "ends.deleted":
                 append(CancelJobs([job.id]))
+        now_ms = self.entries[-1][0]
+        rule = BegunInterval(60_000, now_ms, immediately=True, begins_ms=now_ms + 1)
+        for number, name in enumerate(["ends.again"] * 2 + ["ends.anew"] * 2):
+            noticed = Timetable((rule,), now_ms, now_ms + 1_000 + number)
+            first_ms = now_ms + 500 * (name == "ends.anew")  # which the pause withdraws
+            append(PutJob(name, NewJob("ends", b"\x80", first_ms, timetable=noticed)))
+            if (job := self.machine.named(name)) is not None:
+                append(PauseJob(job.id), ResumeJob(job.id))
+                last = Advance(job.id, job.version, job.planned_ms, (), job.planned_ms, ended=True)
+                append(AdvanceTimetables([last]))
 
     def record_requests(self) -> None:
         """Append entries in which a job waits for a reply, and gets each kind of outcome."""

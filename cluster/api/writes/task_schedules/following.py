@@ -185,12 +185,15 @@ def _put_of(
     if job_name == f"{home}.{name}":  # or it is the stand-in for a name that is not stored
         name = job.options.put.name if job is not None and job.options.put else ""
     may_leave = call.scope is None and bool(of_task.app)
+    has_moved = of_task.queue != home or (job is not None and job.queue != home)
+    has_records = call.services.state.level >= feature_levels.SCHEDULE_RECORDS
     return TaskPut(
         home,
         tuple(sorted(set(of_task.given))),
         "" if may_leave else declared_in,
         name if len(name) <= MAX_NAME_CHARS else "",
         of_task.app_queue,
+        of_task.queue if has_moved and has_records else "",
     )
 
 

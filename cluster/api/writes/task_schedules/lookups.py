@@ -198,6 +198,16 @@ class CallersTask:
             queue = task.queue
         return schedule_job_name(queue, self._of_task.name)
 
+    def was_put_elsewhere(self, job: Job) -> bool:
+        """Return whether the caller states a queue from which a put has taken this schedule.
+
+        A script may move a schedule by a put in the task's new queue, and a delete in the old one.
+        """
+        queue, put = self._of_task.queue, job.options.put
+        if put is None or "queue" not in self._of_task.given or put.put_in in ("", queue):
+            return False
+        return not queue == job.queue == self._own_queue
+
     def _follows(self, job: Job, task: TaskDeclaration | None) -> bool:
         """Before any worker has declared the task, the puts alone say that it is the same."""
         is_same = followed_by(self._state, job) is task if task else self._is_of_deployment(job)

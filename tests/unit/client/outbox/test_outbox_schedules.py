@@ -1,6 +1,7 @@
 """Rows that put or delete a schedule, however late or often they are sent."""
 
 from contextlib import closing
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -176,3 +177,27 @@ def test_row_of_a_run_deletes_its_schedule_and_lets_the_run_finish(shop, monkeyp
     assert argument(shop) is None
     assert not shop.client.execution(run.execution_id).cancel_requested
     assert shop.client.job(job_id).state == "active"
+
+
+@pytest.mark.parametrize("sent", [0, 1, 2], ids=lambda count: f"{count} sent before")
+def test_rows_give_notice_and_withdraw_it_however_they_are_batched(shop, monkeypatch, sent):
+    first = shop.client.preview_schedule(HOURLY).fires[0].nominal_at
+    soon = datetime.fromisoformat(first) - timedelta(minutes=1)
+    for number, until in enumerate([None, soon, None]):
+        monkeypatch.setitem(globals(), "HOURLY", Every(3_600_000, until=until))
+        change(shop, number)
+        if number < sent:
+            shop.outbox.relay()
+    shop.outbox.relay()
+    assert (argument(shop), set(shop.states())) == (2, {"done"})
+
+
+def test_rows_that_move_a_schedule_by_hand_leave_it(shop):
+    def send(number: int) -> None: ...
+
+    old, new = (App("moves").task(name="send", queue=queue)(send) for queue in ("mail", "bills"))
+    old.put_schedule("ann", HOURLY, 0)
+    change(shop, 1, task=new)
+    change(shop, None, task=new.with_options(queue="mail"))
+    shop.outbox.relay()
+    assert (argument(shop), set(shop.states())) == (1, {"done"})
