@@ -51,6 +51,8 @@ class LeaseKeeper:
         """Whether a lease outlasts its timeout; None until the cluster has said so."""
         self.on_interrupt: Callable[[Lease], None] = lambda _: None
         """Like `interrupted`, but called at once, in any thread."""
+        self.on_next_lease: Callable[[], None] | None = None
+        """Called when leases arrive, while it is set."""
         self._hold_timeouts = hold_timeouts
         self._reports_timeout = NewerField("reports_timeout")
         self.leases: dict[int, Lease] = {}
@@ -81,6 +83,8 @@ class LeaseKeeper:
             if lease.beat_due_ms < first_ms:
                 first_ms = lease.beat_due_ms
         self._wake_by(first_ms)
+        if (arrived := self.on_next_lease) is not None:
+            arrived()
 
     def drop(self, lease: Lease) -> None:
         """Stop keeping a lease alive."""

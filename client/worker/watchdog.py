@@ -43,6 +43,7 @@ _WITHDRAW_AFTER_MS = 1_000
 """Open claims are withdrawn only after this time, or a third of a lease. Sooner, a loop that is
 slow in every iteration would never get any work."""
 _WITHDRAW_INTERVAL_MS = 200
+_IDLE_AFTER_MS = 3_000
 _FRAMES = 8
 
 
@@ -70,6 +71,7 @@ class Watchdog:
         self._loop_thread = threading.get_ident()
         self._responded = threading.Event()
         self._stopped = threading.Event()
+        self._needed = threading.Event()
 
     def start(self) -> None:
         """Start the thread, unless the client has a custom transport, which belongs to its loop."""
@@ -78,26 +80,55 @@ class Watchdog:
 
     def stop(self) -> None:
         self._stopped.set()
+        self._needed.set()
 
     def _watch(self) -> None:
+        needed_ms = self._keeper.now_ms()
         while not self._stopped.wait(INTERVAL_MS / 1_000) and not self._loop.is_closed():
+            since_ms = responded_ms = self._keeper.now_ms()
+            if self._keeper.leases:
+                needed_ms = since_ms
+            elif since_ms - needed_ms >= _IDLE_AFTER_MS:
+                responded_ms = self._rest()
+                since_ms = needed_ms = self._keeper.now_ms()
             self._responded.clear()
-            since_ms = self._keeper.now_ms()
             post(self._loop, self._responded.set)
             # Count waits as well as time: a process that was suspended as a whole is not blocked.
             waits = 0
             while not self._stopped.wait(INTERVAL_MS / 1_000) and self._is_unresponsive():
                 waits += 1
                 if min(waits * INTERVAL_MS, self._keeper.now_ms() - since_ms) >= BLOCKED_MS:
-                    asyncio.run(self._stand_in(since_ms))
+                    asyncio.run(self._stand_in(since_ms, responded_ms))
+                    needed_ms = self._keeper.now_ms()
             while not (self._responded.wait(1) or self._stopped.is_set() or self._loop.is_closed()):
                 pass  # the loop is not running
+
+    def _rest(self) -> int:
+        """Wait until leases arrive or the loop is slow, and return when it last responded.
+
+        Without leases, a blocked loop matters only once its claims are to be withdrawn.
+        """
+        keeper, rest_s = self._keeper, self._withdraw_after_ms / 1_000
+        self._needed.clear()
+        keeper.on_next_lease = self._needed.set
+        try:
+            while not (keeper.leases or self._stopped.is_set()):
+                responded_ms = keeper.now_ms()
+                if self._needed.wait(rest_s):
+                    break
+                self._responded.clear()
+                post(self._loop, self._responded.set)
+                if not self._responded.wait(BLOCKED_MS / 1_000):
+                    return responded_ms
+            return keeper.now_ms()
+        finally:
+            keeper.on_next_lease = None
 
     def _is_unresponsive(self) -> bool:
         return not (self._responded.is_set() or self._stopped.is_set()) and self._loop.is_running()
 
-    async def _stand_in(self, since_ms: int) -> None:
-        warned, withdraw_at_ms = False, since_ms + self._withdraw_after_ms
+    async def _stand_in(self, since_ms: int, responded_ms: int) -> None:
+        warned, withdraw_at_ms = False, responded_ms + self._withdraw_after_ms
         reported: set[int] = set()
         async with Client(self._client.connection_settings) as client:
             while self._is_unresponsive():

@@ -60,6 +60,8 @@ _STOP_S = EXIT_S - 2
 """A process ends itself, and so can name its jobs, before its supervisor would kill it."""
 _MIN_THREADS_S = 2.0
 _TICK_S = 0.2
+_CALM_TICK_S = 1.0
+"""Shorter than any deadline, so that none is noticed late."""
 
 
 class StopTimeouts(NamedTuple):
@@ -267,8 +269,8 @@ class WorkerProcess:
                 self._exit()
             await self._supervising
 
-    def _tick(self) -> None:
-        """Called regularly in the deadline's thread."""
+    def _tick(self) -> bool:
+        """Called regularly in the deadline's thread. Returns whether the next call can wait."""
         session = self._session
         if session is not None and session.stopping and not session.task.done():
             self._deadline.within(session.grace_left_ms() / 1_000 + _STOP_S)
@@ -278,6 +280,8 @@ class WorkerProcess:
             if self.reloads and session is None:
                 self._link.send(Status("starting", directories=running_directories()))
             self._send_report()
+        reports = self._link is not None and self._probe is not None
+        return not (session is None or session.stopping or reports)
 
     def _send_report(self) -> None:
         if self._link is not None and self._probe is not None:
@@ -394,7 +398,7 @@ class ExitDeadline:
     Setting a deadline takes no lock, so a signal handler may do it.
     """
 
-    def __init__(self, tick: Callable[[], None], expired: Callable[[], None]) -> None:
+    def __init__(self, tick: Callable[[], bool], expired: Callable[[], None]) -> None:
         self._tick = tick
         self._expired = expired
         self._at_s = math.inf
@@ -414,8 +418,9 @@ class ExitDeadline:
         self._closed.set()
 
     def _watch(self) -> None:
-        while not self._closed.wait(_TICK_S):
-            self._tick()
+        is_calm = False
+        while not self._closed.wait(_CALM_TICK_S if is_calm else _TICK_S):
+            is_calm = self._tick() and self._at_s == math.inf
             if time.monotonic() >= self._at_s:
                 log.error("the process did not end in time: ending it; %s", _describe_threads())
                 self._expired()

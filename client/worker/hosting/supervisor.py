@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("timeball.worker")
 
 POLL_S = 0.05
+REST_S = 2.0
+"""The longest wait for a message while all processes run steadily."""
 WATCH_S = 0.3
 FIRST_DELAY_S = 0.5
 MAX_DELAY_S = 30.0
@@ -191,6 +193,7 @@ class Supervisor:
         """Processes started since the code last changed."""
         self._code_works = False
         self._stopping = False
+        self._woken = asyncio.Event()
         self._error: str | None = None
         self.health: HealthServer | None = None
         self._saved_health: tuple[int, ProcessCounters] | None = None
@@ -264,8 +267,28 @@ class Supervisor:
                     if self.health is not None:
                         self._publish(self.health)
                     await asyncio.sleep(POLL_S)
+                    await self._rest()
         if self._error is not None:
             raise WorkerStartError(self._error)
+
+    async def _rest(self) -> None:
+        """Wait until a process writes or ends, if nothing else can need a reaction."""
+        steady = [one for one in self._processes() if one.ready_s and not one.retiring]
+        is_changing = self._stopping or self._retiring or len(steady) < len(self._slots)
+        if is_changing or self._watcher or self.health or not steady:
+            return
+        loop, began_s = asyncio.get_running_loop(), time.monotonic()
+        self._woken.clear()
+        timer = loop.call_later(REST_S, self._woken.set)
+        for process in steady:
+            loop.add_reader(process.link.fileno(), self._woken.set)
+        try:
+            await self._woken.wait()
+        finally:
+            timer.cancel()
+            for process in steady:
+                loop.remove_reader(process.link.fileno())
+                process.silent_polls += round(min(time.monotonic() - began_s, REST_S) / POLL_S)
 
     def _publish(self, health: HealthServer) -> None:
         conditions = [slot.condition() for slot in self._slots]
@@ -278,6 +301,7 @@ class Supervisor:
             log.info("stopping when the running jobs end; signal again to interrupt them")
         self._stop_processes(0 if self._stopping else self._drain_s)
         self._stopping = True
+        self._woken.set()
 
     def _fail(self, error: str) -> None:
         self._error, self._stopping = self._error or error, True

@@ -16,6 +16,7 @@ from integration.client.worker_handlers import crash_with_child, square_in_pool,
 
 from support.api_keys import APP, DEVELOPER, WORKER, real_worker
 from timeball.client import After, NewJob, Retry, task
+from timeball.client.worker import watchdog
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -67,6 +68,35 @@ async def test_leases_survive_a_handler_that_blocks_the_loop(shared_cluster, que
     [warning] = [one.message for one in caplog.records if "task 'block'" in one.message]
     assert f"(execution {jobs[1].execution_id}, attempt 1 of 5) has blocked the event" in warning
     assert "time.sleep(4.5)" in warning
+
+
+async def test_idle_worker_rarely_checks_its_loop_but_gives_up_its_claim_if_that_blocks(
+    shared_cluster, queue, monkeypatch
+):
+    checks, post, claimed = [], watchdog.post, []
+    monkeypatch.setattr(watchdog, "_IDLE_AFTER_MS", 0)
+    monkeypatch.setattr(
+        watchdog, "post", lambda *call: checks.append(time.monotonic()) or post(*call)
+    )
+
+    async def take_over():
+        async with (
+            APP.client(shared_cluster.urls) as app,
+            WORKER.client(shared_cluster.urls) as own,
+        ):
+            await app.create(queue=queue)
+            claimed.extend((await own.claim(worker="b", queue=queue, wait_ms=30_000)).executions)
+
+    async with (
+        APP.client(shared_cluster.urls) as client,
+        real_worker(client, queue, print, lease_ms=60_000),
+    ):
+        await until(lambda: len(checks) >= 3)
+        assert checks[2] - checks[0] > 0.9
+        other = threading.Thread(target=lambda: asyncio.run(take_over()))
+        other.start()
+        other.join()
+    assert claimed
 
 
 async def test_blocked_worker_releases_its_prefetched_jobs(shared_cluster, queue):
