@@ -19,12 +19,12 @@ LAST_UNTIL_MS: Final = 253_402_300_799_999
 """The end of the year 9999: the latest instant that may be written."""
 
 
-def validate(timetable: Timetable, *, needs_run: bool = True) -> None:
+def validate(timetable: Timetable, *, is_new: bool = True) -> None:
     """Check every field. Raises `TimetableError` for the first invalid one.
 
     Field names are paths: `rules[0].expression`, `exclusions[1].dates[3]`, `until`. This does not
     check that the timetable ever fires. `first_after` returns None if the rules lie outside the
-    bounds, or match only times that their zones skip. Without `needs_run`, it may even end before
+    bounds, or match only times that their zones skip. Unless it `is_new`, it may even end before
     its start, as a subscription does that is given notice during its trial.
     """
     if not 1 <= len(timetable.rules) <= MAX_RULES:
@@ -41,16 +41,16 @@ def validate(timetable: Timetable, *, needs_run: bool = True) -> None:
             validate_exclusion(exclusion)
         except TimetableError as error:
             raise TimetableError(f"exclusions[{position}].{error.field}", error.detail) from error
-    _validate_bounds(timetable, needs_run)
+    _validate_bounds(timetable, is_new)
     _validate_policies(timetable)
 
 
-def _validate_bounds(timetable: Timetable, needs_run: bool) -> None:
+def _validate_bounds(timetable: Timetable, is_new: bool) -> None:
     if not 0 <= timetable.start_ms <= LAST_INSTANT_MS:
         raise TimetableError("start", "expected a time from 1970 to the end of the year 9990")
     if not 0 <= timetable.until_ms <= LAST_UNTIL_MS:
         raise TimetableError("until", "expected a time from 1970 to the end of the year 9999")
-    if needs_run and 0 < timetable.until_ms < timetable.start_ms:
+    if is_new and 0 < timetable.until_ms < timetable.start_ms:
         raise TimetableError("until", "must not be earlier than start")
     require_range("max_runs", timetable.max_runs, 0, MAX_RUNS)
     require_range("jitter_ms", timetable.jitter_ms, 0, MAX_JITTER_MS)

@@ -161,9 +161,8 @@ class _TimetableParser:
         timetable = definitions.Timetable(tuple(map(_rule, spec)), *bounds)
         meaning = ("timetable", spec, *canonical_settings(timetable)[1:])
         unanchored = [n for n, rule in enumerate(spec) if rule[0] == "every" and rule[2] is None]
-        needs_run = former is None or timetable.until_ms < now_ms
         try:
-            validate(timetable, needs_run=needs_run)
+            validate(timetable, is_new=former is None)
             timetable = edited(former, timetable, unanchored, now_ms)
             first_ms = time_after(timetable, now_ms if after_ms is None else after_ms)
             if after_ms is None and timetable.immediately:
@@ -171,7 +170,7 @@ class _TimetableParser:
         except TimetableError as error:
             raise InvalidRequest.at(self._wire_field(error.field), error.detail) from error
         over, warning = None, ""
-        if first_ms is None and needs_run:
+        if first_ms is None and (former is None or timetable.until_ms < now_ms):
             over = InvalidRequest.at(f"{self._field}{self._limiting(timetable)}", NO_FUTURE_TIME)
         if former is not None and 0 in unanchored:
             warning = start_warning(former, timetable, now_ms)

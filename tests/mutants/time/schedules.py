@@ -5,6 +5,9 @@ from mutants.mutant import Mutant
 TIMETABLES = "cluster/state/apply/timetables.py"
 CATCHUP = "cluster/dispatch/recurring/catchup.py"
 SCHEDULER = "cluster/dispatch/scheduler.py"
+EDITS = "cluster/schedule/edits.py"
+RECORDS = "cluster/state/model/schedule_records.py"
+MODEL = "test_known_life_of_a_schedule_follows_the_model"
 
 RULES = (
     Mutant(
@@ -13,7 +16,7 @@ RULES = (
         f"{TIMETABLES}::_advance",
         "item.caught_up and store.level >= feature_levels.WAITING_CATCH_UP",
         "False",
-        ["test_thirty_missed_days_run_in_order"],
+        [MODEL, "test_thirty_missed_days_run_in_order"],
     ),
     Mutant(
         "new-zone-rules-double-a-run",
@@ -126,5 +129,37 @@ RULES = (
         "planned.token or not ended.token or",
         "True or",
         ["test_triggered_run_postpones_the_next_one"],
+    ),
+    Mutant(
+        "edit-forgets-the-anchor",
+        "An edit replaces a schedule's definition and keeps its record.",
+        f"{EDITS}::_default_anchor",
+        "if is_kept:",
+        "if False:",
+        [MODEL],
+    ),
+    Mutant(
+        "notice-ends-the-schedule",
+        "A schedule that has no run left keeps its record until its `until` has passed.",
+        f"{RECORDS}::has_ended",
+        "timetable.until_ms < now_ms",
+        "True",
+        [MODEL],
+    ),
+    Mutant(
+        "same-start-begins-a-new-round",
+        "After its end, a task's schedule with the same start is still the same schedule.",
+        f"{RECORDS}::takes_up",
+        "start_ms in starts",
+        "False",
+        [MODEL],
+    ),
+    Mutant(
+        "leading-clock-repeats-the-immediate-run",
+        "The immediate run happens once, also if the caller's clock is ahead.",
+        f"{EDITS}::_may_mean_now",
+        "<= CLOCK_ERROR_MS",
+        "<= 0",
+        [MODEL],
     ),
 )

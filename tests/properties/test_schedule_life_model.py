@@ -1,0 +1,35 @@
+"""A node gives a schedule the runs that the five rules do. `STORIES=5000 make fuzz` tells more."""
+
+import os
+
+import pytest
+from hypothesis import given, settings
+
+from support.schedule_life.stories import stories, tell
+
+pytestmark = pytest.mark.slow
+
+MONTHLY = {"plan": "monthly", "immediately": True}
+SOON, LATER = ("wait", 9, True), ("wait", 70, True)
+NOTICE, NEW_CARD = ("edit", "until", 6, "put"), ("edit", "card", 1, "put")
+KNOWN = {
+    "edit": (MONTHLY, [SOON, NEW_CARD]),
+    "withdrawn notice": (MONTHLY, [SOON, NOTICE, ("edit", "until", None, "outbox")]),
+    "notice during a run": (MONTHLY, [("attempt", "slow"), NOTICE, ("edit", "until", 50, "put")]),
+    "repeated notice in a trial": ({"start": 10**6}, [NOTICE, LATER, ("edit", "card", 0, "put")]),
+    "paid instalments": (MONTHLY | {"start": 0, "max_runs": 2}, [LATER, NEW_CARD]),
+    "leading clock": (MONTHLY | {"start": 3}, [SOON, ("edit", "start", 0.02, "put")]),
+    "outage": ({"plan": "weekly", "catch_up": "all"}, [("outage", 40)]),
+}
+
+
+@pytest.mark.parametrize("name", KNOWN)
+@pytest.mark.parametrize("kind", ["task", "declared", "file", "plain"])
+def test_known_life_of_a_schedule_follows_the_model(kind, name):
+    tell((kind, *KNOWN[name]))
+
+
+@settings(max_examples=int(os.environ.get("STORIES", "60")))
+@given(stories())
+def test_random_life_of_a_schedule_follows_the_model(story):
+    tell(story)
