@@ -15,8 +15,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
+from uuid import UUID
 
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import is_ordered
@@ -153,6 +154,9 @@ class CodeChanges:
         """By scoped name, a call that got a value although its exact hash differs."""
         self._told_apart: set[str] = set()
         """The names whose repeats differ in their hashes, so that the exact ones do not matter."""
+        self._kept_items: set[str] = set()
+        self._replaced_items: dict[str, str] = {}
+        """By series, a call with new ids. `_kept_items` has the series with an unchanged call."""
 
     def note_call(self, call: DurableCall, inputs: Sequence[Any]) -> None:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
@@ -182,6 +186,8 @@ class CodeChanges:
             own = stored and (stored.call_hash if differs else call.call_hash)
             what = f"checkpoint {call.name!r} was stored for other arguments"
             self._differences.compare(call.call_hash, own, _call_hash, what)
+            if stored is not None and stored.call_hash and all(map(_is_id, inputs[1:])):
+                self._compare_item(call, differs)
         if differs and call.name in table:
             self._report(call, "was stored for", "the stored outcome is used")
             self._different[call.series or call.scoped_name] = call
@@ -189,6 +195,23 @@ class CodeChanges:
             self._note_repeat(call)
             if differs:
                 self._report(call, "was tried with", "it gets the same checkpoint_key")
+
+    def _compare_item(self, call: DurableCall, differs: bool) -> None:
+        """Refuse a loop over ids in which one is replaced. A trace id would differ in each call."""
+        if not differs:
+            self._kept_items.add(call.series)
+        elif call.call_hash not in self._stored_hashes:
+            self._replaced_items[call.series] = call.name
+        if call.series in self._kept_items and (name := self._replaced_items.get(call.series)):
+            self._differences.refuse(
+                f"checkpoint {name!r} was stored for other arguments, so a new item would get the "
+                "stored answer of another",
+                f"Get a loop's items from a checkpoint. {_OPT_OUT}",
+            )
+
+    @cached_property
+    def _stored_hashes(self) -> set[int | None]:
+        return {each.call_hash for each in list(self._table.stored.values())}
 
     def _warn_of_new_key(self, call: DurableCall) -> None:
         """A retry with another timeout looks the same as the next item of a loop."""
@@ -327,3 +350,12 @@ def _differs(call: DurableCall, stored: Checkpoint | None) -> bool:
 
 def _call_hash(stored: Checkpoint) -> int:
     return stored.call_hash
+
+
+def _is_id(argument: object) -> bool:
+    """Texts and records are none, as they may hold live data. A keyword comes as a tuple."""
+    if isinstance(argument, tuple):
+        return all(map(_is_id, argument))
+    if isinstance(argument, str):
+        return " " not in argument
+    return argument is None or isinstance(argument, int | UUID)

@@ -6,10 +6,10 @@ The third item is None if other branches were running. The last says whether the
 the handler's own task or thread. Each run is listed until one such receive has its outcome.
 A branch may lag in a replay, so its runs are missed only once it has ended.
 
-A run is *newer* than a receive if it began after that was stored. It is a difference before that
-receive in the same branch. If the receive was stored with no other branch running (see `places`),
-it is also one beside it. Otherwise an added run looks like a branch that was late, and only causes
-a warning.
+A run is *newer* than a receive if it began after that was stored. Before that receive in the same
+branch it is refused with any code, because the sender cannot have seen its result. If the receive
+was stored with no other branch running (see `places`), a run beside it is a difference. Otherwise
+an added run looks like a branch that was late, and only causes a warning.
 """
 
 from __future__ import annotations
@@ -183,7 +183,8 @@ class AgentRuns:
         """Report a stored receive that a newer run precedes, or could be waiting for."""
         if run.end_tick is not None:
             if was_alone or self._precedes(run, run.waiting, branch):
-                self._doubt(receive, f"before the agent {name!r}, which this code runs first")
+                when = f"before the agent {name!r}, which this code runs first"
+                self._differences.refuse(*_described(receive, when))
         elif not self._is_running(run) or run.branch is branch:
             return  # it has failed, or has lost a race
         elif was_alone:
@@ -196,11 +197,7 @@ class AgentRuns:
             )
 
     def _doubt(self, receive: str, when: str) -> None:
-        self._differences.doubt(
-            f"the task began to wait for {receive!r} {when}, so the message may be about another "
-            "result",
-            "If it does not depend on that agent, put either inside `with run.unchecked():`",
-        )
+        self._differences.doubt(*_described(receive, when))
 
     def _is_running(self, run: _Run) -> bool:
         if isinstance(run.branch, asyncio.Task):
@@ -268,3 +265,10 @@ def _live_in(prefix: str, task: asyncio.Task[Any]) -> set[asyncio.Task[Any]]:
 
 def _is_in(scope: Scope | None, prefix: str) -> bool:
     return (f"{scope.path}/" if scope else "").startswith(prefix)
+
+
+def _described(receive: str, when: str) -> tuple[str, str]:
+    """Return a difference and its remedy."""
+    what = f"the task began to wait for {receive!r} {when}"
+    remedy = "If it does not depend on that agent, put either inside `with run.unchecked():`"
+    return f"{what}, so the message may be about another result", remedy

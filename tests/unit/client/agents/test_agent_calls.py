@@ -78,7 +78,6 @@ def replay_with_other_calls(jobs, first, second, is_async=False, around=lambda _
     ],
 )
 def test_a_checkpointed_call_does_not_get_the_value_of_another(jobs, first, second, is_async):
-    jobs.options["strict_replay"] = second == "ac"  # nothing proves that "c" is another item
     effects, _ = replay_with_other_calls(jobs, first, second, is_async)
     assert (jobs.job.state(), effects) == ("dead", list(first))
     message = str(jobs.cluster.errors[-1])
