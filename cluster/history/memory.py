@@ -7,19 +7,20 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from itertools import islice
+from itertools import compress, islice
 from typing import Final
 
-from timeball.cluster.archive.queries import Filter
+from timeball.cluster.archive.queries import END_MS, Filter
 from timeball.cluster.archive.rows import workflow_label
 from timeball.cluster.derived.failures import SEARCH
 from timeball.cluster.search.pending import content_of, cost_of
 from timeball.cluster.search.terms import Query, Term
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.events import error_type_of
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.queries import MAX_SCANNED
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
 from timeball.cluster.wire.ids import has_state
 from timeball.cluster.wire.query import PagePosition
 
@@ -62,7 +63,42 @@ async def search_finished(
     call: ScopedCall, wanted: Filter, after: PagePosition | None, limit: int
 ) -> Found:
     """Search the finished executions that retention has kept."""
+    return await _among(call.services.state.finished_executions(), call, wanted, after, limit)
 
+
+async def search_old_letters(
+    call: ScopedCall, wanted: Filter, after: PagePosition | None, limit: int
+) -> Found:
+    """Search the dead letters that have outlived the archive. Raises ArchiveUnavailable."""
+    services, archive = call.services, call.services.archive
+    if wanted.states and ExecutionState.DEAD not in wanted.states:
+        return [], None
+    now_ms, oldest_ms = services.now_ms(), archive.status().oldest_ms or END_MS
+
+    def may_have_left(letter: Execution) -> bool:
+        configured = services.state.configured.get(letter.job.queue)
+        own = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
+        keep_ms = own.archive_keep_ms or services.settings.archive.keep_ms
+        return own.archive_max_bytes > 0 or letter.finished_ms <= max(now_ms - keep_ms, oldest_ms)
+
+    old: list[Execution] = []
+    async for chunk in in_chunks(call, list(services.state.dead)):
+        old += filter(may_have_left, chunk)
+    found, next_after = await _among(old, call, wanted, after, limit)
+    is_gone: list[bool] = []
+    while rest := [(one.job.id, one.nominal_ms) for one in found[len(is_gone) :]]:
+        is_gone += [one is None for one in await archive.executions(rest)]
+    # A letter may have been replayed or purged during the read.
+    return [one for one in compress(found, is_gone) if one in services.state.dead], next_after
+
+
+async def _among(
+    candidates: Iterable[Execution],
+    call: ScopedCall,
+    wanted: Filter,
+    after: PagePosition | None,
+    limit: int,
+) -> Found:
     def admits(execution: Execution) -> bool:
         return (
             execution.state in (wanted.states or TERMINAL)
@@ -70,7 +106,6 @@ async def search_finished(
             and matches_filter(call, wanted, execution)
         )
 
-    candidates = call.services.state.finished_executions()
     return await _newest(call, wanted, candidates, admits, by_finish, after, limit)
 
 

@@ -30,6 +30,7 @@ from timeball.cluster.history.search_text import IDEMPOTENCY_KEY, WORKER, parse_
 from timeball.cluster.search.arguments import masked_payload
 from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.wire.query import (
     CURSOR,
     ERROR_TYPE,
@@ -51,8 +52,8 @@ from timeball.cluster.wire.timestamps import render_optional
 
 endpoints = Endpoints("history")
 
-_ARCHIVED, _RECENT, _UNFINISHED = "archived", "recent", "unfinished"
-"""The names of the three lists in cursors."""
+_ARCHIVED, _OLD, _RECENT, _UNFINISHED = "archived", "old", "recent", "unfinished"
+"""The names of the lists in cursors. `_OLD` has the dead letters that only memory still has."""
 _START: Final = (2**62,)
 """In the archived list, the position before the first."""
 _COMPLETE: Final = messages.HistoryStatus(state="complete")
@@ -66,7 +67,7 @@ _NAMES = number_parameter("limit", range(1, 101), "Maximum number of tasks, and 
 
 
 class _Part(NamedTuple):
-    """Consecutive results from one of the three lists."""
+    """Consecutive results from one of the lists."""
 
     kind: str
     found: Sequence[Execution]
@@ -87,9 +88,9 @@ class _Part(NamedTuple):
     executions.
 
     Unfinished executions come first, by job from the newest. Finished ones follow, most recently
-    finished first. One that finishes between two pages may be listed twice. A cursor works on any
-    node. Until it is null, `progress` says how far the search has got, and whether the archive is
-    still being indexed.
+    finished first, and then the dead letters that have outlived the archive. One that finishes
+    between two pages may be listed twice. A cursor works on any node. Until it is null, `progress`
+    says how far the search has got, and whether the archive is still being indexed.
 
     An empty page has a `suggestion` if `q` looks like another query, such as `order=1042` for
     `order 1042`. Sensitive arguments are `***`.
@@ -129,7 +130,7 @@ async def search_executions(call: ApiCall) -> messages.SearchPage:
     await call.wait_until_fresh()
     bounds = [name for name in ("finished_after", "finished_before") if name in query]
     if state in _FINISHED or (state == "any" and (bounds or _is_past_unfinished(query))):
-        return await _respond(call, [await _search_finished(call, wanted, limit, query)])
+        return await _respond(call, await _search_ended(call, wanted, limit, query))
     if bounds:
         raise InvalidRequest.at(bounds[0], f"executions in the state {state!r} have not finished")
     after = query.cursor(_UNFINISHED, 2)
@@ -139,10 +140,10 @@ async def search_executions(call: ApiCall) -> messages.SearchPage:
     if state == "any" and next_after is None:
         # In this order, an execution that finishes meanwhile is in both lists, not in neither.
         room = limit - len(found)
-        parts.append(
-            await _search_finished(call, wanted, room, QueryString())
+        parts += (
+            await _search_ended(call, wanted, room, QueryString())
             if room
-            else _Part(_ARCHIVED, [], [], _START)
+            else [_Part(_ARCHIVED, [], [], _START)]
         )
     return await _respond(call, parts)
 
@@ -153,6 +154,33 @@ def _is_past_unfinished(query: QueryString) -> bool:
     except InvalidRequest:
         return True
     return False
+
+
+async def _search_ended(
+    call: ApiCall, wanted: Filter, limit: int, query: QueryString
+) -> list[_Part]:
+    """Continue with the old dead letters where the archive ends."""
+    after = None
+    with suppress(InvalidRequest):
+        after = query.cursor(_OLD, 3)
+    if after is not None:
+        return [await _old_part(call, wanted, after, limit)]
+    part = await _search_finished(call, wanted, limit, query)
+    is_known = call.services.state.level >= feature_levels.OLD_LETTERS
+    if part.kind != _ARCHIVED or part.next_after is not None or not is_known:
+        return [part]
+    room = limit - len(part.found)
+    old = await _old_part(call, wanted, None, room or limit)
+    if room or not (old.found or old.next_after):
+        return [part, old]
+    return [part._replace(next_after=part.positions[-1], reached_ms=part.found[-1].finished_ms)]
+
+
+async def _old_part(call: ApiCall, wanted: Filter, after: PagePosition | None, limit: int) -> _Part:
+    found, next_after = await required(memory.search_old_letters(call, wanted, after, limit))
+    positions = [memory.by_finish(one) for one in found]
+    status = history_status(call, from_ms=wanted.from_ms)
+    return _Part(_OLD, found, positions, next_after, status, next_after[0] if next_after else 0)
 
 
 async def _search_finished(call: ApiCall, wanted: Filter, limit: int, query: QueryString) -> _Part:

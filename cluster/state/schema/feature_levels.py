@@ -166,6 +166,9 @@ BOUNDED_AUDIT_LOG: Final = 17  # its summaries count only up to its part of the 
 DRAINING_FOLLOW_UPS: Final = 17  # a draining queue takes the follow-ups of its own jobs
 
 COMPACTION: Final = 18  # and a queue's retention in memory
+NEEDED_HISTORY: Final = 19  # it spares what a replay needs, and dead letters if set below level 18
+OLD_LETTERS: Final = 19  # every node knows the cursor of a search in those that left the archive
+ENDED_GO_FIRST: Final = 19  # for the budget, ended schedules leave before keys and dead letters
 
 BACKUP_ROLE: Final = 18  # an API key may have it
 CONFIRMED_BACKUPS: Final = 18  # the state has the time of the last one

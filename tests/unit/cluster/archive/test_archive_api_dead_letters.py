@@ -68,7 +68,7 @@ async def test_dead_letters_in_memory_are_kept_when_the_archive_has_dropped_them
     kept = (await nodes.run(8, error="E"))[:5]
     await client.statistics()
     await asyncio.sleep(10)
-    assert await nodes.listed(client.search_executions()) == []
+    assert sorted(await nodes.listed(client.search_executions())) == sorted(kept)
     assert sorted(await nodes.listed(client.dead(page_size=2))) == sorted(kept)
     assert (await client.dead_groups()).total == 5
     assert await client.replay_matching() == 5
