@@ -211,6 +211,8 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
         deadlocks.reorder_lines(store)
     if operation.current < feature_levels.KEY_RIGHTS <= operation.level:
         deadlocks.adopt_key_rights(store)
+    if operation.current < feature_levels.COMPACTION < operation.level:
+        queues.keep_failures(store)
     _start_features(store)
     return True
 

@@ -51,6 +51,8 @@ def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
         before = _cleared(before, DEFAULT_QUEUE_SETTINGS if declared is None else declared.limits)
     result = replace_settings(store, name, _changed(before, operation.change))
     is_applied = result.status in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED)
+    if is_applied and operation.change.archive_keep_ms > 0:
+        store.configured[name].keeps_failures = False
     if is_applied and declared is not None and store.level >= feature_levels.LASTING_OVERRIDES:
         overrides = _overrides(declared, operation, result.settings)
         store.declarations.queues[name] = replace(declared, overrides=overrides)
@@ -101,6 +103,8 @@ def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueC
         return QueueConfigured(ChangeStatus.CHANGED, 0, settings)
     version = store.counters.configured
     configured = ConfiguredQueue(settings, version)
+    if known is not None and settings.archive_keep_ms == before.archive_keep_ms:
+        configured.keeps_failures = known.keeps_failures
     if settings.state == PAUSED and store.level >= feature_levels.PAUSE_TIMES:
         configured.paused_ms = (0 if known is None else known.paused_ms) or store.log_time_ms
     if (rate := settings.rate_limit) is not None:
@@ -112,6 +116,12 @@ def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueC
         store.configured_names.add(name)
     store.configured[name] = configured
     return QueueConfigured(ChangeStatus.CHANGED, version, settings)
+
+
+def keep_failures(store: Store) -> None:
+    """Let the age limits from below `COMPACTION` spare dead letters, until they are set again."""
+    for configured in store.configured.values():
+        configured.keeps_failures = configured.settings.archive_keep_ms > 0
 
 
 def drop_default_bursts(store: Store) -> None:

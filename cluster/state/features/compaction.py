@@ -3,6 +3,13 @@
 `apply.retention` looks only at the oldest records, and only when there is an entry. `ExpireHistory`
 looks at all of them, so it can apply a queue's own age limit, and it works on an idle cluster.
 
+A queue's limit spares what another record in memory needs for its replay or retry:
+
+    a failed child                    while its parent may still resume it
+    a failed step                     while its workflow runs, or can be retried
+    a result or a reply               while a dead letter waits for it
+    a failed or cancelled workflow    while the run of a schedule that started it is a dead letter
+
 `Compact` only records its index. Each node then clears its own files up to that index, also one
 that learns of it from a snapshot (`maintenance.compaction`).
 """
@@ -16,10 +23,18 @@ from typing import Final
 from timeball.cluster.state.apply import retention
 from timeball.cluster.state.apply.workflows import lifecycle
 from timeball.cluster.state.hooks import Feature, Section
-from timeball.cluster.state.model.records import Execution, JobState
-from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
+from timeball.cluster.state.model.transitions import STOPPED
+from timeball.cluster.state.model.workflows import (
+    DEAD,
+    SUCCEEDED,
+    Workflow,
+    WorkflowState,
+    workflow_id_of,
+)
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
+from timeball.cluster.state.schema.durable import CheckpointStatus
 from timeball.cluster.state.schema.operations import Compact, ExpireHistory
 from timeball.cluster.state.store import EndedJob, Store
 
@@ -39,30 +54,95 @@ class _AgeLimits:
             for name, queue in store.configured.items()
             if queue.settings.archive_keep_ms
         }
+        self._of_failures = {
+            name: MAX_TIME_MS if store.configured[name].keeps_failures else keep_ms
+            for name, keep_ms in self._own.items()
+        }
+        self._spares_needed = store.level >= feature_levels.NEEDED_HISTORY
+        self._awaited = _awaited_by_dead(store) if self._own else set()
 
     def finished(self) -> Iterator[tuple[int, Execution | EndedJob]]:
         for ended in self._store.finished:
-            keep_ms = min(self._own.get(ended.job.queue, MAX_TIME_MS), self._default_ms)
+            keep_ms = min(self._limit_of(ended, self._own), self._default_ms)
             yield ended.finished_ms + keep_ms, ended
 
     def dead(self) -> Iterator[tuple[int, Execution]]:
         """A dead letter that can be replayed has no default limit."""
         for letter in self._store.dead if self._failures else ():
-            keep_ms = self._own.get(letter.job.queue, MAX_TIME_MS)
+            keep_ms = self._limit_of(letter, self._of_failures)
             if letter.job.state is JobState.CANCELLED:
                 keep_ms = min(keep_ms, self._default_ms)
             if keep_ms < MAX_TIME_MS and not retention.will_resume(self._store, letter):
                 yield letter.finished_ms + keep_ms, letter
 
     def workflows(self) -> Iterator[tuple[int, Workflow]]:
-        """A workflow has the arguments of all its steps, so the shortest limit applies."""
         index = self._store.workflows
         failed = index.failed.by_id.values() if self._failures else ()
         for workflow in chain(index.finished.by_id.values(), failed):
-            limits = [self._own.get(queue, MAX_TIME_MS) for queue in workflow.queues]
-            limits.append(MAX_TIME_MS if workflow.id in index.failed.by_id else self._default_ms)
+            default_ms = MAX_TIME_MS if workflow.id in index.failed.by_id else self._default_ms
             if not retention.is_awaited_by_run(self._store, workflow):
-                yield workflow.finished_ms + min(limits), workflow
+                yield (
+                    workflow.finished_ms + min(self._workflow_limit(workflow), default_ms),
+                    workflow,
+                )
+
+    def _limit_of(self, ended: Execution | EndedJob, limits: dict[str, int]) -> int:
+        keep_ms = limits.get(ended.job.queue, MAX_TIME_MS)
+        if keep_ms < MAX_TIME_MS and self._spares_needed and isinstance(ended, Execution):
+            is_awaited = ended.state is ExecutionState.SUCCEEDED and ended.job.id in self._awaited
+            if is_awaited or _may_be_resumed(self._store, ended):
+                return MAX_TIME_MS
+        return keep_ms
+
+    def _workflow_limit(self, workflow: Workflow) -> int:
+        """A workflow has the arguments of all its steps, so the shortest limit applies.
+
+        If it can be retried, the longest does. A queue without a limit counts only if one of the
+        steps there has yet to succeed.
+        """
+        limited = workflow.queues.keys() & self._own.keys()
+        if not limited or not self._spares_needed or workflow.state is WorkflowState.SUCCEEDED:
+            limits = self._of_failures if workflow.counts[DEAD] else self._own
+            return min([limits[queue] for queue in limited], default=MAX_TIME_MS)
+        run = None if workflow.started_by is None else self._store.execution(*workflow.started_by)
+        if run and run.state is ExecutionState.DEAD and workflow_id_of(run) == workflow.id:
+            return MAX_TIME_MS
+        left = {
+            step.job.queue
+            for subgraph in workflow.subgraphs.values()
+            for step, state in zip(subgraph.graph.steps, subgraph.states, strict=True)
+            if state != SUCCEEDED
+        }
+        return max([self._of_failures.get(queue, MAX_TIME_MS) for queue in limited | left])
+
+
+def _awaited_by_dead(store: Store) -> set[int]:
+    """Return the jobs that dead letters wait for. Only unfinished waiters get copies."""
+    tables = [letter.table for letter in store.dead if letter.table is not None]
+    asked = {key.job for table in tables for key in table.requests}
+    return asked | {job_id for table in tables for job_id in table.awaited.values()}
+
+
+def _may_be_resumed(store: Store, ended: Execution) -> bool:
+    """Return whether a replay of its parent, or a retry of its workflow, would use an execution."""
+    while ended.table is not None and (link := ended.table.parent) is not None:
+        parent = store.execution(link.job, link.nominal_ms)
+        if parent is None or parent.table is None or parent.state is ExecutionState.SUCCEEDED:
+            return False
+        call = parent.table.checkpoints.get(link.checkpoint)
+        if call is None or call.child is None or call.child[0] != ended.job.id:
+            return False
+        if parent.state not in STOPPED:
+            return call.name in parent.table.recent_failures
+        if call.status is CheckpointStatus.DONE:
+            return False
+        ended = parent  # it may have run out of time, and then resumes with its own parent
+    step = store.workflows.steps_by_job.get(ended.job.id)
+    if step is None:
+        return False
+    subgraph, place = step
+    is_over = subgraph.workflow.dropping or subgraph.workflow.state is WorkflowState.SUCCEEDED
+    return not is_over and (subgraph.states[place] == DEAD or subgraph.is_overdue(place))
 
 
 def next_expiry_ms(store: Store) -> int | None:
@@ -87,6 +167,8 @@ def expire_history(store: Store, operation: ExpireHistory) -> bool:
     ended = list(islice((one for at_ms, one in limits.workflows() if at_ms <= now_ms), _STEP))
     for workflow in ended:
         lifecycle.begin_drop(store, workflow)
+    if (dead or ended) and store.level >= feature_levels.NEEDED_HISTORY:
+        return True  # what only they have needed goes next
     return max(len(finished), len(dead), len(ended)) == _STEP
 
 

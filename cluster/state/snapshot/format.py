@@ -73,6 +73,7 @@ class ConfiguredRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     charged_ms: int
     starts: list[tuple[int, int]] | None = None  # feature level 13; see `StartWindow`
     paused_ms: int = 0  # feature level 16
+    keeps_failures: bool = False  # feature level 19
 
 
 class InstructedRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

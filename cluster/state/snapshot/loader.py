@@ -233,6 +233,7 @@ class SnapshotLoader(JobLoader):
     def _configured(self, record: ConfiguredRecord) -> None:
         store = self._store
         configured = ConfiguredQueue(record.settings, record.version, paused_ms=record.paused_ms)
+        configured.keeps_failures = record.keeps_failures
         if (rate := record.settings.rate_limit) is not None:
             configured.meter = RateMeter(rate, record.charged, record.charged_ms, record.starts)
         store.start_windows += int(configured.has_window)

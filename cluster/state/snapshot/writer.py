@@ -108,6 +108,8 @@ def _claim_fields(claim: RememberedClaim) -> tuple[Any, ...]:
 def _configured_fields(name: str, queue: ConfiguredQueue) -> tuple[Any, ...]:
     charged, charged_ms, starts = (0, 0, None) if queue.meter is None else queue.meter.stored()
     fields = (name, queue.settings.stored(), queue.version, charged, charged_ms)
+    if queue.keeps_failures:
+        return (*fields, starts, queue.paused_ms, True)
     if queue.paused_ms:
         return (*fields, starts, queue.paused_ms)
     return fields if starts is None else (*fields, starts)

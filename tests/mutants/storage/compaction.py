@@ -4,6 +4,14 @@ from mutants.mutant import Mutant
 
 RULES = (
     Mutant(
+        "retention-deletes-what-a-replay-needs",
+        "A queue's age limit spares a child or a step that can still be resumed.",
+        "cluster/state/features/compaction.py::_AgeLimits._limit_of",
+        "_may_be_resumed(self._store, ended)",
+        "False",
+        ["test_a_dead_child_stays_as_long_as_its_parent"],
+    ),
+    Mutant(
         "compaction-leaves-no-fallback",
         "A second snapshot of the same index is kept beside the first, as its fallback.",
         "cluster/raft/storage/snapshots.py::SnapshotStore._publish",
