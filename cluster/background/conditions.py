@@ -11,6 +11,7 @@ from timeball.cluster.background.notifications import has_sensitive
 from timeball.cluster.health.diagnosis import Delay
 from timeball.cluster.health.schedule_health import UNHEALTHY
 from timeball.cluster.health.wait_causes import NOTICEABLE_MS, STUCK_CAUSES
+from timeball.cluster.health.waiting_runs import NEAR_PCT, filling_memory
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning
@@ -29,8 +30,6 @@ WORKERS_KNOWN_MS = 30_000
 """After this time a new leader has heard from every live worker, and has loaded the due jobs."""
 CONFIRM_MS = 60_000
 """How long a schedule must be unhealthy, so that a run that succeeds on a retry raises nothing."""
-NEAR_PCT = 75
-"""Of `max_pending` or a quota. One queue alone is refused from 90 % of `max_pending`."""
 DISK_MARGIN = 3
 """A multiple of `min_free_mib`. At 2, the archive begins to delete history to free space."""
 _HYSTERESIS_PCT = 5
@@ -150,7 +149,8 @@ class ConditionObserver:
         """A reported limit clears only well below its threshold, so that it does not flap."""
         state, memory = self._services.state, self._services.state.memory
         used_pct = memory.used * 100 // memory.limit
-        text = memory_warning(memory) or f"the state takes {used_pct} % of its memory budget"
+        warning = memory_warning(memory, filling_memory(state))
+        text = warning or f"the state takes {used_pct} % of its memory budget"
         usages = [
             ("memory", used_pct - WARNING_PCT, text),
             _usage("max_pending", state.backlog, state.settings.max_pending),

@@ -9,6 +9,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import QueueDetails
 from timeball.cluster.health.diagnosis import MAX_EXAMINED, Diagnosis
+from timeball.cluster.health.waiting_runs import WaitingRuns
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.services.wait_reasons import reason_view
@@ -114,13 +115,14 @@ def rate_view(rate: RateLimit | None) -> messages.RateLimit | None:
     return messages.RateLimit(executions=rate.executions, per_ms=rate.per_ms, burst=burst)
 
 
-def memory_warning(memory: MemoryAccount) -> str | None:
+def memory_warning(memory: MemoryAccount, cause: WaitingRuns | None) -> str | None:
     """Return a warning if the state takes much of its budget."""
     used_pct = memory.used * 100 // memory.limit
     if used_pct < WARNING_PCT:
         return None
     node = f" (node {memory.budget.node} has the least)" if memory.budget.node else ""
+    remedy = f". {cause.describe()}" if cause else ": let jobs finish, cancel them"
     return (
         f"the state takes {used_pct} % of its memory budget, and new work gets 429 from"
-        f" {NEW_WORK_PCT} % at the latest: let jobs finish, cancel them, or add memory{node}"
+        f" {NEW_WORK_PCT} % at the latest{remedy}, or add memory{node}"
     )

@@ -27,6 +27,7 @@ from timeball.cluster.api.endpoints.notifications import list_rules
 from timeball.cluster.api.endpoints.schedules import list_schedules
 from timeball.cluster.health.diagnosis import ABSENT_WORKER_CAUSES, Delay
 from timeball.cluster.health.wait_causes import Cause
+from timeball.cluster.health.waiting_runs import filling_memory, filling_queues
 from timeball.cluster.history.children import handled_among
 from timeball.cluster.services.named_limits import overridden_settings
 from timeball.cluster.services.queues import settings_of
@@ -104,6 +105,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     return [
         *check_versions(versions_of(services, call.may_use) if _knows_workers(call) else []),
         *await _check_queues(call),
+        *_check_waiting_runs(call),
         *_check_limits(call),
         *_check_declarations(call),
         *check_schedules(schedules),
@@ -150,6 +152,15 @@ def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:
     shows_limit = delay.limit and call.may_use_limit(delay.limit)
     subject = ("limits", delay.limit) if shows_limit else ("queues", queue)
     return Finding(delay.severity, f"Queue {queue} {state}", detail, *subject, delay.cause.label)
+
+
+def _check_waiting_runs(call: ApiCall) -> Iterator[Finding]:
+    """Report the runs that fill their queue or the cluster while they wait for a message."""
+    state = call.services.state
+    for runs in dict.fromkeys([filling_memory(state), *filling_queues(state)]):
+        if runs is not None and call.may_use(runs.queue):
+            title = f"Waiting runs are filling queue {runs.queue}"
+            yield Finding("warning", title, f"{runs.describe()}.", "queues", runs.queue)
 
 
 def _check_limits(call: ApiCall) -> Iterator[Finding]:

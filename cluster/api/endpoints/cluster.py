@@ -23,6 +23,7 @@ from timeball.cluster.config import NodeSettings
 from timeball.cluster.health.diagnosis import Delay, bound_of
 from timeball.cluster.health.node_health import IN_TOUCH_S
 from timeball.cluster.health.wait_causes import Cause
+from timeball.cluster.health.waiting_runs import filling_memory
 from timeball.cluster.http.messages import Request
 from timeball.cluster.maintenance.compaction import begin_compaction
 from timeball.cluster.maintenance.log_time import ClocksDisagree
@@ -135,7 +136,7 @@ def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.Cluste
         archive=_archive_view(call),
         state_bytes=state.memory.used if whole else None,
         state_budget_bytes=(state.memory.budget.max_bytes or None) if whole else None,
-        memory_warning=memory_warning(state.memory),
+        memory_warning=memory_warning(state.memory, filling_memory(state) if whole else None),
         memory_problem=_memory_problem(services) if whole else None,
         cluster_id=replica.cluster_id,
         members_index=replica.members.index,

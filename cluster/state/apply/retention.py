@@ -31,6 +31,7 @@ from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_
 from timeball.cluster.state.schema.bounds import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import (
+    ENDED_GO_FIRST,
     RESUMED_OVERDUE,
     SEPARATE_DEAD_RUNS,
     WAITING_RUNS,
@@ -107,6 +108,8 @@ def _trim_to_budget(store: Store, steps: int) -> None:
         if memory.finished <= allowed:
             break
         _drop(store, [store.finished.take()])
+    if has_spare_schedules(store) and _trim_ended_schedules(store, steps):
+        return  # the next entry sees whether that was enough
     store.claims.shrink(allowed_bytes(store, store.claims.size, _CLAIMS_PART), steps)
     store.count_other_bytes()
     store.receipts.shrink(allowed_bytes(store, store.receipts.size, _RECEIPTS_PART), steps)
@@ -121,11 +124,22 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     allowed = allowed_bytes(store, store.keys.size, _KEYS_PART)
     store.counters.keys_forgotten += store.keys.shrink(allowed, steps)
     store.count_other_bytes()
-    if (ended := store.ended_schedules).size:
-        ended.shrink(
-            allowed_bytes(store, ended.size, _ENDED_SCHEDULES_PART), steps, store.log_time_ms
-        )
-        store.count_other_bytes()
+    if store.level < ENDED_GO_FIRST:
+        _trim_ended_schedules(store, steps)
+
+
+def has_spare_schedules(store: Store) -> bool:
+    """Return whether ended schedules exceed their part. Nothing else limits them."""
+    part = store.memory.limit // _ENDED_SCHEDULES_PART
+    return store.level >= ENDED_GO_FIRST and store.ended_schedules.size > part
+
+
+def _trim_ended_schedules(store: Store, steps: int) -> bool:
+    """Return whether any was removed, and more can follow."""
+    ended, size = store.ended_schedules, store.ended_schedules.size
+    ended.shrink(allowed_bytes(store, size, _ENDED_SCHEDULES_PART), steps, store.log_time_ms)
+    store.count_other_bytes()
+    return ended.size < size and has_spare_schedules(store)
 
 
 def _trim_finished(store: Store, steps: int) -> None:

@@ -11,7 +11,7 @@ from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.api_keys import Scope
-from timeball.cluster.state.schema.durable import Activity
+from timeball.cluster.state.schema.durable import Activity, CheckpointKind
 from timeball.cluster.state.schema.requests import AwaitedReply, awaited_by
 
 
@@ -70,6 +70,8 @@ class DurableIndex:
         """The keys of `ExecutionTable.requests` with their executions, by job and request id."""
         self.awaiting: dict[int, dict[str, dict[Execution, None]]] = {}
         """The suspended executions that wait for a reply, by its job and its request's id."""
+        self.receiving: dict[tuple[str, str], dict[Execution, None]] = {}
+        """Those that wait for a message, by queue and task, for warnings. No value is empty."""
 
     def add_paused(self, execution: Execution) -> None:
         """List an execution under its queue, if it is paused."""
@@ -110,12 +112,17 @@ class DurableIndex:
         self.add_debt(execution, debt)
 
     def add_awaiting(self, execution: Execution) -> None:
-        """List a suspended execution under each reply that it waits for."""
+        """List a suspended execution under each reply that it waits for, and in `receiving`."""
+        if _waits_for_message(execution):
+            group = (execution.job.queue, execution.job.options.task)
+            self.receiving.setdefault(group, {})[execution] = None
         for job, message_id in _awaited_replies(execution):
             self.awaiting.setdefault(job, {}).setdefault(message_id, {})[execution] = None
 
     def remove_awaiting(self, execution: Execution) -> None:
         """Undo `add_awaiting`."""
+        if self.receiving and _waits_for_message(execution):
+            self._discard_receiver(execution)
         for job, message_id in _awaited_replies(execution) if self.awaiting else ():
             by_id = self.awaiting[job]
             del by_id[message_id][execution]
@@ -123,6 +130,14 @@ class DurableIndex:
                 del by_id[message_id]
             if not by_id:
                 del self.awaiting[job]
+
+    def _discard_receiver(self, execution: Execution) -> None:
+        own = (execution.job.queue, execution.job.options.task)
+        # An edit of its schedule may have changed the queue or the task.
+        for group in [own] if execution in self.receiving.get(own, ()) else list(self.receiving):
+            self.receiving[group].pop(execution, None)
+            if not self.receiving[group]:
+                del self.receiving[group]
 
     def add_asker(self, asker: Execution, key: AwaitedReply) -> None:
         """List an unfinished execution under a request that it has sent."""
@@ -200,6 +215,16 @@ class DurableIndex:
             self.add_debt(execution, -table.debt)
             self.holders.pop(execution, None)
             table.overdraws = table.is_let_through = table.may_exceed_quotas = False
+
+
+def _waits_for_message(execution: Execution) -> bool:
+    table = execution.table
+    assert table is not None
+    for name in table.waiting_for:
+        wait = table.checkpoints.get(name)
+        if wait is not None and wait.kind is CheckpointKind.RECEIVE:
+            return True
+    return False
 
 
 def _awaited_replies(execution: Execution) -> set[tuple[int, str]]:

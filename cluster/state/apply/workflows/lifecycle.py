@@ -10,7 +10,11 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget, notification_counts
-from timeball.cluster.state.apply.retention import allowed_bytes, is_awaited_by_run
+from timeball.cluster.state.apply.retention import (
+    allowed_bytes,
+    has_spare_schedules,
+    is_awaited_by_run,
+)
 from timeball.cluster.state.apply.workflows.graphs import (
     refusal_of_budget,
     refusal_of_graph,
@@ -210,14 +214,19 @@ def trim_workflows(store: Store) -> None:
         _trim(store, index.failed, settings.keep_dead, settings.keep_dead_bytes, -1)
     if store.memory.used > store.memory.retention_limit:
         _trim_to_budget(store, index.finished, _FINISHED_PART)
-        _trim_to_budget(store, index.failed, _FAILED_PART)
+        if _is_short(store) or not has_spare_schedules(store):
+            _trim_to_budget(store, index.failed, _FAILED_PART)
+
+
+def _is_short(store: Store) -> bool:
+    return store.memory.used * 100 > store.memory.limit * WARNING_PCT
 
 
 def _trim_to_budget(store: Store, ended: EndedWorkflows, part: int) -> None:
     """The last workflow is spared, unless it takes the room of new work."""
-    memory, by_id = store.memory, ended.by_id
+    by_id = ended.by_id
     allowed = allowed_bytes(store, ended.memory_bytes, part)
-    spared = int(memory.used * 100 <= memory.limit * WARNING_PCT)
+    spared = int(not _is_short(store))
     for _ in range(min(bounds.TRIM_STEP + len(store.touched), len(by_id) - spared)):
         if ended.memory_bytes <= allowed:
             return

@@ -88,6 +88,7 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     if execution.suspended:
         source.suspended -= 1
         target.suspended += 1
+        store.durable.remove_awaiting(execution)
     if not source.jobs:
         del store.queues[source.name]
         store.queue_names.remove(source.name)
@@ -96,6 +97,8 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     store.durable.discard_pinned(execution)
     store.durable.discard_paused(execution)
     job.queue = target.name
+    if execution.suspended:
+        store.durable.add_awaiting(execution)
     store.durable.add_paused(execution)
     store.durable.add_pinned(execution)
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
