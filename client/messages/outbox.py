@@ -68,6 +68,10 @@ class RowResult(Answer, frozen=True, omit_defaults=True):
     job: JobCreated | None = None
     workflow: WorkflowCreated | None = None
     problem: Problem | None = None
+    warnings: tuple[str, ...] = ()
+    """About the put of a schedule."""
+    needs_delete: bool = False
+    """Whether that put has repeated a schedule that has ended; see `SchedulePlace`."""
 
 
 class RowsSent(Answer, frozen=True):

@@ -74,8 +74,8 @@ class SchedulePlace(Answer, frozen=True):
     """Whether that job is not a schedule of the task."""
     ended_job_id: str = ""
     """The task's job that had the name until its last time. A delete cancels it."""
-    has_ended: bool = False
-    """Whether that job's schedule has ended, rather than waiting for its `until`."""
+    needs_delete: bool = False
+    """Whether it has ended without a `start`, so that the same put runs only after a delete."""
 
 
 class TaskSchedules(Answer, frozen=True):

@@ -20,10 +20,12 @@ from typing import Any
 import msgspec
 
 from timeball.client import errors
+from timeball.client.api.base import log_warnings
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.messages import MAX_BODY_BYTES, SMALL_VALUE_BYTES, RowResult
 from timeball.client.outbox.table import BATCH, NewRow, OutboxTable, StoredRow
+from timeball.client.runtime.repeated_puts import warn_of_repeated_put
 from timeball.client.store.access import StoreUnavailable
 from timeball.client.store.references import fields_of
 from timeball.client.transport.flow import Parts
@@ -138,6 +140,9 @@ class Sender:
             return [RowResult("refused", problem=error.problem())] * len(rows)
         self._seen_index = sent.applied_index
         self._slowness = 1 if large else self._slowness
+        log_warnings([text for result in sent.results for text in result.warnings])
+        if any(result.needs_delete for result in sent.results):
+            warn_of_repeated_put()
         return sent.results
 
     def _wait_for_store(self, queues: set[str], error: StoreUnavailable, upload_ms: int) -> None:

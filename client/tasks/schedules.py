@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import sys
-import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, cast
 
 from timeball.client.api import facts
-from timeball.client.api.base import log_warnings
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
@@ -30,7 +28,6 @@ from timeball.client.hooks.enqueue import OutgoingCall, inherit_sensitive
 from timeball.client.messages import (
     OWNER_TAG,
     At,
-    AtRule,
     JobChanged,
     NewJob,
     Recurring,
@@ -44,6 +41,7 @@ from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.runtime import django_project
 from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.runtime.repeated_puts import warn_of_repeated_put
 from timeball.client.runtime.web_requests import is_in_view
 from timeball.client.tasks import schedule_lookups as lookups
 from timeball.client.tasks.declared_job import DECLARABLE, undeclarable, without_pile_up
@@ -63,7 +61,6 @@ _CHECK_MS = 2_000
 
 A failover wait replaces it: only a call that has taken that long spares the later ones their wait.
 """
-_warned_of_repeat = threading.Event()
 
 
 class DeclaredSchedule(NamedTuple):
@@ -363,21 +360,9 @@ async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> 
     found = await _find(client, task, name)
     described = lookups.of_task(task, name) if found.follows_tasks else None
     changed = await client.put_job(found.place.job_name, **job, of_task=described)
-    if found.place.has_ended and changed.status == "unchanged":
-        _warn_of_repeat(task, job["schedule"])
+    if found.place.needs_delete and changed.status == "unchanged":
+        warn_of_repeated_put()
     return changed
-
-
-def _warn_of_repeat(task: Any, schedule: Timetable) -> None:
-    """Warn once: a program may put all its schedules whenever it starts, and mean this result."""
-    is_list = isinstance(schedule, Union) and all(type(x) is AtRule for x in schedule.schedules)
-    if schedule.start is None and not is_list and not _warned_of_repeat.is_set():
-        _warned_of_repeat.set()
-        text = (
-            f"{task.name}: put_schedule has repeated a schedule that has ended, so nothing runs. "
-            "To begin another round, call delete_schedule first, or give it a new `start`"
-        )
-        log_warnings([text])
 
 
 async def _delete(client: Client, task: Any, name: str) -> bool:
@@ -442,7 +427,6 @@ async def _find(
             error, Conflict
         ):  # the probe lacks the options that cannot change
             raise error
-        log_warnings([x for x in checked.warnings if x.startswith("schedule.start:")])
     return found
 
 

@@ -36,7 +36,7 @@ from timeball.cluster.api.writes.keyed_messages import (
     parse_send_or_start,
     start_error,
 )
-from timeball.cluster.api.writes.schedule_puts import parse_put
+from timeball.cluster.api.writes.schedule_puts import SchedulePut, parse_put
 from timeball.cluster.api.writes.scheduled_workflows import parse_steps
 from timeball.cluster.api.writes.task_schedules.callers import calling_run
 from timeball.cluster.api.writes.task_schedules.lookups import CallersTask, require_reachable
@@ -45,6 +45,7 @@ from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.debounce import LineName, line_name
 from timeball.cluster.state.model.records import JobState
+from timeball.cluster.state.model.schedule_records import needs_delete
 from timeball.cluster.state.model.workflows import WorkflowState
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
@@ -55,7 +56,7 @@ from timeball.cluster.wire.ids import decode_workflow_id, encode_workflow_id
 
 endpoints = Endpoints("outbox")
 
-_ParsedChange = tuple[NamedChange, operations.NewJob | None]
+_ParsedChange = tuple[NamedChange, SchedulePut | None]
 
 
 @dataclass
@@ -91,6 +92,7 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     jobs: dict[int, ParsedJob] = {}
     proposed: dict[int, InlineFuture[Any]] = {}
     latest: dict[LineName | str, str] = {}
+    changes: dict[int, _ParsedChange] = {}
     changed_at: dict[str, int] = {}
     await services.admit_batch()
     try:
@@ -115,7 +117,8 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
                 name = outcome[0].name if isinstance(outcome, tuple) else row.schedule.name
                 after, latest[name] = latest.get(name, ""), row.key
                 if isinstance(outcome, tuple):
-                    change, job = outcome
+                    change, put = changes[place] = outcome
+                    job = put and put.job
                     send = operations.SendRow(row.key, body.seen_index, job, None, after, change)
                     proposed[place] = call.proposer(send)
                 elif after and not services.state.row_receipts.find(after):
@@ -145,13 +148,26 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     results = []
     await services.time_slice.begin()
     for place, row in enumerate(body.rows):
-        results.append(_render(call, row, jobs.get(place), outcomes[place]))
+        result = _render(call, row, jobs.get(place), outcomes[place])
+        results.append(
+            _with_warnings(call, result, *changes[place]) if place in changes else result
+        )
         if services.time_slice.clock() >= services.time_slice.ends_s:
             await services.time_slice.yield_now()
     takes_schedules = services.state.level >= feature_levels.OUTBOX_SCHEDULES
     unfinished = [each for each in body.watched if _is_unfinished(call, each)]
     index = services.state.applied_index
     return HandlerResult(messages.RowsSent(results, index, takes_schedules, unfinished))
+
+
+def _with_warnings(
+    call: ApiCall, result: messages.RowResult, change: NamedChange, put: SchedulePut | None
+) -> messages.RowResult:
+    if put is None or result.status != "accepted":
+        return result
+    if put.is_repeat and (finished := call.ended_schedule(change.name)) is not None:
+        return replace(result, needs_delete=needs_delete(finished, call.services.now_ms()))
+    return replace(result, warnings=tuple(f"{change.name}: {text}" for text in put.warnings))
 
 
 def _is_unfinished(call: ApiCall, given: str) -> bool:
@@ -238,7 +254,7 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     queue = change.queue if job is None or task is None else job.queue
     if new is None:
         return NamedChange(name, queue, seen, spared_ms), None
-    return NamedChange(name, queue, seen, own_job=new.own_job), new.job
+    return NamedChange(name, queue, seen, own_job=new.own_job), new
 
 
 def _render(

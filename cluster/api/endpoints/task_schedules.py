@@ -23,7 +23,7 @@ from timeball.cluster.api.writes.task_schedules.lookups import (
 )
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.model.schedule_records import has_ended
+from timeball.cluster.state.model.schedule_records import needs_delete
 from timeball.cluster.state.model.task_schedules import can_follow
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import feature_levels
@@ -76,8 +76,8 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
         ended = call.ended_schedule(name)
         if ended is None or not task.owns(ended) or task.was_put_elsewhere(ended):
             return messages.SchedulePlace(name), None
-        is_over = has_ended(ended, call.services.now_ms())
-        return messages.SchedulePlace(name, ended_job_id=str(ended.id), has_ended=is_over), None
+        is_over = needs_delete(ended, call.services.now_ms())
+        return messages.SchedulePlace(name, ended_job_id=str(ended.id), needs_delete=is_over), None
     owner, is_own = messages.owner_of(job.options.tags), task.owns(job)
     if is_own and task.was_put_elsewhere(job):
         return messages.SchedulePlace(name), None

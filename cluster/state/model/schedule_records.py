@@ -34,6 +34,14 @@ def has_ended(finished: Job, now_ms: int) -> bool:
     )
 
 
+def needs_delete(finished: Job, now_ms: int) -> bool:
+    """Return whether an identical put, which does nothing, may be meant as another round."""
+    timetable = finished.timetable
+    assert timetable is not None
+    is_dated = timetable.start_ms or all(type(rule) is At for rule in timetable.rules)
+    return not is_dated and has_ended(finished, now_ms)
+
+
 def takes_up(new: NewJob, finished: Job, now_ms: int, own_job: int) -> bool:
     """Return whether a put edits the schedule of a finished job, or else begins a new round.
 

@@ -1,7 +1,6 @@
 """What an edit keeps of a schedule. Where two programs want opposite things, both are here."""
 
 import asyncio
-import threading
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -9,7 +8,7 @@ import pytest
 
 from timeball import App, Cron, Every, NonRetryable, current_execution
 from timeball.client import At, InvalidRequest, Worker
-from timeball.client.tasks import schedules
+from timeball.client.runtime.repeated_puts import warn_of_repeated_put
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import RaiseLevel, SetBudget
@@ -140,10 +139,8 @@ async def test_records_without_an_owner_do_not_pile_up(idle):
 # --- opposite programs -------------------------------------------------------------------------
 
 
-async def test_sync_runs_nothing_and_a_second_series_is_told_to_delete(
-    cluster, caplog, monkeypatch
-):
-    monkeypatch.setattr(schedules, "_warned_of_repeat", threading.Event(), raising=False)
+async def test_sync_runs_nothing_and_a_second_series_is_told_to_delete(cluster, caplog):
+    warn_of_repeated_put.cache_clear()
     for _ in range(2):  # this one has not ended
         await bill.aput_schedule("bob", monthly(until=MARCH_31), " bob")
         await cluster.advance(hours=1)

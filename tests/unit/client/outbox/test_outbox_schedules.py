@@ -10,6 +10,7 @@ from timeball.client.api.sync_client import run_sync
 from timeball.client.cli.declarations import Deploy
 from timeball.client.outbox import adapters
 from timeball.client.outbox.schedule_changes import send_earlier_changes
+from timeball.client.runtime.repeated_puts import warn_of_repeated_put
 from timeball.client.tasks import schedules
 from timeball.client.worker.hosting.discovery import Discovered
 
@@ -201,3 +202,20 @@ def test_rows_that_move_a_schedule_by_hand_leave_it(shop):
     change(shop, None, task=new.with_options(queue="mail"))
     shop.outbox.relay()
     assert (argument(shop), set(shop.states())) == (1, {"done"})
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+@pytest.mark.parametrize("warning", ["delete_schedule", "`anchor`"])
+def test_sender_logs_the_warning_of_a_put_unless_a_delete_came_first(
+    shop, monkeypatch, caplog, deletes, warning
+):
+    warn_of_repeated_put.cache_clear()
+    first = second = Every(3_600_000, max_runs=1, immediately=True)
+    if warning == "`anchor`":
+        first, second = HOURLY, Every(3_600_000, start="2020-01-01T00:17:01Z")
+    shop.send.put_schedule("ann", first, 1)
+    monkeypatch.setitem(globals(), "HOURLY", second)
+    for number in [None] * deletes + [1]:
+        change(shop, number)
+    shop.outbox.relay()
+    assert (warning in caplog.text, set(shop.states())) == (not deletes, {"done"})
