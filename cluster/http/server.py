@@ -15,6 +15,7 @@ from typing import cast
 
 from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.connection import PART_BYTES, Connection, ConnectionOwner
+from timeball.cluster.http.handshakes import HandshakeQueue
 from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.interface import Application
 from timeball.cluster.http.parser import RequestParser
@@ -74,6 +75,7 @@ class HttpServer(ConnectionOwner):
         self._port = port
         self._dual_stack = dual_stack and host == "::"
         self._tls = tls
+        self._handshakes = HandshakeQueue()
         self._wall_clock_ms = wall_clock_ms
         self._socket: socket.socket | None = None
         self._listeners: list[asyncio.Server] = []
@@ -126,7 +128,7 @@ class HttpServer(ConnectionOwner):
 
     def _make_connection(self) -> asyncio.BaseProtocol:
         if self._tls is not None:
-            return TlsLayer(Connection(self), self._tls)
+            return TlsLayer(Connection(self), self._tls, self._handshakes)
         return cast(asyncio.BaseProtocol, Connection(self))  # compiled, so it cannot inherit
 
     async def stop_accepting(self) -> None:

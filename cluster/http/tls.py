@@ -33,6 +33,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
 from timeball.cluster.http.connection import Connection
+from timeball.cluster.http.handshakes import HandshakeQueue
 from timeball.cluster.http.interface import bad_request
 
 _log = logging.getLogger(__name__)
@@ -43,6 +44,9 @@ RECORD_BYTES = 16_384
 """The most plaintext in one TLS record."""
 STEP_BYTES = 4_096
 """What passes through a memory buffer at once. Such a buffer never shrinks."""
+_HEADER_BYTES = 5
+"""A record's header, which ends with the length of the rest in two bytes."""
+_MAX_HELLO_BYTES = 2 * RECORD_BYTES
 _HANDSHAKE_RECORD = 0x16
 """The first byte that a TLS client sends. No HTTP method begins with it."""
 
@@ -58,15 +62,18 @@ class ServerTls(NamedTuple):
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
     """The protocol of one socket, and the transport of its `Connection`."""
 
-    def __init__(self, connection: Connection, tls: ServerTls) -> None:
+    def __init__(self, connection: Connection, tls: ServerTls, handshakes: HandshakeQueue) -> None:
         super().__init__()
         self._connection = connection
         self._tls = tls
+        self._handshakes = handshakes
+        self._hello = b""
+        """What has arrived while the handshake waits for its turn."""
         self._socket: asyncio.Transport
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._ssl: ssl.SSLObject | None = None
-        """None until the first byte arrives, and for a plain client."""
+        """None until the handshake begins, and for a plain client."""
         self._established = False
         self._handshake_timer: asyncio.TimerHandle | None = None
         self._early_output = b""
@@ -84,22 +91,19 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._connection.connection_made(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._ssl is None:
-            if self._established or data[0] != _HANDSHAKE_RECORD:
-                self._receive_plain(data)
-                return
-            self._ssl = self._tls.context().wrap_bio(self._incoming, self._outgoing, True)
-            loop = asyncio.get_running_loop()
-            self._handshake_timer = loop.call_later(HANDSHAKE_DEADLINE_S, self._socket.abort)
-        if self._input_ended:
-            return
-        try:
-            self._decrypt(self._ssl, data)
-        except ssl.SSLError as error:
-            # Not a warning: anyone who can reach the port could fill the log.
-            _log.debug("TLS error from %s: %s", self._connection.peer, error)
-            self._flush()  # the alert that tells the client why
+        if self._ssl is not None:
+            self._receive_encrypted(self._ssl, data)
+        elif not self._hello and (self._established or data[0] != _HANDSHAKE_RECORD):
+            self._receive_plain(data)
+        elif len(self._hello) + len(data) > _MAX_HELLO_BYTES:
             self._socket.abort()
+        else:  # the socket is still read, so a client that gives up costs no handshake
+            if not self._hello:
+                loop = asyncio.get_running_loop()
+                self._handshake_timer = loop.call_later(HANDSHAKE_DEADLINE_S, self._socket.abort)
+            self._hello += data
+            if len(self._hello) >= _HEADER_BYTES + int.from_bytes(self._hello[3:_HEADER_BYTES]):
+                self._handshakes.add(self._begin_handshake)
 
     def eof_received(self) -> bool:
         if not self._established:
@@ -115,6 +119,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._stop_handshake_timer()
+        self._handshakes.discard(self._begin_handshake)
         self._connection.before_watched_write = None
         self._connection.connection_lost(exc)
         # The two refer to each other, and a node practically never collects old reference cycles.
@@ -179,6 +184,23 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
                 error = bad_request("request", "this port requires TLS: use https://, not http://")
                 self._connection.reject(error)
         self._connection.data_received(data)
+
+    def _begin_handshake(self) -> None:
+        if not self._socket.is_closing():
+            self._ssl = self._tls.context().wrap_bio(self._incoming, self._outgoing, True)
+            hello, self._hello = self._hello, b""
+            self._receive_encrypted(self._ssl, hello)
+
+    def _receive_encrypted(self, tls: ssl.SSLObject, data: bytes) -> None:
+        if self._input_ended:
+            return
+        try:
+            self._decrypt(tls, data)
+        except ssl.SSLError as error:
+            # Not a warning: anyone who can reach the port could fill the log.
+            _log.debug("TLS error from %s: %s", self._connection.peer, error)
+            self._flush()  # the alert that tells the client why
+            self._socket.abort()
 
     def _handshake(self, tls: ssl.SSLObject) -> bool:
         """Continue the handshake. Returns whether it is complete."""

@@ -19,8 +19,10 @@ import io
 import logging
 import ssl
 import uuid
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
+from typing import Any
 
 import aiohttp
 from yarl import URL
@@ -63,6 +65,9 @@ TLS_CONNECTION_BYTES = 320 * 1024
 LARGE_READS = 2
 """Large responses that are read from the leader at a time."""
 CONNECT_TIMEOUT_S = 1.0
+MAX_HANDSHAKES = 4
+TURN_TIMEOUT_S = 3.0
+"""How long a request waits for its turn to connect: less than a client's attempt."""
 RESPONSE_TIMEOUT_S = 75.0
 """Longer than the longest long-poll."""
 ASK_TIMEOUT_S = 2.0
@@ -83,6 +88,32 @@ _RESPONSE_HEADERS = (
     *(APPLIED, IDEMPOTENT, "WWW-Authenticate"),
 )
 _claims = BodyDecoder(messages.Claim)
+
+
+class _PacedConnector(aiohttp.TCPConnector):
+    """Opens a few connections to a node at a time. Claims have their own turns.
+
+    After a failover, the claims of all workers need a new connection at once. Those handshakes
+    would hold this node's loop beyond the election timeout.
+    """
+
+    def __init__(self, limit: int) -> None:
+        super().__init__(limit=limit, keepalive_timeout=30)
+        self._turns: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(MAX_HANDSHAKES)
+        )
+
+    async def connect(self, req: aiohttp.ClientRequest, *args: Any, **kwargs: Any) -> Any:
+        turns = self._turns[req.url.raw_authority, req.url.raw_path == "/v1/claims"]
+        try:
+            async with asyncio.timeout(TURN_TIMEOUT_S) if turns.locked() else nullcontext():
+                await turns.acquire()
+        except TimeoutError as error:  # nothing was sent
+            raise aiohttp.ConnectionTimeoutError from error
+        try:
+            return await super().connect(req, *args, **kwargs)
+        finally:
+            turns.release()
 
 
 class Forwarder:
@@ -121,7 +152,7 @@ class Forwarder:
     async def start(self) -> None:
         """Open the connection pool. Must be called in the running loop."""
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=self._max_connections, keepalive_timeout=30),
+            connector=_PacedConnector(self._max_connections),
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),

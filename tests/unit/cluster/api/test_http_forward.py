@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 
+import aiohttp
 import msgspec
 import pytest
 import pytest_asyncio
@@ -510,3 +511,24 @@ async def test_forwarded_claims_beyond_the_limit_are_rejected_and_other_requests
     assert (await forwarder.forward(request(), write=True)).status == 201
     waiting.cancel()
     await asyncio.wait([waiting])
+
+
+async def test_burst_of_claims_opens_few_connections_at_a_time_and_delays_no_create(
+    leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect, connecting, go = aiohttp.TCPConnector.connect, [], asyncio.Event()
+
+    async def holding_claims(connector, sent, **options):
+        if sent.url.path == "/v1/claims":
+            connecting.append(sent)
+            await go.wait()
+        return await connect(connector, sent, **options)
+
+    monkeypatch.setattr(aiohttp.TCPConnector, "connect", holding_claims)
+    leader.response = raw_response("200 OK", b"{}")
+    claim = request("/v1/claims")
+    claims = asyncio.gather(*(forwarder.forward(claim, write=True) for _ in range(20)))
+    assert (await forwarder.forward(request(), write=True)).status == 200
+    assert len(connecting) == 4
+    go.set()
+    assert {response.status for response in await claims} == {200}

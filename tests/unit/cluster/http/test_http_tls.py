@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import socket
 import ssl
 import struct
@@ -18,6 +19,7 @@ from timeball.cluster.api.pipeline.forwarder import Forwarder
 from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.http import connection as connection_module
+from timeball.cluster.http import handshakes
 from timeball.cluster.http import tls as tls_module
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer
@@ -322,3 +324,27 @@ async def test_a_claim_that_is_cancelled_as_its_response_arrives_is_undelivered(
                 await call
         await site.all_closed()
         assert site.trace == ["undelivered"]
+
+
+async def test_burst_of_handshakes_leaves_the_loop_to_others_and_skips_clients_that_left(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(handshakes, "perf_counter", itertools.count().__next__)  # all take long
+    begun = []
+    async with Site(tmp_path) as site:
+        tls = site.server._tls
+        site.server._tls = tls._replace(context=lambda: begun.append(None) or tls.context())
+        outgoing = ssl.MemoryBIO()
+        with pytest.raises(ssl.SSLWantReadError):
+            site.tls.client_context().wrap_bio(ssl.MemoryBIO(), outgoing, False, "a").do_handshake()
+        hello, clients = outgoing.read(), [site.plain() for _ in range(50)]
+        for client in clients:
+            client.sendall(hello)
+        while len(begun) < 10:
+            before = len(begun)
+            await asyncio.sleep(0)
+            assert len(begun) - before <= 1
+        for client in clients:
+            client.close()
+        await site.all_closed()
+        assert len(begun) < 25
