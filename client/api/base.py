@@ -20,6 +20,7 @@ from timeball.client import messages
 from timeball.client.api import call_deadline
 from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.api.connection import ConnectionSettings
+from timeball.client.api.shared_waits import SharedWaits
 from timeball.client.compatibility.older_servers import (
     comparing_headers,
     explain_newer_options,
@@ -33,9 +34,10 @@ from timeball.client.runtime.running import calling_execution
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import LongPolls
 from timeball.client.transport.flow import HttpCall, Policy, Repeat, Steps, flow, target
-from timeball.client.transport.http import HttpTransport
+from timeball.client.transport.gates import LoopSignal, Signal, ThreadSignal
+from timeball.client.transport.http import AsyncTransport, HttpTransport, SyncTransport
 from timeball.client.transport.outage import drop_frames
-from timeball.client.transport.scopes import PerProcess, running_loop
+from timeball.client.transport.scopes import PerLoop, PerProcess, running_loop
 from timeball.client.transport.sse import StreamTransport
 
 T = TypeVar("T")
@@ -45,6 +47,10 @@ JOB_ID = re.compile(r"[0-9]{1,16}")
 EXECUTION_ID = re.compile(r"([0-9]{1,16})-[0-9]{1,16}")
 """In every release, an execution's id starts with its job's."""
 
+_SIGNALS: dict[type, Callable[[], Signal]] = {
+    AsyncTransport: LoopSignal,
+    SyncTransport: ThreadSignal,
+}
 _UUID_FIXED_BITS = 0xF << 76 | 0x3 << 62
 _UUID_VERSION_4 = 0x4 << 76 | 0x2 << 62
 GATHER_MS = 2
@@ -141,6 +147,11 @@ class BaseClient:
         self._uses_network = isinstance(route.transport, HttpTransport)
         self._named_by_test = settings.is_given and guards.is_constructed_by_test()
         self._long_polls = PerProcess(LongPolls)
+        scope = PerLoop if isinstance(route.transport, AsyncTransport) else PerProcess
+        self._waits: PerLoop[dict[bool, SharedWaits]] | PerProcess[dict[bool, SharedWaits]] = scope(
+            dict
+        )
+        """By whether the failover wait applies to them."""
         self._forwarded: Mapping[str, Callable[..., Any]] = {}
         self._origin: Any = None
         if isinstance(route.transport, Forwarder):
@@ -168,6 +179,16 @@ class BaseClient:
         if guards.ACTIVE and self._uses_network:
             return guards.guarded_route(own, self._named_by_test)
         return own
+
+    def _shared_waits(self) -> SharedWaits | None:
+        """Return the waits that the caller can join. A custom transport has none."""
+        transport, policy, _ = self._route
+        if transport is not self._own.transport or type(transport) not in _SIGNALS:
+            return None
+        groups, key = self._waits.get(), policy.breaker is not None
+        return groups.get(key) or groups.setdefault(
+            key, SharedWaits(_SIGNALS[type(transport)], policy.now_ms)
+        )
 
     @property
     def _transport(self) -> Transport:

@@ -121,6 +121,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         def poll(path: str) -> Awaitable[messages.RequestView]:
             return self._long_poll(
                 f"{path}/reply",
+                messages.WaitTarget(path.rpartition("/")[2], message_id),
                 messages.RequestView,
                 query,
                 lambda view: view.status != "pending",

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from functools import partial
-from typing import Any, TypedDict, TypeVar, Unpack
+from contextlib import nullcontext
+from typing import Any, TypedDict, TypeVar, Unpack, cast
 
 import msgspec
 
@@ -24,7 +24,7 @@ from timeball.client.definitions.times import Duration, Time, duration_ms
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.transport import guards
-from timeball.client.transport.flow import HttpCall, encode_request
+from timeball.client.transport.flow import HttpCall, Lane, encode_request
 
 T = TypeVar("T")
 
@@ -117,27 +117,24 @@ class ExecutionCalls(StoreCalls):
         """Wait up to `wait_ms` for an execution to end, and return it whether or not it has.
 
         Check `state` for the outcome ("dead" counts as ended) and `result` for the handler's return
-        value. This is a long poll that fails over to another node. Any number of waits may be open.
+        value. It fails over to another node. Any number of waits may be open; many share requests.
         A rescheduled job is followed as in `execution`. Raises `NotFound`.
         """
         start_ms = self._policy.now_ms()
         by_ms = start_ms + duration_ms(wait_ms, "wait_ms")
 
-        def poll(until_ms: int, path: str) -> Awaitable[messages.ExecutionView]:
-            left_ms = max(until_ms - self._policy.now_ms(), 0)
+        def poll(path: str) -> Awaitable[messages.ExecutionView]:
             return self._long_poll(
-                path, messages.ExecutionView, {}, lambda view: view.state in messages.ENDED, left_ms
+                path,
+                messages.WaitTarget(path.rpartition("/")[2]),
+                messages.ExecutionView,
+                {},
+                lambda view: view.state in messages.ENDED,
+                max(by_ms - self._policy.now_ms(), 0),
+                diagnoses=by_ms - start_ms >= messages.MAX_DELAY_MS,  # no timeout will name a fault
             )
 
-        is_endless = by_ms - start_ms >= messages.MAX_DELAY_MS  # so no timeout will name a fault
-        first_ms = start_ms + QUIET_WAIT_MS if is_endless else by_ms
-        view = await self._following(execution_id, partial(poll, first_ms))
-        if is_endless and view.state not in messages.ENDED:
-            call_deadline.renew()
-            asking = self.wait_reason(view.execution_id, timeout_ms=REASON_TIMEOUT_MS)
-            log_if_fault(view.execution_id, await known_reason(asking))
-            call_deadline.renew()
-            view = await self._following(execution_id, partial(poll, by_ms))
+        view = await self._following(execution_id, poll)
         return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
 
     @facts.reads(of_handle=True)
@@ -151,7 +148,7 @@ class ExecutionCalls(StoreCalls):
 
         def read(path: str) -> Awaitable[messages.ExecutionWait]:
             call = read_call(f"{path}/wait-reason", messages.ExecutionWait, {})
-            return self._call(call, timeout_ms)
+            return self._call(call._replace(lane=Lane.WAITS), timeout_ms)
 
         return (await self._following(execution_id, read)).wait_reason
 
@@ -224,38 +221,77 @@ class ExecutionCalls(StoreCalls):
     async def _long_poll(
         self,
         path: str,
+        target: messages.WaitTarget,
         response_type: type[T],
         query: Mapping[str, str | int | None],
         has_ended: Callable[[T], bool],
         wait_ms: Duration,
+        *,
+        diagnoses: bool = False,
     ) -> T:
-        """Read a resource until it has ended or `wait_ms` has passed."""
-        by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
+        """Read a resource until it has ended or `wait_ms` has passed.
+
+        A wait that `diagnoses` logs once what holds up its execution, if that is a fault.
+        """
+        now_ms = self._policy.now_ms
+        by_ms = now_ms() + duration_ms(wait_ms, "wait_ms")
         if guards.BEFORE_WAIT and wait_ms:
             guards.before_wait()
-        polls = self._long_polls.get()
-        early_returns, response_ms = 0, min(self.timeout_ms, _MIN_RESPONSE_MS)
+        polls, shared, early_returns = self._long_polls.get(), self._shared_waits(), 0
+        until_ms = now_ms() + QUIET_WAIT_MS if diagnoses else by_ms
+        while True:
+            if until_ms <= now_ms() < by_ms:
+                has_asked = await self._diagnose(target.execution_id)
+                until_ms = by_ms if has_asked else now_ms() + QUIET_WAIT_MS
+            with shared.own_polls.reserve() if shared else nullcontext(True) as has_own_poll:
+                if shared and not has_own_poll and now_ms() < until_ms:
+                    wait = await shared.wait(target, until_ms, self._check_waits)
+                    call_deadline.renew()
+                    if wait.execution is not None:
+                        return cast("T", wait.execution)
+                    if not wait.is_released and until_ms < by_ms:
+                        continue
+                call = read_call(path, response_type, {**query, "seen_index": self.seen_index})
+                with polls.reserve() if has_own_poll else nullcontext(False) as may_wait:
+                    began_ms = now_ms()
+                    call = self._held_for(call, until_ms - began_ms if may_wait else 0)
+                    # A wait that was rounded up must not extend the deadline.
+                    response_ms = min(self.timeout_ms, _MIN_RESPONSE_MS)
+                    call_deadline.limit(max(by_ms + self.timeout_ms, began_ms + response_ms))
+                    spare_ms = max(0, by_ms - began_ms - call.wait_ms)
+                    view = await self._call(call._replace(lane=Lane.WAITS, spare_ms=spare_ms))
+            if has_ended(view) or now_ms() >= by_ms:
+                return view
+            early_returns = 0 if 0 < call.wait_ms <= now_ms() - began_ms else early_returns + 1
+            if early_returns or now_ms() < until_ms:
+                with polls.pause(early_returns) as pause_ms:
+                    pause_ms = max(0, min(pause_ms, by_ms - now_ms()))
+                    await call_deadline.hidden_from(self._pause(pause_ms))
+            call_deadline.renew()  # the process may have been stopped beyond it
+
+    def _held_for(self, call: HttpCall[T], wait_ms: int) -> HttpCall[T]:
+        """Make a read a long poll of up to about `wait_ms`."""
         max_wait_s = getattr(self._transport, "max_wait_s", MAX_WAIT_S)  # longer in a test
         if self._policy.breaker is not None:
             max_wait_s = 1  # only the end of a poll shows that its node hangs
-        while True:
-            began_ms = self._policy.now_ms()
-            call = read_call(path, response_type, {**query, "seen_index": self.seen_index})
-            with polls.reserve() as may_wait:
-                wanted_s = _wait_s(by_ms - began_ms, self.timeout_ms)
-                wait_s = min(wanted_s, max_wait_s) if may_wait else 0
-                if wait_s > 0:
-                    call = call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
-                # A wait that was rounded up must not extend the deadline.
-                call_deadline.limit(max(by_ms + self.timeout_ms, began_ms + response_ms))
-                view = await self._call(call)
-            now_ms = self._policy.now_ms()
-            if has_ended(view) or now_ms >= by_ms:
-                return view
-            early_returns = 0 if 0 < call.wait_ms <= now_ms - began_ms else early_returns + 1
-            with polls.pause(early_returns) as pause_ms:
-                await call_deadline.hidden_from(self._pause(min(pause_ms, by_ms - now_ms)))
-            call_deadline.renew()  # the process may have been stopped beyond it
+        if (wait_s := min(_wait_s(wait_ms, self.timeout_ms), max_wait_s)) <= 0:
+            return call
+        return call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
+
+    async def _check_waits(self, targets: list[messages.WaitTarget]) -> messages.ReadyWaits:
+        call = read_call("/v1/waits/check", messages.ReadyWaits, {"seen_index": self.seen_index})
+        body = encode_request(messages.WaitCheck(targets))
+        return await self._call(call._replace(method="POST", body=body, lane=Lane.POLLS))
+
+    async def _diagnose(self, execution_id: str) -> bool:
+        """Log a fault that holds up an execution. Return False if too many waits are asking."""
+        shared = self._shared_waits()
+        with shared.diagnoses.reserve() if shared else nullcontext(True) as may_ask:
+            if may_ask:
+                asking = self.wait_reason(execution_id, timeout_ms=REASON_TIMEOUT_MS)
+                log_if_fault(execution_id, await known_reason(asking))
+                call_deadline.renew()
+        return may_ask
 
     @facts.reads()
     async def executions(

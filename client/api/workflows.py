@@ -158,6 +158,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
         """
         return await self._long_poll(
             _path(workflow_id),
+            messages.WaitTarget(workflow_id=workflow_id),
             messages.WorkflowSummary,
             {"limit": 0},
             lambda summary: summary.state != "running",

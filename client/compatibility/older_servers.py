@@ -38,6 +38,7 @@ the current request, and reacts to the response.
 | 0.17.0 | equivalent fingerprints | finds the stored one by dry runs | `tasks.declared_job` |
 | 0.20.0 | `own_queues` in a declaration | omits them | `without_unknown` |
 | 0.20.0 | `POST /v1/schedules/find` | tries the task's queue | `tasks.schedule_lookups` |
+| 0.21.0 | `POST /v1/waits/check` | polls for each wait | `api.shared_waits` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """

@@ -33,5 +33,6 @@ from timeball.client.messages.streams import *
 from timeball.client.messages.task_schedules import *
 from timeball.client.messages.tasks import *
 from timeball.client.messages.versions import *
+from timeball.client.messages.waits import *
 from timeball.client.messages.worker import *
 from timeball.client.messages.workflows import *

@@ -26,17 +26,16 @@ def open_limit() -> int:
     return min(MAX_OPEN, descriptors // 4) if descriptors > 0 else MAX_OPEN
 
 
-class LongPolls:
-    """Counts the calls that wait at a node and those that poll; safe to share between threads."""
+class Quota:
+    """Limits the calls that do something at a time, and makes none wait. Threads may share it."""
 
-    def __init__(self) -> None:
-        self._limit = open_limit()
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
         self._open: set[object] = set()
-        self._pausing: set[object] = set()
 
     @contextmanager
     def reserve(self) -> Iterator[bool]:
-        """Yield whether the request made in this block may wait at the node."""
+        """Yield whether this block is within the limit."""
         call = object()
         if len(self._open) < self._limit:
             self._open.add(call)
@@ -45,14 +44,22 @@ class LongPolls:
         finally:
             self._open.discard(call)
 
+
+class LongPolls(Quota):
+    """Counts the calls that wait at a node and those that poll; safe to share between threads."""
+
+    def __init__(self) -> None:
+        super().__init__(open_limit())
+        self._pausing: set[object] = set()
+
     @contextmanager
     def pause(self, early_returns: int) -> Iterator[int]:
         """Yield how long to pause, in ms, after this many requests in a row that did not wait."""
         call = object()
         self._pausing.add(call)
-        longest_ms = max(MAX_PAUSE_MS, POLL_SPACING_MS * len(self._pausing))
+        pause_ms = min(MAX_PAUSE_MS, MIN_PAUSE_MS << min(max(0, early_returns - 1), 16))
         try:
-            yield min(longest_ms, MIN_PAUSE_MS << min(max(0, early_returns - 1), 16))
+            yield max(pause_ms, POLL_SPACING_MS * len(self._pausing) if early_returns else 0)
         finally:
             self._pausing.discard(call)
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
+from importlib import import_module
 from typing import Protocol
 
 from timeball.client.runtime.running import SLICE_S, WATCH
@@ -62,7 +64,12 @@ class ThreadSignal:
     """The `Signal` of a thread. It blocks, and never suspends; see `SyncClient`."""
 
     def __init__(self) -> None:
-        self._event = threading.Event()
+        # gevent may have patched sockets but not threads. A real lock would stop all greenlets.
+        monkey = sys.modules.get("gevent.monkey")
+        is_green = monkey is not None and monkey.is_module_patched("socket")
+        self._event: threading.Event = (
+            import_module("gevent.event") if is_green else threading
+        ).Event()
 
     def set(self) -> None:
         self._event.set()

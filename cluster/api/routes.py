@@ -43,6 +43,7 @@ from timeball.cluster.api.endpoints import (
     tasks,
     triggers,
     versions,
+    waits,
     workers,
     workflows,
 )
@@ -73,6 +74,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *task_schedules.endpoints,
     *declarations.endpoints,
     *executions.endpoints,
+    *waits.endpoints,
     *history.endpoints,
     *statistics.endpoints,
     *workflows.endpoints,

@@ -114,6 +114,9 @@ def sample(endpoint, ids):
         "(check|apply)Schedules": {
             "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
         },
+        "checkWaits": {
+            "waits": [{"execution_id": ids["dead"]}, {"execution_id": ids["execution_id"]}]
+        },
         "findTaskSchedules": {"of_task": {"task": "bill", "queue": queue}},
         "checkDeclarations": {"queues": {"queues": [{"queue": queue, "app": "a", "limits": {}}]}},
         "declareTasks": {"tasks": [{"name": "bill", "queue": queue, "fingerprint": "1"}]},

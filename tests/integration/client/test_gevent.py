@@ -55,3 +55,20 @@ async def test_greenlets_can_enqueue_and_a_patched_worker_says_why_its_tasks_can
             sys.executable, "-c", PATCH + WEB_SERVER, cwd=tmp_path, env=os.environ | variables
         )
         assert await server.wait() == 0
+
+
+READERS = """\
+from gevent import monkey; monkey.patch_all(thread=False)
+import gevent
+from timeball.client import SyncClient
+client = SyncClient(timeout_ms=10_000)
+job = client.create(queue="greenlets")
+waits = [gevent.spawn(client.wait, job.execution_id, wait_ms=100) for _ in range(20)]
+assert {each.get().state for each in waits} == {"scheduled"}
+"""
+
+
+async def test_greenlets_take_turns_to_connect_although_threads_are_not_patched(shared_cluster):
+    environment = APP.environment(shared_cluster.urls)
+    program = await asyncio.create_subprocess_exec(sys.executable, "-c", READERS, env=environment)
+    assert await program.wait() == 0

@@ -22,6 +22,7 @@ SCHEDULE_CHECK = (
     b'{"jobs": [{"name": "a", "job": {"schedule": {"type": "every", "interval_ms": 1000}}}]}'
 )
 BODIES = {"/v1/schedules/check": SCHEDULE_CHECK, "/v1/tasks/1/preview": b"{}"}
+BODIES["/v1/waits/check"] = b'{"waits": []}'
 BODIES["/v1/schedules/find"] = b'{"of_task": {"task": "remind"}}'
 
 

@@ -31,7 +31,7 @@ GRANTED = {
     "|sendRequest|getReply"
     "|listTasks|(enqueue|preview)Task|findTaskSchedules"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
-    "|getWaitReason"
+    "|getWaitReason|checkWaits"
     "|getStore|getCluster|getDescription|getIdentity",
     "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend|decline)Executions|"
     "declareTasks|getQueueSlots|"
@@ -40,7 +40,7 @@ GRANTED = {
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|checkDeclarations|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
-    "|findTaskSchedules"
+    "|findTaskSchedules|checkWaits"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|WaitReason|Delivery|Queue|QueueSlots|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
@@ -200,7 +200,7 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
 NOT_AUDITED = (
     "heartbeatExecutions?|(describe|remove)Worker"  # they only say whether a worker is alive
     # These only read:
-    "|preview(Task|Schedule|Bulk|Erase)|check(Schedules|Declarations)|findUnusedValues"
+    "|preview(Task|Schedule|Bulk|Erase)|check(Schedules|Declarations|Waits)|findUnusedValues"
     "|findTaskSchedules"
 )
 """Every other endpoint but a GET must be audited."""
