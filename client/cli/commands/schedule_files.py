@@ -106,8 +106,8 @@ def import_crontab(
 
     Like `crontab FILE`, it replaces the previous import of that name into that queue. The jobs run
     on workers that are started with --allow-commands. MAILTO becomes a notification rule that
-    mails each failure. If a line that cron would run cannot be carried over, the others are
-    imported and the exit code is 1.
+    mails each failure. If a schedule cannot be carried over, the others are imported
+    and the exit code is 1.
     """
     text = read_text(crontab, "CRONTAB", MAX_FILE_BYTES, errors="surrogateescape")
     entries, notes, left_out, dropped = read_crontab(crontab, text, system=system)

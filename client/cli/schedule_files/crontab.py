@@ -173,7 +173,6 @@ class _Reader:
     def _add(self, expression: str, rest: str) -> None:
         if expression == "@reboot":
             self._warn("@reboot is not carried over: start this command from your init system")
-            self.crontab.dropped.append(self._line)
             return
         user = ""
         if self._system:

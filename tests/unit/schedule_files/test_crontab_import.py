@@ -164,7 +164,7 @@ def test_a_legacy_encoding_is_accepted_only_in_comments(schedule, jobs):
 def test_time_fields_that_cron_implementations_accept_are_imported(
     schedule, jobs, times, expression, warning
 ):
-    is_dropped = expression is None and warning != "never occurs"
+    is_dropped = expression is None and warning != "never occurs" and times != "@reboot"
     result = schedule(IMPORT, f"@daily good\n{times} a\n", code=int(is_dropped))
     job = by_program(jobs).get("a")
     assert (job and job.schedule.expression) == expression
