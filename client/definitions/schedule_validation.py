@@ -15,7 +15,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Interval, Recurring, Schedule, SchedulePreview, Union
 from timeball.client.messages.schedules import DAY_MS
 from timeball.client.messages.validation import explain
-from timeball.client.messages.warnings import warnings_for
+from timeball.client.messages.warnings import month_day_hint, warnings_for
 
 _ELAPSED = "after_end counts elapsed time from the end of a run"
 _NOT_AFTER_END = {
@@ -39,6 +39,7 @@ def validate_schedule(schedule: Schedule) -> list[str]:
     Raises:
         InvalidRequest: A put would be refused. Its `errors` have the field and the reason.
     """
+    hints = [f"schedule.{hint}"] if (hint := month_day_hint(schedule)) else []
     request = normalized(SchedulePreview(schedule=schedule))
     document = msgspec.to_builtins(request, enc_hook=repr)
     try:
@@ -58,7 +59,7 @@ def validate_schedule(schedule: Schedule) -> list[str]:
             _check_expression(expression, f"{field}.expression")
         if (zone := getattr(part, "time_zone", None)) and (names := _zone_names()):
             canonical_zone(zone, f"{field}.time_zone", names)
-    return warnings_for(request)
+    return list(dict.fromkeys(hints + warnings_for(request)))
 
 
 def _check_expression(expression: str, field: str) -> None:

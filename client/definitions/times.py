@@ -28,6 +28,7 @@ from timeball.client.messages.warnings import (
     SCHEDULE_FIELDS,
     epoch_seconds_hint,
     expression_hint,
+    month_day_hint,
 )
 from timeball.client.runtime.mistakes import UsageWarning, warn_of_mistake
 
@@ -240,6 +241,8 @@ def _schedule(value: Any, field: str) -> Any:
             "timestamp, After(...) for a delay, Every(...) for an interval or Cron(...) for a cron "
             f"expression{spelling_hint(value)}",
         )
+    if hint := month_day_hint(value):
+        warn_of_mistake(f"{field}.{hint}", kind="month day", category=ScheduleWarning)
     return _nested(value, field)
 
 

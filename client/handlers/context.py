@@ -608,7 +608,7 @@ class ExecutionContext(DurableMethods, _WorkerSide):
 
     @property
     def scheduled_at_local(self) -> datetime:
-        """`scheduled_at` in the zone of the job's first cron rule, or else its task's, or UTC."""
+        """`scheduled_at` in the zone of the job's schedule, or else of its task or app, or UTC."""
         zone = self.delivery.time_zone or (self.task_call and self.task_call[0].time_zone) or UTC
         return self.scheduled_at.astimezone(ZoneInfo(zone) if isinstance(zone, str) else zone)
 

@@ -5,6 +5,7 @@ A plain name is replaced where it is written, so all other code knows only the `
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -57,6 +58,22 @@ class PlainDurations(msgspec.StructMeta):
     """The metaclass of messages whose constructors also take the plain names of their fields."""
 
     if not TYPE_CHECKING:  # type checkers read the `__init__` stub of each class
+
+        @property
+        def __signature__(cls):  # noqa: N805 - this is a metaclass
+            fields = super().__signature__.parameters
+            plain = {ms_name: name for name, ms_name in _IRREGULAR.items()}
+            durations = [
+                inspect.Parameter(
+                    plain.get(name, name.removesuffix("_ms")),
+                    inspect.Parameter.KEYWORD_ONLY,
+                    default=...,
+                    annotation=list[timedelta] if name == "delays_ms" else timedelta,
+                )
+                for name in fields
+                if name.endswith("_ms")
+            ]
+            return inspect.Signature([*fields.values(), *durations])
 
         def __call__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
             try:

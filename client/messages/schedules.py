@@ -173,6 +173,20 @@ class _EveryOrInterval(PlainDurations):
 
     if not TYPE_CHECKING:
 
+        @property
+        def __signature__(cls):  # noqa: N805 - this is a metaclass
+            signature = PlainDurations.__signature__.fget(Interval)
+            return (
+                signature.replace(
+                    parameters=[
+                        one.replace(kind=one.KEYWORD_ONLY) if name in INTERVAL_OPTIONS else one
+                        for name, one in signature.parameters.items()
+                    ]
+                )
+                if cls is Every
+                else signature
+            )
+
         def __call__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
             given = {name: keywords.pop(name, None) for name in INTERVAL_OPTIONS}
             options = {k: v for k, v in given.items() if v is not None and v is not False}
@@ -188,8 +202,12 @@ class _EveryOrInterval(PlainDurations):
 class Every(Recurring, frozen=True, tag_field="type", tag="every", metaclass=_EveryOrInterval):
     """Run every `interval_ms` from `anchor` (default: `start`, or creation), without drift.
 
-    In Python it also takes `months`, `time_zone`, `after_end` and `immediately`, and is then an
-    `Interval`, which describes them.
+    In Python it also takes these options, and is then an `Interval`:
+
+    - `months`: a number of calendar months, in place of the interval.
+    - `time_zone`: count whole days or months in this zone, and keep the local time of day.
+    - `after_end`: count from the end of the previous run.
+    - `immediately`: also run once when the schedule is created.
     """
 
     interval_ms: IntervalMs

@@ -6,9 +6,12 @@ Nodes put these warnings in their responses. The client runs the same checks bef
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
 
 from timeball.client.messages.base import Request
+from timeball.client.messages.schedules import Every, Interval
 
 INSTANT_FIELDS = frozenset(
     {"time", "times", "start", "until", "anchor", "after", "expires_at"}
@@ -27,7 +30,7 @@ _DAY_NUMBER = re.compile(r"(?<![#/0-9])[0-9]+")
 
 def warnings_for(request: Request, prefix: str = "") -> list[str]:
     """Return the warnings about a request, each as ``field: what is suspicious``."""
-    found: list[str] = []
+    found = [prefix + hint] if (hint := month_day_hint(request)) else []
     for name in request.__struct_fields__:
         if name not in INSTANT_FIELDS and name not in SCHEDULE_FIELDS and name != "expression":
             continue
@@ -52,6 +55,48 @@ def epoch_seconds_hint(number: float) -> str:
         f"{number} looks like epoch seconds, but timestamps are epoch milliseconds, so it means "
         f"{read:%Y-%m-%d}; for {meant:%Y-%m-%dT%H:%M:%SZ} use {round(number * 1000)}"
     )
+
+
+def counted_from(every: Every) -> datetime | None:
+    """Return an interval's `anchor`, or else its `start`, with the offset that it was given in."""
+    first: object = every.anchor or every.start
+    with suppress(ValueError, OverflowError, OSError):  # the node explains what is invalid
+        if isinstance(first, str):
+            first = datetime.fromisoformat(first)
+        elif isinstance(first, int):
+            first = datetime.fromtimestamp(first / 1000, UTC)
+        if isinstance(first, datetime) and first.tzinfo is not None:
+            first.astimezone(UTC)
+            return first
+    return None
+
+
+def month_day_hint(schedule: object) -> str:
+    """Return a warning, with its field, if months count from another day than the given one."""
+    if not isinstance(schedule, Interval) or not schedule.months or schedule.time_zone:
+        return ""
+    first = counted_from(schedule)
+    if first is None or (day := first.astimezone(UTC).day) == first.day:
+        return ""
+    return (
+        f"{'anchor' if schedule.anchor else 'start'}: months count in UTC, where this is day {day} "
+        f"and not day {first.day}; to keep the day, add a time_zone such as 'Europe/Berlin'"
+    )
+
+
+def slipping_time(every: Every, zone: str | None) -> str:
+    """Say how an interval of elapsed days loses its time of day in a zone; "" if it does not.
+
+    A start with seconds is a reading of the clock, and no time of day that someone chose.
+    """
+    first = counted_from(every)
+    if first is not None and zone and not (first.second or first.microsecond):
+        with suppress(KeyError, OSError, OverflowError, TypeError, ValueError):  # an unknown zone
+            days = (first.astimezone(UTC) + timedelta(each) for each in range(0, 366, 28))
+            was, *others = dict.fromkeys(f"{day.astimezone(ZoneInfo(zone)):%H:%M}" for day in days)
+            if others:
+                return f"counts elapsed time, so clock changes in {zone} move {was} to {others[0]}"
+    return ""
 
 
 def expression_hint(expression: str, field: str) -> str:

@@ -193,7 +193,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
         check_limits(self.options.get("limits"), self._parameters, self.name)
         self._parameters.fixed_costs = fixed_costs(self.options.get("limits"))
-        self._parameters.time_zone = time_zone_of(self.options.get("schedule"))
+        app_zone = None if self.app is None else self.app.time_zone
+        self._parameters.time_zone = time_zone_of(self.options.get("schedule")) or app_zone or ""
         if not isinstance(strict_replay, bool):
             raise TypeError(f"task {self.name!r}: strict_replay is a bool, got {strict_replay!r}")
         self._parameters.code = LoadedCode(function, strict_replay)

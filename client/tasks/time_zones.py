@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import datetime, tzinfo
+from datetime import datetime, timedelta, tzinfo
 from typing import Any, TypeVar, cast
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from msgspec.structs import replace
 
-from timeball.client.definitions.times import normalized
+from timeball.client.definitions.times import ScheduleWarning, duration_ms, normalized
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import Cron, CronRule, Interval, Recurring, Union
-from timeball.client.messages.schedules import UNSTATED_ZONE, time_zone_of
+from timeball.client.messages import Cron, CronRule, Every, Interval, Recurring, Union
+from timeball.client.messages.schedules import DAY_MS, UNSTATED_ZONE, time_zone_of
 from timeball.client.messages.validation import suggestion
+from timeball.client.messages.warnings import counted_from, slipping_time
 from timeball.client.runtime import django_project
 from timeball.client.runtime.mistakes import warn_of_mistake
 
@@ -46,6 +47,8 @@ def in_zone_of(app: Any, schedule: S, task: str) -> S:
     rules: list[Any] = list(schedule.schedules) if isinstance(schedule, Union) else [schedule]
     if isinstance(schedule, Interval) and schedule.months and not schedule.time_zone and app:
         return cast("S", replace(schedule, time_zone=app.time_zone))
+    if isinstance(schedule, Every) and not time_zone_of(schedule):
+        _warn_of_elapsed_days(schedule, app and app.time_zone, task)
     zone = None if app is None or time_zone_of(schedule) else app.time_zone
     if zone and isinstance(schedule, Recurring) and schedule.exclude:
         exclude = [
@@ -68,6 +71,21 @@ def in_zone_of(app: Any, schedule: S, task: str) -> S:
     return cast(
         "S", replace(schedule, schedules=rules) if isinstance(schedule, Union) else rules[0]
     )
+
+
+def _warn_of_elapsed_days(every: Every, app_zone: str | None, task: str) -> None:
+    first, length = counted_from(every), every.interval_ms
+    if first is None or getattr(every, "after_end", False):
+        return
+    is_days = isinstance(length, int | timedelta) and not duration_ms(length, "") % DAY_MS
+    zone = getattr(first.tzinfo, "key", app_zone)
+    if length and is_days and (slip := slipping_time(every, zone)):
+        warn_of_mistake(
+            f"task {task!r}: Every {slip}; pass it time_zone={zone!r} to keep the time of day, or "
+            "time_zone='UTC' to keep these times",
+            kind="elapsed days",
+            category=ScheduleWarning,
+        )
 
 
 def _depends_on_zone(expression: object) -> bool:
