@@ -71,6 +71,10 @@ class NamedJob(Request, frozen=True):
 
     name: JobName
     job: JobPut
+    task_options: dict[str, tuple[str, ...]] | UnsetType = UNSET
+    """For an apply: the steps that take their declared task's options, or "" for the job itself.
+    Each has the names of the fields that it states, which stay as they are.
+    """
 
 
 class ScheduleCheck(Request, frozen=True):

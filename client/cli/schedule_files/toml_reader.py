@@ -20,6 +20,7 @@ from timeball.client.cli.schedule_files.keys import KeyLines
 from timeball.client.cli.schedule_files.upload import FileJob, InvalidFile
 from timeball.client.messages.schedules import DAY_MS
 from timeball.client.messages.validation import explain, explain_json, suggestion
+from timeball.client.messages.warnings import slipping_time
 from timeball.client.runners.job_command import Command
 
 T = TypeVar("T")
@@ -74,7 +75,8 @@ def read_schedule_file(source: str, text: str) -> ScheduleFile:
     for name, table in schedules.items():
         try:
             job = _job(name, _table(table, ""), defaults, owner)
-            declarations.append(FileJob(name, job, functools.partial(locate, name)))
+            choices = _task_options(_with_defaults(table, defaults))
+            declarations.append(FileJob(name, job, functools.partial(locate, name), choices))
         except _InvalidKey as error:
             problems.append(f"{place(name, error.key)}: {error.detail}")
     if problems:
@@ -170,6 +172,8 @@ def _with_defaults(own: Table, defaults: Table) -> Table:
 def _work(table: Table, own: Table) -> Table:
     """Convert everything but the schedule. `own` is `table` without the defaults."""
     document = _fields(table, keys.JOB, "")
+    if not isinstance(table.get("task_options", False), bool):
+        raise _InvalidKey("task_options", "expected true or false")
     if "retry" in table:
         retry = _table(table["retry"], "retry")
         _check_keys(retry, keys.RETRY, "retry.")
@@ -209,14 +213,28 @@ def _workflow(table: Table, own: Table) -> Table:
     for key in (*keys.WHAT, "stdin"):
         if key in own:
             raise _InvalidKey(key, f"`steps` and `{key}` exclude each other")
-    defaults = {key: table[key] for key in keys.STEP if key in table and key not in keys.OF_RUN[1:]}
-    steps = {}
+    defaults, steps = _step_defaults(table), {}
     for name, step in _table(own["steps"], "steps").items():
         try:
             steps[name] = _step(_table(step, ""), defaults)
         except _InvalidKey as error:
             raise _InvalidKey(f"steps.{name}.{error.key}".rstrip("."), error.detail) from None
     return _fields(table, {key: keys.JOB[key] for key in keys.OF_RUN}, "") | {"steps": steps}
+
+
+def _step_defaults(table: Table) -> Table:
+    return {key: table[key] for key in keys.STEP if key in table and key not in keys.OF_RUN[1:]}
+
+
+def _task_options(table: Table) -> dict[str, tuple[str, ...] | None]:
+    """Return `FileJob.task_options` for a valid schedule."""
+    steps = {name: _step_defaults(table) | own for name, own in table.get("steps", {}).items()}
+    fields = keys.JOB | {"retry": "retry"}
+    return {
+        name: tuple(fields[key] for key in work if key in fields) if work["task_options"] else None
+        for name, work in (steps or {"": table}).items()
+        if "task_options" in work and "command" not in work
+    }
 
 
 def _step(own: Table, defaults: Table) -> messages.NewStep:
@@ -275,12 +293,19 @@ def _interval(table: Table, own: Table) -> Table:
         detail = "has no effect on `every` unless that is whole days; for times of day use `cron`"
         raise _InvalidKey("calendar" if "calendar" in own else "time_zone", detail)
     if calendar or "months" in own:
-        options["time_zone"] = table.get("time_zone", "UTC")
+        options["time_zone"] = table.get("time_zone", None if "months" in own else "UTC")
     elif is_days and "time_zone" in own and not own.keys() & {"calendar", "after_end"}:
         output.warn(
             f"every = {own['every']!r}: `time_zone` applies only to the exclusions; to keep the "
             "local time of day, add calendar = true, and otherwise calendar = false"
         )
+    elif is_days and not own.keys() & {"calendar", "after_end"}:
+        every = messages.Every(DAY_MS, table.get("anchor"), start=table.get("start"))
+        if slip := slipping_time(every, table.get("time_zone")):
+            output.warn(
+                f"every = {own['every']!r} {slip}; to follow the default `time_zone`, add "
+                "calendar = true, and otherwise calendar = false"
+            )
     is_plain = all(value is False for value in options.values())
     return rule if is_plain else rule | options | {"type": "interval"}
 

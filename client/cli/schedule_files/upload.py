@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Literal, NamedTuple
 
@@ -40,6 +40,18 @@ class FileJob(NamedTuple):
     job: JobPut
     locate: Callable[[str], str]
     """Returns the place of an API field ("" for the whole job) as `FILE:LINE: WHAT`."""
+    task_options: Mapping[str, tuple[str, ...] | None] = {}
+    """As in `NamedJob`. None stands for `task_options = false`."""
+
+    def named(self) -> messages.NamedJob:
+        """Return it as a request has it."""
+        taking = {step: given for step, given in self.task_options.items() if given is not None}
+        return messages.NamedJob(self.name, self.job, taking or msgspec.UNSET)
+
+    def silences(self, field: str) -> bool:
+        """Return whether `task_options = false` has answered the warning about a field."""
+        step, _, key = field.removeprefix("steps.").rpartition(".")
+        return key == "task_options" and self.task_options.get(step, ()) is None
 
 
 class InvalidFile(click.ClickException):
@@ -89,7 +101,8 @@ class Upload:
                 self._record(declared.name, checked)
                 for warning in checked.warnings:
                     field, _, detail = warning.partition(": ")
-                    self.warnings.append(f"{declared.locate(field)}: {detail}")
+                    if not declared.silences(field):
+                        self.warnings.append(f"{declared.locate(field)}: {detail}")
             done += len(batch)
             progress("checked", done, len(self._declarations))
         if problems:
@@ -102,6 +115,7 @@ class Upload:
     async def _warn_of_misspelled_tasks(self) -> None:
         """A task that resembles no declared one is not suspicious: its worker may come later."""
         calls = [each for each in self._declarations if is_call(each.job.payload)]
+        calls = [each for each in calls if each.task_options.get("") is None]  # the cluster checks
         if not calls:
             return
         queues: dict[str, list[str]] = {}
@@ -153,7 +167,7 @@ class Upload:
             ) from error
 
     async def _send(self, batch: list[FileJob], **fields: object) -> messages.SchedulesApplied:
-        jobs = tuple(messages.NamedJob(declared.name, declared.job) for declared in batch)
+        jobs = tuple(declared.named() for declared in batch)
         request = replace(self._options, jobs=jobs, prune=None, **fields)
         return await self._client.apply_schedules(request)
 

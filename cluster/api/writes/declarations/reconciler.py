@@ -31,6 +31,7 @@ from timeball.cluster.api.parsing.job_changes import (
     require_same_keys,
 )
 from timeball.cluster.api.views.schedules import describe_timetable
+from timeball.cluster.api.writes.declarations.task_options import TaskOptions
 from timeball.cluster.api.writes.schedule_puts import PutParser, SchedulePut, require_replaceable
 from timeball.cluster.api.writes.scheduled_workflows import parse_steps
 from timeball.cluster.services.node import Services, all_results
@@ -73,7 +74,7 @@ class Reconciler:
 
     async def apply(self, request: messages.ScheduleApply) -> messages.SchedulesApplied:
         """Check all, then put, then prune, so that a failure never leaves a renamed job missing."""
-        puts = [await self.plan(named) for named in request.jobs]
+        puts = [await self._plan_with_task(named) for named in request.jobs]
         results = [
             schedule_rules.decide(request, named, put.checked)
             for named, put in zip(request.jobs, puts, strict=True)
@@ -95,6 +96,14 @@ class Reconciler:
         if not request.dry_run:
             await self._propose([operations.CancelJobs([int(each.job_id)]) for each in removed])
         return messages.SchedulesApplied(results, written, removed, cursor)
+
+    async def _plan_with_task(self, named: messages.NamedJob) -> Put:
+        options = TaskOptions(self._call, named)
+        try:
+            checked, new = await self.plan(replace(named, job=await options.completed()))
+        except TimeballError as error:
+            return Put(CheckedJob("refused", problem=error.problem()))
+        return Put(replace(checked, warnings=[*checked.warnings, *options.warnings]), new)
 
     async def plan(self, named: messages.NamedJob) -> Put:
         """Find out what a put would do, regardless of who owns the job."""

@@ -1,0 +1,135 @@
+"""Gives the jobs of a schedule file what their declared tasks say, when the file is applied.
+
+Each gets its task's `on_end`. With `task_options`, it gets every option that it does not state.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
+from timeball.cluster.api.parsing.task_calls import keys_of_call
+from timeball.cluster.api.parsing.tasks import called_task
+from timeball.cluster.api.writes.task_schedules.lookups import definition_in, lineage_of
+from timeball.cluster.state.schema.declarations import TaskDeclaration
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.feature_levels import REACTIONS
+
+Work = TypeVar("Work", messages.JobPut, messages.NewStep)
+
+_PLAIN: Final = messages.NewJob()
+_OPTIONS: Final = [
+    name
+    for name in messages.JobPut.__struct_fields__
+    if name not in ("queue", "task", "payload", "schedule", "steps", "of_task")
+]
+
+
+class TaskOptions:
+    """Completes one named job, and collects the `warnings` about it."""
+
+    def __init__(self, call: ApiCall, named: messages.NamedJob) -> None:
+        self._call, self._job, self._given = call, named.job, named.task_options or {}
+        self.warnings: list[str] = []
+
+    async def completed(self) -> messages.JobPut:
+        """Return the job to put. Raises InvalidRequest."""
+        job, owner = self._job, messages.owner_of(self._job.tags)
+        if owner == messages.CODE_OWNER or owner.startswith(TASK_OWNER_PREFIX):
+            return job  # an export of what the task's own code has defined
+        if job.steps is None:
+            return self._complete(job, self._given.get(""), "")
+        steps = {}
+        for name, step in job.steps.items():
+            await self._call.services.time_slice.begin()
+            steps[name] = self._complete(step, self._given.get(name), f"steps.{name}.")
+        return replace(job, steps=steps)
+
+    def _complete(self, work: Work, given: tuple[str, ...] | None, prefix: str) -> Work:
+        field, payload = f"{prefix}task_options", decode_value(work.payload, f"{prefix}payload")
+        if not (name := called_task(payload)):
+            return work
+        has_queue = given is None or "queue" in given
+        if (task := self._declared(name, work.queue if has_queue else "")) is None:
+            problem = f"task {name!r} is not declared, or not in one queue"
+            if not has_queue:
+                remedy = "run `timeball deploy apply MODULE` first, or set `queue`"
+                raise InvalidRequest.at(field, f"{problem}: {remedy}")
+            if given is not None:
+                remedy = "to get its options, apply again after `timeball deploy apply MODULE`"
+                self.warnings.append(f"{field}: {problem}; {remedy}")
+            return work
+        packed = pack_at_level(self._call.services.state.level, payload, f"{prefix}payload")
+        options = _options_of(task, packed)
+        if given is None:
+            return self._with_reaction(work, task, options, prefix)
+        if task.queue != work.queue and has_queue:
+            self.warnings.append(f"{prefix}queue: task {name!r} is only in queue {task.queue!r}")
+        taken: dict[str, Any] = {key: options[key] for key in options if key not in given}
+        if obstacle := _obstacle(task, taken):
+            raise InvalidRequest.at(field, f"task {name!r}: {obstacle}")
+        taken["tags"] = (*taken.get("tags", ()), *work.tags)
+        return replace(work, queue=work.queue if has_queue else task.queue, **taken)
+
+    def _with_reaction(
+        self, work: Work, task: TaskDeclaration, options: dict[str, Any], prefix: str
+    ) -> Work:
+        """Add `on_end`, and name the other options that the job lacks."""
+        if task.queue != work.queue:  # it may be another program's
+            return work
+        if work.on_end is None and options["on_end"] and self._may_create(options["on_end"]):
+            work = replace(work, on_end=options["on_end"])
+        own = replace(work, tags=tuple(x for x in work.tags if not messages.owner_of([x])))
+        lacking = [
+            name.removesuffix("_ms")
+            for name, value in options.items()
+            if getattr(own, name) == getattr(_PLAIN, name) != value
+        ]
+        if lacking:
+            self.warnings.append(
+                f"{prefix}task_options: these options of task {task.name!r} do not apply: "
+                f"{', '.join(lacking)}; set task_options = true to use them, or else false"
+            )
+        return work
+
+    def _may_create(self, reaction: messages.Reaction) -> bool:
+        call = self._call
+        has_limits = all(call.may_use_limit(use.name) for use in reaction.limits)
+        return (
+            call.services.state.level >= REACTIONS and call.may_use(reaction.queue) and has_limits
+        )
+
+    def _declared(self, name: str, queue: str) -> TaskDeclaration | None:
+        """Return the task's declaration in a queue, or else its only one."""
+        known = self._call.services.state.declarations.tasks.named(name)
+        own = [x for x in known.values() if self._call.may_use(x.queue)]
+        own = [x for x in own if x.queue == queue] or [x for x in own if not lineage_of(x).is_copy]
+        return own[0] if len(own) == 1 else None
+
+
+def _options_of(task: TaskDeclaration, payload: bytes) -> dict[str, Any]:
+    """Return the options of a call. The key of its batch is None if it cannot be derived."""
+    definition = definition_in(task.definition)
+    options = {name: getattr(definition.options, name) for name in _OPTIONS}
+    if definition.limits or definition.batch_per:
+        options["limits"], key = keys_of_call(task, payload, NO_OPTIONS)
+        if definition.batch_per and options["batch"] is not None:
+            options["batch"] = replace(options["batch"], key=key)
+    return options
+
+
+def _obstacle(task: TaskDeclaration, taken: dict[str, Any]) -> str:
+    """Return why the cluster cannot give a job these options of its task, or ""."""
+    definition = definition_in(task.definition)
+    derived = {use.name for use in taken.get("limits", definition.limits)}
+    if missing := [limit.name for limit in definition.limits if limit.name not in derived]:
+        return f"its use of limit {missing[0]!r} does not follow from `args`: set `limits`"
+    if taken.get("batch") is not None and taken["batch"].key is None:
+        return "the key of its batch does not follow from `args`: set `batch`"
+    return definition.refusal
