@@ -105,6 +105,10 @@ class JobChanged(Answer, frozen=True, omit_defaults=True):
     """After a put, as in `JobCreated`."""
     resumes_at: str | None = None
     """When its pause ends by itself."""
+    reset: dict[str, Any] = msgspec.field(default_factory=dict)
+    """After an update of a schedule: the former values of the options that now have their defaults,
+    and under `exclude` the exclusions that are gone.
+    """
 
 
 class PauseRequest(Request, frozen=True):

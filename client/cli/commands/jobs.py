@@ -45,7 +45,13 @@ from timeball.client.cli.options.job import (
 )
 from timeball.client.cli.options.repeats import by_name
 from timeball.client.cli.options.retry import apply_retry_options, describe_retry, retry_options
-from timeball.client.cli.options.schedule import describe, details, schedule_options
+from timeball.client.cli.options.schedule import (
+    ScheduleEdit,
+    describe,
+    details,
+    schedule_edit_options,
+    schedule_options,
+)
 from timeball.client.cli.options.types import TIMESTAMP
 from timeball.client.messages import (
     CancelStatusName,
@@ -156,7 +162,7 @@ def _put(
 
 @job.command()
 @option("--payload", _PAYLOAD)
-@schedule_options
+@schedule_edit_options
 @option("--priority", _PRIORITY, click.IntRange(0, 9))
 @retry_options
 @_attempt_timeout
@@ -171,7 +177,7 @@ def update(
     job_id: str,
     /,
     payload: str | None,
-    schedule: Schedule | None,
+    edit: ScheduleEdit,
     priority: int | None,
     retry_changes: dict[str, Any],
     attempt_timeout_ms: int | None,
@@ -180,11 +186,15 @@ def update(
     clear: dict[str, bool],
     if_version: int | None,
 ) -> None:
-    """Update a job. Omitted settings are unchanged; a new schedule replaces the old one."""
+    """Update a job. Omitted settings are unchanged.
+
+    New times, such as --cron, replace the schedule with all its options. Without them, an option
+    such as --until changes only itself, and an exclusion is added to the others.
+    """
     if no_attempt_timeout and attempt_timeout_ms is not None:
         raise click.UsageError("--attempt-timeout and --no-attempt-timeout are mutually exclusive")
     fields = only_given(
-        {"schedule": schedule, "priority": priority, "timeout_ms": attempt_timeout_ms}
+        {"schedule": edit.whole, "priority": priority, "timeout_ms": attempt_timeout_ms}
     )
     if payload is not None:
         fields["payload"] = read_json(payload, "--payload")
@@ -195,17 +205,24 @@ def update(
         name = both[0].removesuffix("_ms").replace("_", "-").replace("tags", "tag")
         raise click.UsageError(f"--{name} cannot be combined with the --no-* flag that clears it")
     fields |= options | cleared
-    if not (retry_changes or fields):
+    if not (retry_changes or fields or edit.given):
         raise click.UsageError("nothing to update: specify an option such as --payload or --cron")
 
     async def change(client: Client) -> JobChanged:
+        amends = bool(edit.given) and edit.whole is None
         version = if_version
-        if retry_changes:
-            # The API replaces the whole policy. The condition keeps a concurrent change to it.
+        if retry_changes or amends:
+            # The API replaces a whole policy or schedule. The condition keeps a concurrent change.
             view = await client.job(job_id, show_sensitive=False, consistency="strong")
-            fields["retry"] = apply_retry_options(view.retry, retry_changes)
+            if retry_changes:
+                fields["retry"] = apply_retry_options(view.retry, retry_changes)
+            if amends:
+                fields["schedule"] = edit.applied_to(view.schedule)
             version = if_version or view.version
-        return await client.update_job(job_id, **fields, if_version=version)
+        changed = await client.update_job(job_id, **fields, if_version=version)
+        if omitted := edit.omitted(changed.reset):
+            output.warn(f"the new schedule has reset {', '.join(omitted)}: repeat what should stay")
+        return changed
 
     cli.run(change, format_change)
 

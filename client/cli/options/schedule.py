@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import click
+import msgspec
+from msgspec.structs import replace
 
 from timeball.client.cli import output
 from timeball.client.cli.options import (
@@ -32,10 +34,11 @@ from timeball.client.messages import (
     Overlap,
     Recurring,
     Schedule,
+    Timetable,
     Union,
     WindowExcluded,
 )
-from timeball.client.messages.schedules import DAY_MS
+from timeball.client.messages.schedules import DAY_MS, time_zone_of
 
 _OPTIONS = (
     repeatable("--at", "Run at this time (ISO 8601 with a UTC offset, or epoch ms).", TIMESTAMP),
@@ -158,7 +161,7 @@ def _interval_options(
         raise click.UsageError(f"{_names(options, 'and')} can only be used with one --every")
     is_days = has_one_every and when["every"][0] % DAY_MS == 0 and "after_end" not in options
     if options.pop("calendar", False) or "months" in options:
-        options["time_zone"] = zone or "UTC"
+        options["time_zone"] = zone or (None if "months" in options else "UTC")
     elif zone and not {"exclude_dates", "exclude_windows"} & {*given}:
         if is_days or options:
             options["time_zone"] = zone
@@ -194,6 +197,55 @@ def _names(given: Iterable[str], conjunction: str) -> str:
 
 schedule_options = option_group("schedule", _OPTIONS, _schedule)
 """Adds the schedule options, passed as `schedule`."""
+
+
+class ScheduleEdit(NamedTuple):
+    """The schedule options of an update. With times of their own, they make a `whole` schedule."""
+
+    given: dict[str, Any]
+    whole: Schedule | None
+
+    def applied_to(self, old: Schedule | None) -> Schedule:
+        """Return a job's schedule with these options. Exclusions are added to those that it has."""
+        if not isinstance(old, Timetable):
+            raise click.UsageError(f"{_names(self.given, 'and')} can only change a recurring job")
+        given = dict(self.given)
+        zone = given.pop("time_zone", None) or time_zone_of(old)
+        zone = zone or next((one.time_zone for one in old.exclude), "UTC")
+        exclude = list(old.exclude)
+        for new in _with_exclusions(given, zone).pop("exclude", ()):
+            for at, one in enumerate(exclude):
+                if type(one) is DatesExcluded is type(new) and one.time_zone == zone:
+                    exclude[at] = DatesExcluded([*one.dates, *new.dates], zone)
+                    break
+            else:
+                exclude += [new] * (new not in exclude)
+        if "start" in given and isinstance(old, Every):
+            given["anchor"] = None
+        if given.get("overlap") == "buffer_all" != old.overlap and old.catch_up == "one":
+            given.setdefault("catch_up", "all")
+        return replace(old, exclude=exclude, **given)
+
+    def omitted(self, reset: dict[str, Any]) -> list[str]:
+        """Describe the options that an update has `reset` although the command does not say so."""
+        gone = msgspec.convert(reset.get("exclude", []), list[DatesExcluded | WindowExcluded])
+        options = [
+            f"{_FLAGS[name]} {format_duration(value) if name.endswith('_ms') else value}"
+            for name, value in reset.items()
+            if name in _FLAGS and name not in self.given
+        ]
+        exclusions = [f"the exclusion {_describe_exclusion(one)}" for one in gone]
+        return [one.removesuffix(" True") for one in options] + exclusions
+
+
+def _edit(given: dict[str, Any]) -> ScheduleEdit:
+    exclusions = {"exclude_dates", "exclude_windows"} & given.keys()
+    partial = {*Recurring.__struct_fields__, *exclusions, *["time_zone"] * bool(exclusions)}
+    return ScheduleEdit(given, None if partial.issuperset(given) else _schedule(dict(given)))
+
+
+schedule_edit_options = option_group("edit", _OPTIONS, _edit)
+"""Like `schedule_options`, passed as `edit`."""
 
 
 def describe(schedule: Schedule | EveryRule | CronRule | AtRule | None) -> str:

@@ -65,6 +65,7 @@ from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task, split_app, task_after_update
 from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.views.jobs import marked_call, render_next_fires
+from timeball.cluster.api.views.schedules import render_reset
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.api.writes.schedule_puts import parse_put
 from timeball.cluster.api.writes.scheduled_workflows import check_update, parse_steps
@@ -226,13 +227,14 @@ async def update_job(call: ApiCall) -> HandlerResult:
     body: messages.JobUpdate = call.body()
     reject_conditions(request, IF_NONE_MATCH)
     condition = parse_if_match(request)
-    write = Write(call, Changed)
+    write, reset = Write(call, Changed), dict[str, object]()
 
     async def attempt() -> Changed:
         job = await call.find_job()
         call.require_limits_of(job)
         check_update(body, job)
         change, warnings = _parse_change(call, body, job)
+        reset.update(render_reset(job.timetable, change.timetable))
         write.context = "\n".join(warnings)
         version = 0 if condition is None else condition.version_of(job)
         if version is None:
@@ -240,7 +242,9 @@ async def update_job(call: ApiCall) -> HandlerResult:
         return await write.propose(operations.UpdateJob(job.id, version, change))
 
     changed = await write.run(attempt)
-    return _render_change(call, changed, body, more_warnings=write.context.splitlines())
+    return _render_change(
+        call, changed, body, more_warnings=write.context.splitlines(), reset=reset
+    )
 
 
 def _parse_change(
@@ -579,6 +583,7 @@ def _render_change(
     *,
     named: bool = False,
     more_warnings: Sequence[str] = (),
+    reset: dict[str, object] | None = None,
 ) -> HandlerResult:
     """Render the result of a change, or raise the error that it stands for."""
     status = CHANGE_STATUSES.get(changed.status)
@@ -596,7 +601,7 @@ def _render_change(
         lacks = queue_lacks(services, job)
     resumes_at = render_optional(job.recurrence.resume_ms) if job and job.recurrence else None
     message = messages.JobChanged(
-        status, str(changed.job), changed.version, fires, warnings, lacks, resumes_at
+        status, str(changed.job), changed.version, fires, warnings, lacks, resumes_at, reset or {}
     )
     etag = named_etag_of(changed.job, changed.version) if named else etag_of(changed.version)
     if status == "created":

@@ -82,6 +82,27 @@ def render_overlap(timetable: definitions.Timetable | None) -> Any:
     return SENT_BUFFER_ALL if is_newer else UNSET
 
 
+def render_reset(
+    old: definitions.Timetable | None, new: definitions.Timetable | None
+) -> dict[str, Any]:
+    """Render the field `reset` of an update."""
+    if old is None or new is None:
+        return {}
+    before, after, plain = (
+        _recurring_fields(one) | {"overlap": one.overlap, "exclude": None}
+        for one in (old, new, definitions.Timetable(new.rules))
+    )
+    reset = {name: value for name, value in before.items() if value != after[name] == plain[name]}
+    gone = [one for one in old.exclusions if not any(_covers(x, one) for x in new.exclusions)]
+    return reset | ({"exclude": list(map(_render_exclusion, gone))} if gone else {})
+
+
+def _covers(new: definitions.Exclusion, old: definitions.Exclusion) -> bool:
+    if isinstance(new, definitions.Dates) and isinstance(old, definitions.Dates):
+        return all(any(a <= first and last <= b for a, b in new.days) for first, last in old.days)
+    return new == old
+
+
 def _recurring_fields(timetable: definitions.Timetable) -> dict[str, Any]:
     return {
         "start": render_optional(timetable.start_ms),

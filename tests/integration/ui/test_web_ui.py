@@ -177,6 +177,28 @@ async def test_user_can_edit_a_schedule_and_see_why_it_did_not_run(admin, client
     await admin.shows("The schedule did not exist until")
 
 
+async def test_user_can_buffer_all_runs_skip_one_and_pause_for_a_while(admin, client):
+    job = await client.put_job("boxes", queue="reports", schedule=YEARLY)
+    await admin.go("schedules/boxes")
+    await admin.click("Edit schedule")
+    await admin.page.get_by_label("If a run is still active").select_option("buffer_all")
+    await admin.click("Save")
+    await admin.shows("Saved schedule boxes.")
+    await admin.shows("Let every run wait")
+    await admin.click("Skip next run")
+    await admin.click("Skip")
+    await admin.shows("skipped on request")
+    saved = await client.job(job.job_id, consistency="strong")
+    assert (saved.schedule.overlap, saved.schedule.catch_up) == ("buffer_all", "all")
+    assert saved.next_fires[0] == job.next_fires[1]
+    await admin.click("Pause schedule boxes")
+    await admin.page.get_by_label("Until").fill("2090-06-15T12:00")
+    await admin.click("Pause")
+    await admin.shows("It resumes at")
+    saved = await client.job(job.job_id, consistency="strong")
+    assert saved.timetable.resumes_at.startswith("2090-06-1")
+
+
 async def test_schedule_page_opens_by_name_and_shows_why_a_run_failed(admin, client, cluster):
     async def fail(_):
         raise OSError

@@ -1,0 +1,73 @@
+"""Commands that change one part of a schedule, and their warnings about days and times."""
+
+import pytest
+
+from support.commands_on_files import timeball
+
+OPTIONS = "--cron @daily --tz Asia/Tokyo --overlap skip --catch-up all"
+HEAD = 'owner = "ops"\n[schedules.a]\n'
+
+
+def run(words, code=0):
+    return timeball(*words.split(), "--url", "http://127.0.0.1:1", code=code)
+
+
+def test_option_alone_changes_nothing_else(jobs):
+    run(f"job create --name a {OPTIONS}")
+    for option in ("--exclude-date 2040-12-24", "--exclude-date 2040-12-31", "--max-runs 9"):
+        assert "Warning" not in run(f"job update --name a {option}")
+    saved = jobs()["a"].schedule
+    assert (saved.overlap, saved.catch_up, saved.max_runs) == ("skip", "all", 9)
+    (exclusion,) = saved.exclude
+    assert (exclusion.dates, exclusion.time_zone) == (["2040-12-24", "2040-12-31"], "Asia/Tokyo")
+
+
+@pytest.mark.parametrize("times", ["--every 7d", "--months 1", "--every 7d --after-end"])
+def test_exclusion_alone_keeps_the_times_of_an_interval(cluster, jobs, times):
+    run(f"job create --name a {times}")
+    before = jobs()["a"].next_fires
+    cluster.advance(hours=1)
+    run("job update --name a --exclude-date 2040-12-24")
+    assert jobs()["a"].next_fires == before
+
+
+def test_new_times_replace_the_schedule_and_name_what_they_reset(cluster, jobs):
+    run(f"job create --name a {OPTIONS}")
+    assert "Warning" not in run(f"job update --name a {OPTIONS} --exclude-date 2040-12-24")
+    shown = run("job update --name a --cron @hourly --tz Asia/Tokyo")
+    assert "reset --catch-up all, --overlap skip, the exclusion 2040-12-24" in shown
+    assert jobs()["a"].schedule.overlap == "allow"
+    once = cluster.client().create().job_id
+    assert "recurring" in run(f"job update {once} --exclude-date 2040-12-24", code=2)
+
+
+def test_schedule_is_skipped_and_paused_by_its_name(cluster, jobs):
+    run("job create --name a --cron @daily")
+    second = cluster.client().job_by_name("a").next_fires[1]
+    run("schedule skip a")
+    assert jobs()["a"].next_fires == [second]
+    assert "2040-01-01" in run("schedule pause a --until 2040-01-01T00:00Z")
+    assert "paused until 2040-01-01" in run("schedule list")
+
+
+@pytest.mark.parametrize(("option", "catch_up"), [("", "all"), ("--catch-up one", "one")])
+def test_buffer_all_survives_an_export(schedule, jobs, option, catch_up):
+    run(f"job create --name a --cron @daily --overlap buffer_all {option}")
+    assert "1 unchanged" in schedule("apply s.toml", schedule("export").stdout).stdout
+    assert (jobs()["a"].schedule.overlap, jobs()["a"].schedule.catch_up) == ("buffer_all", catch_up)
+
+
+@pytest.mark.filterwarnings("default::timeball.client.UsageWarning")
+def test_months_from_another_day_in_utc_get_a_warning(schedule):
+    start = "2035-03-01T00:00:00+01:00"
+    file = f"{HEAD}months = 1\nstart = {start}\n"
+    assert "s.toml:4: a: start: months count in UTC" in schedule("apply s.toml", file).stderr
+    assert schedule("apply s.toml", file + 'time_zone = "UTC"').stderr == ""
+    assert run(f"job create --months 1 --start {start}").count("day 28 and not day 1") == 1
+
+
+def test_days_that_ignore_the_default_zone_get_a_warning(schedule):
+    file = HEAD + 'every = "14d"\nstart = 2035-03-01T09:00:00+01:00\n%s[defaults]\n'
+    file += 'time_zone = "Europe/Berlin"'
+    assert "move 09:00 to 10:00" in schedule("apply s.toml", file % "").stderr
+    assert schedule("apply s.toml", file % "calendar = false\n").stderr == ""
