@@ -140,6 +140,8 @@ class Services:
     declaration_holds: Holds = field(default_factory=Holds)
     unapplied: dict[Subject, tuple[Finding, bool, float]] = field(default_factory=dict)
     """See `api.writes.declarations.unapplied`."""
+    rivals: dict[Subject, tuple[str, float, float]] = field(default_factory=dict)
+    """See `api.writes.declarations.rival_fleets`."""
     versions_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Orders the declarations of versions with drains and resumes."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)

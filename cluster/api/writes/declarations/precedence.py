@@ -129,7 +129,7 @@ class Precedence:
 
     def may_advise_removal(self, subject: Subject, app: str) -> bool:
         """Old code lacks what later code has added, which is no reason to remove that."""
-        if self._is_draining(self._versions.get(app, "")):
+        if self.drains(app):
             return False
         return self.force or not (self._later_owners(subject, app) and self.is_held(subject))
 
@@ -149,6 +149,10 @@ class Precedence:
         """Without room to record it, an unknown version may as well be an old one."""
         state = self._state
         return state.declarations.versions.rank(version) < 0 and state.has_room_for_version()
+
+    def drains(self, app: str) -> bool:
+        """Return whether the request's version of an app is draining."""
+        return self._is_draining(self._versions.get(app, ""))
 
     def _is_draining(self, version: str) -> bool:
         return version in self._state.draining_versions

@@ -19,6 +19,7 @@ from timeball.client.messages import DeclarationResult, DeclarationStatus
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.writes.declarations.precedence import Precedence, Wanted, precedence_for
+from timeball.cluster.api.writes.declarations.rival_fleets import note_rival, rivalry
 from timeball.cluster.api.writes.task_schedules.lookups import (
     app_queue_of,
     definition_in,
@@ -84,10 +85,18 @@ def _plan(
     if rule.call.services.state.level >= feature_levels.TASK_SCHEDULES:
         new = replace(new, lineage=Lineage(is_copy=is_copy, app_queue=app_queue))
     known = predecessor(rule.call, new)
+    services, is_worker = rule.call.services, not (rule.dry_run or rule.force)
     if known is not None and (known.queue, known.fingerprint) == (new.queue, new.fingerprint):
         rule.confirm(_wanted(known))
-        return DeclarationResult(new.name, "unchanged"), _new_lineage(known, new, own_queues)
+        warning = rivalry(services, known) if is_worker else ""
+        result = DeclarationResult(new.name, "unchanged", detail=warning)
+        return result, _new_lineage(known, new, own_queues)
     if rejection := rule.rejection(_wanted(replace(new, queue=(known or new).queue)), new.name):
+        is_rival = is_worker and not rule.drains(new.app)
+        if is_rival and known and known.queue != new.queue and app_queue_of(known) == app_queue:
+            note_rival(services, known, new.queue)
+            if warning := rivalry(services, known):
+                rejection = DeclarationResult(new.name, "refused", detail=warning)
         return rejection, None
     if (definition := declared.definition) is not None:
         try:
