@@ -356,7 +356,8 @@ class TimetableCalls(JobCalls, QueueWarnings):
 
         Raises `InvalidRequest` or `NotFound`, which name the job, before any job is changed.
         """
-        return await older_servers.without_unknown(self._declare, declaration, "queues", "versions")
+        optional = "queues", "versions", "app_queues"
+        return await older_servers.without_unknown(self._declare, declaration, *optional)
 
     async def _declare(
         self, declaration: messages.ScheduleDeclaration

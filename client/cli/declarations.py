@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.api.queues import subject_of
 from timeball.client.cli import output
+from timeball.client.compatibility.older_servers import without_unknown
 from timeball.client.errors import Conflict, MethodNotAllowed, NotFound, PermissionDenied
 from timeball.client.messages import (
     DeclarationResult,
@@ -60,7 +61,10 @@ class Deploy:
     ) -> list[DeclarationResult]:
         """`force` undoes operators' edits, so only the schedules that need it are sent with it."""
         request = replace(
-            request, dry_run=self.dry_run, queues=(*(request.queues or ()), *self.queues)
+            request,
+            prune=self.prune,
+            dry_run=self.dry_run,
+            queues=(*(request.queues or ()), *self.queues),
         )
         first = await client.declare_schedules(replace(request, modules=()))
         results = {each.name: each for each in first}
@@ -70,7 +74,6 @@ class Deploy:
             jobs=tuple(job for job in request.jobs if job.name in forced),
             others=(*request.others, *results),
             force=True,
-            prune=self.prune,
         )
         results |= {each.name: each for each in await client.declare_schedules(request)}
         return list(results.values())
@@ -111,7 +114,11 @@ class _Checker:
     async def declare_schedules(self, request: ScheduleDeclaration) -> list[DeclarationResult]:
         """The limits are sent again, because the costs must fit the new ones."""
         limits = QueueDeclarations(limits=self._limits)
-        results = await self._check(DeclarationsCheck(schedules=request, queues=limits))
+        results = await without_unknown(
+            lambda known: self._check(DeclarationsCheck(schedules=known, queues=limits)),
+            request,
+            "app_queues",
+        )
         return results[: len(results) - len(self._limits)]
 
     async def declare_queues(self, request: QueueDeclarations) -> list[DeclarationResult]:

@@ -242,7 +242,8 @@ async def without_unknown(send: Callable[[R], Awaitable[T]], request: R, *fields
     try:
         return await send(request)
     except InvalidRequest as error:
-        unknown = {one.field for one in error.errors if one.detail == "unknown field"} & {*fields}
+        paths = [one.field for one in error.errors if one.detail == "unknown field"]
+        unknown = {path.rpartition(".")[2] for path in paths} & {*fields}  # `send` may wrap it
         if not unknown:
             raise
     request = replace(request, **dict.fromkeys(unknown, UNSET))

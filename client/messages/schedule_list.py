@@ -151,6 +151,10 @@ class ScheduleDeclaration(Request, frozen=True):
     submit: bool = False
     queues: Annotated[tuple[QueueName, ...], Meta(max_length=10 * MAX_BATCH)] | UnsetType = UNSET
     versions: DeclaringVersions | UnsetType = UNSET
+    app_queues: dict[ModuleName, QueueName] | UnsetType = UNSET
+    """Each app's default queue. With `prune`, a schedule comes from its task's former queue with
+    its record, if that is among `queues` or the app had the same default queue there.
+    """
 
 
 DeclarationStatus = Literal[
@@ -181,6 +185,8 @@ class DeclarationResult(Answer, frozen=True, omit_defaults=True):
     """With `APP/*` among the `modules`: the module that declared the job."""
     fingerprints: tuple[str, ...] | None = None
     """In a worker's dry run: the fingerprint in effect, if any, and those that it superseded."""
+    beside: str = ""
+    """The name of the same schedule in its task's former queue, which `prune` would move."""
 
 
 class SchedulesDeclared(Answer, frozen=True, omit_defaults=True):

@@ -9,6 +9,7 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from typing import Any, NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from timeball.client.definitions.job_names import name_of
@@ -28,6 +29,7 @@ from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.named_limits import with_call_limits
 from timeball.client.tasks.queues import declaring_versions
+from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.schedules import DeclaredSchedule
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
@@ -86,6 +88,7 @@ class PeriodicTasks:
             tuple(sorted(others)),
             queues=tuple(sorted(queues)),
             versions=declaring_versions(tasks, modules),
+            app_queues={x.app.name: app_queue(x) for x, *_ in self._entries if x.app} or UNSET,
         )
 
     def _entries_of(self, task: Task[..., Any]) -> Iterator[_Entry]:

@@ -52,6 +52,7 @@ PRESENT_MS = golden.EPOCH_MS - DAY_MS
 
 NOT_LOG_TIMES = fields(
     Deadlines="times",
+    Declaration="resume_ms",
     Awaited="nominal_ms",
     KeyState="held_until_ms check_ms",
     LimitDefinition="held_until_ms",

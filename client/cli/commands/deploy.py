@@ -38,7 +38,9 @@ def deploy() -> None:
 @deploy.command()
 @_modules
 @flag(
-    "--prune", "Remove the schedules, queue limits and tasks that these modules no longer declare."
+    "--prune",
+    "Remove the schedules, queue limits and tasks that these modules no longer declare. "
+    "Move the schedules whose task has another queue now.",
 )
 @repeatable(
     "--queue",
@@ -115,6 +117,11 @@ def check(
     cli.show(_Report(changes, jobs), _render_report)
     if names := declarations.not_applied(changes):
         raise click.ClickException(f"would not be applied: {', '.join(names)}")
+    if not prune and (doubled := [each.beside for each in changes if each.beside]):
+        raise click.ClickException(
+            f"would get a second schedule in another queue: {', '.join(doubled)}; to move them, "
+            "check and apply with --prune"
+        )
     if jobs.hurts:
         raise click.ClickException("this deploy would hurt unfinished jobs")
 

@@ -71,7 +71,7 @@ _OUTCOMES = number_parameter("outcomes", _COUNTS, "Number of outcomes in each `r
     - `fired`: it got its own execution.
     - `coalesced`: it was merged into one catch-up run.
     - `skipped`: its `reason` is `overlap`, `superseded`, `buffer_full`, `queue_full`, `paused`,
-      `requested` or `expired`.
+      `requested`, `moved` or `expired`.
     - `missed`: it passed during an outage, and was not caught up.
     - `triggered` or `backfilled`: it was requested that way.
 

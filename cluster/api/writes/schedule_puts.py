@@ -77,10 +77,11 @@ class PutParser:
         restarts: bool,
         prefix: str = "",
         app: str = "",
+        moved: Job | None = None,
     ) -> SchedulePut:
         """Convert one put. With `restarts`, even an identical one starts an ended schedule again.
 
-        `prefix` and `app` are as in `JobParser.build`.
+        `prefix` and `app` are as in `JobParser.build`. With `moved`, it edits that job's schedule.
         """
         call, services, fields = self._call, self._call.services, asdict(body)
         del fields["steps"], fields["of_task"]
@@ -95,6 +96,8 @@ class PutParser:
             warnings = [*(parsed.warnings or ()), *zone_warnings(job, new.timetable)]
             return SchedulePut(new, warnings, parsed.over)
 
+        if moved is not None:
+            return edit_of(moved)
         finished = call.ended_schedule(name)
         former = finished or call.named_job(name)
         put, own_job = edit_of(former), 0

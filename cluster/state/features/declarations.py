@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import cancel_jobs
 from timeball.cluster.state.apply.queues import replace_settings
+from timeball.cluster.state.apply.schedule_moves import move_schedule
 from timeball.cluster.state.apply.timetables import pause_job
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.registries import task_size
@@ -61,13 +62,15 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
         if not evicted:
             return Changed(ChangeStatus.FULL)
     if definition is None:
-        new = replace(new, pause=_kept_pause(store, new))
+        new = _with_kept_pause(store, new)
         cancel_jobs(store, CancelJobs([job_id]))
         changed = Changed(ChangeStatus.CHANGED, job_id)
+    elif operation.moved_job:
+        changed = move_schedule(store, operation.moved_job, new.name, definition)
     else:
         changed = put_job(store, PutJob(new.name, definition))
         if changed.status is ChangeStatus.CREATED and before and before.pause is not None:
-            pause_job(store, PauseJob(changed.job, before.pause))
+            pause_job(store, PauseJob(changed.job, before.pause, before.resume_ms))
     if changed.status in _APPLIED:
         earlier = () if before is None else (before.fingerprint, *before.superseded)
         superseded = tuple(each for each in earlier if each not in (REMOVED, new.fingerprint))
@@ -76,12 +79,14 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
     return changed
 
 
-def _kept_pause(store: Store, removal: Declaration) -> str | None:
+def _with_kept_pause(store: Store, removal: Declaration) -> Declaration:
     """Another version may declare the job again. Versions are recorded from feature level 16."""
     job = store.names.get(removal.name)
     if job is None or app_of_module(removal.module) not in store.declarations.versions.order:
-        return None
-    return job.recurrence.pause_reason if job.recurrence and job.recurrence.paused_ms else None
+        return removal
+    if job.recurrence is None or not job.recurrence.paused_ms:
+        return removal
+    return replace(removal, pause=job.recurrence.pause_reason, resume_ms=job.recurrence.resume_ms)
 
 
 def declare_queue(store: Store, operation: DeclareQueue) -> ChangeStatus:

@@ -48,11 +48,13 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The fingerprints that were in effect before, newest first."""
     pause: str | None = None
     """The reason for its job's pause, if that job was removed while it was paused."""
+    resume_ms: int = 0
+    """When that pause ends by itself (level 19)."""
 
     def stored(self) -> tuple[object, ...]:
-        """Return the fields as snapshots store them: without `pause`, if there is none."""
+        """Return the fields as snapshots store them: without the trailing defaults."""
         fields = msgspec.structs.astuple(self)
-        return fields[:-1] if self.pause is None else fields
+        return fields if self.resume_ms else fields[: -2 if self.pause is None else -1]
 
     def is_valid(self) -> bool:
         """Check the limits."""

@@ -801,6 +801,12 @@ class DeclareJob(Operation, frozen=True, tag=39):
     job: NewJob | None
     expected: str | None  # the fingerprint in effect, and the job, that the leader saw
     expected_job: int
+    moved_job: int = 0
+    """The job that has this schedule in another queue; see `apply.schedule_moves` (level 19)."""
+
+    def required_level(self) -> int:
+        """Return the level of moves, if it is one."""
+        return feature_levels.DECLARED_MOVES if self.moved_job else self.LEVEL
 
 
 class SetBudget(Operation, frozen=True, tag=40):

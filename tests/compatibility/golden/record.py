@@ -1049,7 +1049,10 @@ class Recorder:
         if is_versioned and job and self.rng.random() < 0.3:  # a removal keeps the pause
             return operations.PauseJob(job.id, "é")
         declaration = Declaration(name, "q", "shop/m" if is_versioned else "m", fingerprint)
-        return DeclareJob(declaration, new if fingerprint else None, expected, job.id if job else 0)
+        other = self.machine.named("q.a" if name == "q.b" else "q.b")
+        moved = other.id if other and self.rng.random() < 0.3 else 0
+        put = new if fingerprint else None
+        return DeclareJob(declaration, put, expected, job.id if job else 0, moved)
 
     def workflow_operation(self) -> AnyOperation:
         rng = self.rng

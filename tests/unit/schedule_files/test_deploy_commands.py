@@ -123,3 +123,24 @@ def test_schedule_whose_end_has_passed_is_no_problem_for_a_new_cluster(cluster, 
     for command in ("check", "apply"):
         assert "default.campaign ended" in run(f"deploy {command} shop")
     assert not jobs()
+
+
+def test_check_refuses_a_second_schedule_in_another_queue_unless_it_is_moved(checkout, jobs):
+    checkout(seconds=60)
+    run("deploy apply shop")
+    checkout(schedules=())
+    sys.modules["shop"].app.task(name="report", queue="slow", schedule=Every(60_000))(lambda: None)
+    assert "second schedule in another queue: default.report" in run("deploy check shop", code=1)
+    for command in ("check", "apply"):
+        assert "moved to slow.report" in run(f"deploy {command} shop --prune")
+    assert list(jobs()) == ["slow.report"]
+
+
+def test_timed_pause_still_ends_after_a_version_has_lacked_its_schedule(cluster, checkout, jobs):
+    checkout("1", seconds=60)
+    run("deploy apply shop")
+    run("schedule pause default.report --until 2090-01-01T00:00Z")
+    checkout("2", schedules=("other",))
+    run("deploy apply shop --prune")
+    run("versions resume shop@1")
+    assert jobs()["default.report"].timetable.resumes_at == "2090-01-01T00:00:00.000Z"

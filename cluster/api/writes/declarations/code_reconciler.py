@@ -34,6 +34,7 @@ from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES, require_name_prefix
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.schedules import describe_timetable, render_fires
+from timeball.cluster.api.writes.declarations.moves import Moves
 from timeball.cluster.api.writes.declarations.precedence import Precedence, Wanted, precedence_for
 from timeball.cluster.api.writes.declarations.reconciler import (
     Reconciler,
@@ -60,6 +61,7 @@ from timeball.cluster.wire.ids import encode_execution_id
 from timeball.cluster.wire.timestamps import parse_timestamp
 
 _OWNER = messages.OWNER_TAG + messages.CODE_OWNER
+_IN_EFFECT = ("created", "changed", "unchanged")
 
 
 class Step(NamedTuple):
@@ -94,6 +96,7 @@ async def reconcile_schedules(
         for index, declared in enumerate(body.jobs):
             await services.time_slice.begin()
             steps.append(reconciler.plan(declared, f"jobs[{index}].job."))
+        steps += reconciler.removals
         for module in dict.fromkeys(body.modules):
             await services.time_slice.begin()
             steps += reconciler.plan_undeclared(module)
@@ -124,6 +127,9 @@ class CodeReconciler:
         self._names = {each.name for each in body.jobs}.union(body.others)
         self._queues = {each.job.queue for each in body.jobs}.union(body.queues or ())
         self._submitted: dict[str, list[tuple[Job, bool]]] = {}
+        self._moves = Moves(rule, body, self._names, self._queues)
+        self.removals: list[Step] = []
+        """The steps that remove the former declarations of the schedules that `plan` has moved."""
 
     async def find_submitted(self) -> None:
         """Look for submitted jobs that would run beside a new one. Call this before `plan`."""
@@ -132,6 +138,39 @@ class CodeReconciler:
 
     def plan(self, declared: DeclaredJob, prefix: str) -> Step:
         """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
+        step, job = self._plan(declared, prefix), self._state.named(declared.name)
+        former = self._moves.former(declared) if step.result.status in _IN_EFFECT else None
+        if former is None:
+            return step
+        known, old = former
+        if self._body.prune and self._state.level >= feature_levels.DECLARED_MOVES:
+            return self._plan_move(declared, known, old, prefix)
+        if job is not None and (job.id < old.id or old.timetable_ended):
+            return step  # this is the older code, or no second schedule runs
+        warning = (
+            f"it is a second schedule beside {known.name!r}, without that one's pause and count of "
+            "runs; to move that one, run `timeball deploy apply MODULE --prune`, and for a second "
+            "region give its App a name or queue of its own"
+        )
+        detail = "; ".join(filter(None, (step.result.detail, warning)))
+        result = msgspec.structs.replace(step.result, detail=detail, beside=known.name)
+        return step._replace(result=result)
+
+    def _plan_move(self, declared: DeclaredJob, known: Declaration, old: Job, prefix: str) -> Step:
+        own, job = self._state.declarations.get(declared.name), self._state.named(declared.name)
+        result, put, wanted = self._plan_put(declared, own, job, prefix, old)
+        if put is None:
+            return Step(result, None, wanted)
+        # The removal applies only if the move has ended the old job.
+        removal = Declaration(known.name, known.queue, known.module, REMOVED)
+        removed = result_for(known.name, "removed", old, f"moved to {declared.name}")
+        self.removals.append(
+            Step(removed, _operation(removal, known, None, None), _removal_of(known))
+        )
+        self._names.add(known.name)
+        return Step(result, msgspec.structs.replace(put, moved_job=old.id), wanted)
+
+    def _plan(self, declared: DeclaredJob, prefix: str) -> Step:
         name, force = declared.name, self._body.force
         known, job = self._state.declarations.get(name), self._state.named(name)
         hidden = job is not None and self._call.named_job(name) is None
@@ -162,7 +201,12 @@ class CodeReconciler:
         return until is not None and parse_timestamp(until, "schedule.until") <= now_ms
 
     def _plan_put(
-        self, declared: DeclaredJob, known: Declaration | None, job: Job | None, prefix: str
+        self,
+        declared: DeclaredJob,
+        known: Declaration | None,
+        job: Job | None,
+        prefix: str,
+        moved: Job | None = None,
     ) -> Step:
         name, fields = declared.name, msgspec.structs.asdict(declared.job)
         if fields.pop("steps") is not None:
@@ -175,7 +219,7 @@ class CodeReconciler:
         definition = messages.JobPut(**{**fields, "tags": (*fields["tags"], _OWNER)})
         app = app_of_module(declared.module)[:MAX_QUEUE_CHARS]
         parsed = self._reconciler.parser.parse(
-            name, definition, None, restarts=True, prefix=prefix, app=app
+            name, definition, None, restarts=True, prefix=prefix, app=app, moved=moved
         )
         if parsed.is_repeat and known is not None and known.fingerprint == declared.fingerprint:
             return Step(_ended(name))
@@ -196,7 +240,8 @@ class CodeReconciler:
         except TimeballError as error:
             return _leave(name, "refused", job, error.detail)
         status: DeclarationStatus = "created" if job is None else "changed"
-        if known is not None and known.fingerprint == declared.fingerprint and not checked.is_write:
+        is_known = known is not None and known.fingerprint == declared.fingerprint
+        if is_known and not (checked.is_write or moved):
             status = "unchanged"
         job_id = "" if job is None else str(job.id)
         notes = list(checked.warnings)
@@ -286,6 +331,8 @@ class CodeReconciler:
             if known.queue not in own:
                 if job is not None and self._may_be_left_behind(known, job, own):
                     steps.append(_leave(known.name, "undeclared", job, _why_not_pruned(known)))
+                elif known.fingerprint == REMOVED and self._moves.is_moved(known):
+                    self._rule.confirm(_removal_of(known))  # or an old worker would declare it
             elif known.fingerprint == REMOVED:
                 self._rule.confirm(_removal_of(known))
             elif job is not None:
@@ -353,7 +400,9 @@ class CodeReconciler:
             detail = self._refusal(changed, operation.declaration.queue)
             return DeclarationResult(result.name, "refused", detail=detail)
         status = "removed" if operation.job is None else CHANGE_STATUSES[changed.status]
-        return msgspec.structs.replace(result, status=status, job_id=str(changed.job))
+        return msgspec.structs.replace(
+            result, status=status, job_id=str(changed.job or result.job_id)
+        )
 
     def _refusal(self, changed: Changed, queue: str) -> str:
         full = len(self._state.declarations) >= MAX_DECLARATIONS

@@ -39,7 +39,8 @@ async def test_schedules_move_and_a_fleet_that_stays_is_reported(cluster, caplog
             if not stays:
                 await first.__aexit__(None, None, None)
             await cluster.advance(minutes=2)
-            await cluster.advance(seconds=16)
+            for _ in range(2):  # each fleet repeats its declarations
+                await cluster.advance(seconds=16)
             assert await advice(cluster, caplog) == (["warning"] * stays, ["WARNING"] * 2 * stays)
             assert (await old.aget_schedule("ann")).queue == "staging"
 

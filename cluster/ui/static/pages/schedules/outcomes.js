@@ -15,6 +15,7 @@ const REASONS = {
   queue_full: "Its queue was full, and earlier runs were still waiting.",
   buffer_full: "Its buffer of waiting runs was full.",
   requested: "Skipped on request.",
+  moved: "The schedule has moved to another queue.",
   paused: "The schedule was paused.",
   expired: "It expired before a worker could start it.",
 };

@@ -1,0 +1,101 @@
+"""Moves a declared schedule to the job that its code now names, in another queue.
+
+The new job gets the record and the runs that have not begun. Those that have begun finish in the
+old job. If a worker has created the new job already, both have counted the times since then.
+"""
+
+from __future__ import annotations
+
+from timeball.cluster.state.apply.executions import add_execution, complete_if_idle, skip_occurrence
+from timeball.cluster.state.apply.job_updates import put_job
+from timeball.cluster.state.apply.jobs import create
+from timeball.cluster.state.apply.timetables import reset_to_present
+from timeball.cluster.state.model.records import (
+    Job,
+    JobState,
+    Origin,
+    OutcomeKind,
+    Recurrence,
+    origin_of,
+)
+from timeball.cluster.state.model.schedule_records import copy_record, go_on_from
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.operations import NewJob, PutJob
+from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.state.store import Store
+
+MOVED = "moved"
+"""Why a run of the old job was skipped."""
+
+
+def move_schedule(store: Store, old_id: int, name: str, new: NewJob) -> Changed:
+    """Put the job of a name, and let it take over from another. If the put fails, none changes."""
+    old = store.ended_schedules.by_id.get(old_id) or store.job_to_change(old_id)
+    if old is None or old.recurrence is None or old.recurrence.name == name:
+        return Changed(ChangeStatus.OTHER_VERSION)
+    if new.timetable is None or new.idempotency_key:
+        return Changed(ChangeStatus.INVALID)
+    if is_new := name not in store.names:
+        created = create(store, new, name, None, Recurrence(new.timetable, 0))
+        if created.status is not CreateStatus.CREATED:
+            return Changed(ChangeStatus[created.status.name])
+    else:
+        changed = put_job(store, PutJob(name, new))
+        if changed.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
+            return changed
+    job = store.names[name]
+    _take_record(store, old, job, is_new=is_new)
+    if old.timetable_ended:
+        store.ended_schedules.forget_job(old.id)
+    else:
+        _take_waiting_runs(store, old, job)
+    return Changed(ChangeStatus.CREATED if is_new else ChangeStatus.CHANGED, job.id, job.version)
+
+
+def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
+    source, target = old.recurrence, job.recurrence
+    assert source is not None
+    assert target is not None
+    if not source.ended and source.planned_ms > store.log_time_ms:
+        store.unplan(old)
+        reset_to_present(store, source, 0)
+        store.plan(old)
+    store.unplan(job)
+    if is_new:
+        copy_record(source, target)
+        target.skip_to_ms, target.skipping_ms = source.skip_to_ms, source.skipping_ms
+        if source.ended:
+            go_on_from(target, store.log_time_ms, keeps_last_end=target.after_end)
+    else:
+        reset_to_present(store, target, target.offset_ms)
+        target.made, target.skips = max(target.made, source.made), max(target.skips, source.skips)
+        target.successes = sorted({*target.successes, *source.successes[-1:]})
+        if source.paused_ms and not target.paused_ms:
+            target.paused_ms, target.pause_reason = source.paused_ms, source.pause_reason
+            target.resume_ms = source.resume_ms
+    target.succeeded_ms = max(target.succeeded_ms, source.succeeded_ms)
+    store.plan(job)
+    store.touched.append(job)
+
+
+def _take_waiting_runs(store: Store, old: Job, job: Job) -> None:
+    """End the old job. Since its creation, the new one has had runs of its own for the times."""
+    source, target = old.recurrence, job.recurrence
+    assert source is not None
+    assert target is not None
+    store.end_timetable(old)
+    source.deleted = True
+    for run in store.executions_of(old):
+        if run.token or run.nominal_ms not in source.live:
+            continue
+        origin = origin_of(run)
+        is_owed = origin is not Origin.TIMETABLE or run.nominal_ms <= job.created_ms
+        if is_owed and store.execution(job.id, run.nominal_ms) is None:
+            if origin is Origin.TIMETABLE:
+                target.fired += 1
+            else:
+                target.set_origin(run.nominal_ms, origin)
+            add_execution(store, job, run.nominal_ms, run.due_ms, store.number_occurrence())
+        skip_occurrence(store, run, OutcomeKind.SKIPPED, MOVED)
+    if old.state is JobState.ACTIVE:
+        complete_if_idle(store, old)

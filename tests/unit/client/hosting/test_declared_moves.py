@@ -1,0 +1,145 @@
+"""A declared schedule whose task gets another queue: a move, or a second region."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from support.sim.checks.sizes import check_sizes
+from timeball.client import App, Every, Worker, current_execution
+from timeball.client.cli.declarations import Deploy, changes_of
+from timeball.client.testing import VirtualCluster
+from timeball.client.worker.hosting.discovery import Discovered
+from timeball.cluster.state.machine import StateMachine
+
+START, HOUR = datetime(2030, 1, 1, tzinfo=UTC), timedelta(hours=1)
+HOURLY = Every(HOUR, immediately=True, max_runs=4)
+
+
+class Shop:
+    """Releases of one task. `ran` has each run's queue, hour and previous success."""
+
+    def __init__(self, cluster):
+        self.cluster, self.api, self.ran, self.takes_s = cluster, cluster.client(), [], 0
+
+    def release(self, queue, schedule=HOURLY, label=None, app_queue="default"):
+        async def bill():
+            run = current_execution()
+            await asyncio.sleep(self.takes_s)
+            times = run.scheduled_at, run.previous_success_at
+            self.ran.append((run.queue, *(at and round((at - START) / HOUR, 1) for at in times)))
+
+        options = {} if label else {"schedule": schedule}
+        task = App("shop", queue=app_queue).task(name="bill", queue=queue, **options)(bill)
+        if label:
+            task.declare_schedule(label, schedule)
+        return task
+
+    async def work(self, task, hours):
+        async with Worker(self.api, tasks=[task]):
+            await self.cluster.advance(hours * HOUR)
+
+    async def prune(self, task, *queues):
+        results = await Deploy(Discovered([task]), prune=True, queues=queues).send(self.api)
+        return [one.status for one in results if not one.name.startswith("task ")]
+
+    async def doubled(self, task):
+        changes = await changes_of(Deploy(Discovered([task])), self.api)
+        return [one.beside for one in changes if one.beside]
+
+    async def schedules(self):
+        return {one.job.queue: one async for one in self.api.schedules()}
+
+
+@pytest.fixture
+async def shop():
+    async with VirtualCluster(start=START) as cluster:
+        yield Shop(cluster)
+        check_sizes(state := cluster._node.group.state)
+        (twin := StateMachine()).load(state.dump())
+        assert twin.queues == state.queues
+
+
+@pytest.mark.parametrize("label", [None, "eu", "ann@example.com"])
+@pytest.mark.parametrize("idle_hours", [0, 1])
+async def test_prune_moves_the_anchor_count_success_and_waiting_run(shop, label, idle_hours):
+    old, new = (shop.release(queue, label=label) for queue in ("a", "b"))
+    await shop.work(old, 1.5)
+    await shop.cluster.advance(idle_hours * HOUR)
+    assert len(await shop.doubled(new)) == 1
+    assert await shop.prune(new) == ["created", "removed"]
+    assert (await shop.prune(new), await shop.doubled(new)) == (["unchanged"], [])
+    await shop.work(new, 5)
+    assert shop.ran == [("a", 0, None), ("a", 1, 0), ("b", 2, 1), ("b", 3, 2)]
+
+
+async def test_worker_makes_a_second_schedule_and_warns_until_a_prune_merges_them(shop, caplog):
+    old, new = (shop.release(queue, Every(HOUR, max_runs=3)) for queue in ("a", "b"))
+    await shop.work(old, 1.5)
+    await shop.work(new, 0.2)
+    assert "second schedule beside 'a.bill'" in caplog.text
+    assert list(await shop.schedules()) == ["a", "b"]
+    assert await shop.prune(new) == ["changed", "removed"]
+    await shop.work(new, 5)
+    assert shop.ran == [("a", 1, None), ("b", 2, 1), ("b", 3, 2)]
+
+
+@pytest.mark.parametrize("workers_first", [False, True])
+async def test_pause_and_skips_move_too(shop, workers_first):
+    old, new = (shop.release(queue, Every(HOUR)) for queue in ("a", "b"))
+    await shop.work(old, 0.5)
+    job = (await shop.schedules())["a"].job_id
+    for _ in range(2):
+        await shop.api.skip_next(job)
+    await shop.api.pause_job(job, until=START + 1.5 * HOUR)
+    if workers_first:
+        await shop.work(new, 0.01)
+    await shop.prune(new)
+    assert (await shop.schedules())["b"].state == "paused"
+    await shop.work(new, 3)
+    assert shop.ran == [("b", 3, None)]
+
+
+async def test_running_run_finishes_and_a_rollback_moves_the_schedule_back(shop):
+    old, new = shop.release("a"), shop.release("b")
+    shop.takes_s = 20
+    async with Worker(shop.api, tasks=[old]):
+        await asyncio.sleep(5)
+        await shop.prune(new)
+        await asyncio.sleep(20)
+    await shop.work(new, 1.5)
+    assert await shop.prune(old) == ["created", "removed"]
+    await shop.work(old, 5)
+    assert [run[:2] for run in shop.ran] == [("a", 0), ("b", 1), ("a", 2), ("a", 3)]
+
+
+async def test_old_worker_that_lingers_does_not_bring_a_moved_schedule_back(shop):
+    old, new = shop.release("a"), shop.release("b")
+    async with Worker(shop.api, tasks=[old]):
+        await asyncio.sleep(5)
+        await shop.prune(new)
+        await shop.work(new, 0.1)
+        assert list(await shop.schedules()) == ["b"]
+
+
+async def test_schedule_that_has_ended_stays_ended(shop):
+    await shop.work(shop.release("a"), 5)
+    await shop.prune(new := shop.release("b"))
+    await shop.work(new, 5)
+    assert [run[0] for run in shop.ran] == ["a"] * 4
+
+
+async def test_app_with_another_default_queue_moves_only_on_request(shop):
+    await shop.work(shop.release("a"), 0.5)
+    region = shop.release("b", Every(HOUR), app_queue="b")
+    assert (await shop.doubled(region), await shop.prune(region)) == ([], ["created"])
+    assert await shop.prune(region, "a") == ["changed", "removed"]
+
+
+async def test_regions_that_both_run_keep_their_schedules_through_a_prune(shop):
+    one, other = shop.release("a"), shop.release("b")
+    async with Worker(shop.api, tasks=[one]):
+        await asyncio.sleep(5)
+        await shop.work(other, 0.2)
+        assert (await shop.doubled(other), await shop.prune(other)) == ([], ["unchanged"])
+        assert list(await shop.schedules()) == ["a", "b"]
