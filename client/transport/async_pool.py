@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Sequence
 from aiohappyeyeballs import AddrInfoType, start_connection
 
 from timeball.client.transport.async_connection import Connection
-from timeball.client.transport.gates import Gates, LoopSignal
+from timeball.client.transport.gates import Gates
 from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoint, Endpoints
 
 DNS_TTL_S = 10.0
@@ -26,7 +26,7 @@ class AsyncPool:
 
     def __init__(self, endpoints: Endpoints, connections: int) -> None:
         self.loop = asyncio.get_running_loop()
-        self.gates = Gates(LoopSignal, connections)
+        self.gates = Gates(self.loop, connections)
         self._endpoints = endpoints
         self._pid = os.getpid()
         self._open: set[Connection] = set()

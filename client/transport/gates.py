@@ -18,8 +18,8 @@ MAX_HANDSHAKES = 4
 """Connections that are being opened, for each node and lane. More would only slow each other."""
 WAIT_CONNECTIONS = 8
 _SILENT = (FailureKind.UNREACHABLE, FailureKind.TIMED_OUT)
+_STALL_S = 0.05
 _TIMER_SLACK_S = 0.002
-"""An attempt that ends this close to its call's deadline was cut short, and proves nothing."""
 
 
 class Signal(Protocol):
@@ -84,33 +84,72 @@ class ThreadSignal:
         return was_set
 
 
+class Stalls:
+    """Adds up the long iterations of an event loop in which calls have queued.
+
+    Starting thousands of calls takes seconds, during which no handshake can go on.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        self.total_s = self.latest_s = 0.0
+        """Their duration, and when the latest has ended."""
+        self._loop = loop
+        self._is_timing = False
+
+    def time_iteration(self) -> None:
+        """Measure the rest of the current iteration. Threads have none."""
+        if self._loop is not None and not self._is_timing:
+            self._is_timing = True
+            self._loop.call_soon(self._add, self._loop.time, self._loop.time())
+
+    def _add(self, now_s: Callable[[], float], began_s: float) -> None:
+        self._is_timing = False
+        if (took_s := now_s() - began_s) > _STALL_S:
+            self.total_s += took_s
+            self.latest_s = began_s + took_s
+
+
 class Ticket:
     """One attempt's way through the gates, and the time that it has left."""
 
-    __slots__ = ("began_s", "excused_s", "send", "until_s")
+    __slots__ = ("_earlier_stalls_s", "began_s", "excused_s", "send", "stalls", "until_s")
 
-    def __init__(self, send: Send, now_s: float) -> None:
+    def __init__(self, send: Send, now_s: float, stalls: Stalls) -> None:
         self.send = send
+        self.stalls, self._earlier_stalls_s = stalls, stalls.total_s
         self.began_s = now_s
         self.excused_s = 0.0
         """How much of `Send.spare_ms` it has used."""
         self.until_s = now_s + send.timeout_ms / 1_000
-        """When the attempt times out. Its time starts again after a wait at a gate."""
+        """When the attempt times out."""
 
     @property
     def deadline_s(self) -> float:
         """When its call ends."""
         return self.began_s + self.excused_s + max(self.send.left_ms, self.send.timeout_ms) / 1_000
 
+    def restart(self, now_s: float) -> None:
+        """Start the attempt's own time, after a wait at a gate."""
+        self.until_s = min(now_s + self.send.timeout_ms / 1_000, self.deadline_s)
+
+    def excuse(self, waited_s: float = 0.0) -> bool:
+        """Move the deadline by this wait, or by the stalls. Return whether it has moved."""
+        before_s, stalled_s = self.excused_s, self.stalls.total_s - self._earlier_stalls_s
+        self.excused_s = min(max(before_s, waited_s, stalled_s), self.send.spare_ms / 1_000)
+        return self.excused_s > before_s
+
     def with_queued_time(self, reply: Reply | NoReply) -> Reply | NoReply:
         """Return the attempt's outcome with its `queued_ms`."""
+        if not self.send.spare_ms:
+            return reply
+        self.excuse()
         return reply._replace(queued_ms=round(self.excused_s * 1_000)) if self.excused_s else reply
 
 
 class Gate:
     """A limit on requests or handshakes. Those that wait learn from those ahead of them.
 
-    - While those succeed, the wait is no sign of an outage, and uses `Send.spare_ms` first.
+    - While those succeed or the loop stalls, the wait is no outage, and uses `Send.spare_ms`.
     - If one finds its node silent, those that were waiting for that node fail over unsent.
       Otherwise they would time out a few at a time.
     """
@@ -123,9 +162,9 @@ class Gate:
         self._lock = threading.RLock()  # a signal handler may make a call too
         self._inside: set[Ticket] = set()
         self._waiting: OrderedDict[Ticket, Signal] = OrderedDict()
-        self._succeeded_s = 0.0
+        self._succeeded_s: dict[str, float] = {}
         self._failures: dict[str, NoReply] = {}
-        """The latest of each node."""
+        """Both have the latest of each node."""
 
     async def enter(self, ticket: Ticket, now_s: Callable[[], float]) -> NoReply | None:
         """Wait for a turn, or return why the attempt has failed. Call `leave` in any case."""
@@ -136,15 +175,15 @@ class Gate:
             signal = self._waiting[ticket] = self._signal()
         send, has_turn = ticket.send, False
         known = self._failures.get(send.url)
+        ticket.stalls.time_iteration()
         while not has_turn:
             has_turn = await signal.wait(ticket.deadline_s - now_s())
-            excused_s = min(self._succeeded_s - ticket.began_s, send.spare_ms / 1_000)
-            if excused_s <= ticket.excused_s:
+            succeeded_s = max(self._succeeded_s.copy().values(), default=ticket.began_s)
+            if not ticket.excuse(succeeded_s - ticket.began_s):
                 break
-            ticket.excused_s = excused_s
         if (failure := self._failures.get(send.url)) is not known:
             return failure
-        ticket.until_s = min(now_s() + send.timeout_ms / 1_000, ticket.deadline_s)
+        ticket.restart(now_s())
         return None if has_turn and now_s() < ticket.deadline_s else self._busy
 
     def record(self, ticket: Ticket, outcome: object, now_s: Callable[[], float]) -> None:
@@ -153,9 +192,15 @@ class Gate:
             return
         if not isinstance(outcome, NoReply):
             if not (isinstance(outcome, Reply) and outcome.status >= 500):
-                self._succeeded_s = now_s()
-        elif outcome.failure in _SILENT and now_s() < ticket.deadline_s - _TIMER_SLACK_S:
+                self._succeeded_s[ticket.send.url] = now_s()
+        elif outcome.failure in _SILENT and self._shows_silence(ticket, now_s()):
             self._failures[ticket.send.url] = NoReply(FailureKind.UNREACHABLE, outcome.cause)
+
+    def _shows_silence(self, failed: Ticket, now_s: float) -> bool:
+        """Whether an attempt had its whole time, and its node has served no other meanwhile."""
+        started_s = failed.until_s - failed.send.timeout_ms / 1_000
+        busy_s = max(self._succeeded_s.get(failed.send.url, started_s), failed.stalls.latest_s)
+        return busy_s <= started_s + _TIMER_SLACK_S and now_s < failed.deadline_s - _TIMER_SLACK_S
 
     def leave(self, ticket: Ticket) -> None:
         """End a turn, or the wait for one."""
@@ -169,11 +214,13 @@ class Gate:
 
 
 class Gates:
-    """The gates of one pool."""
+    """The gates of one pool: that of an event loop, or else of threads."""
 
-    def __init__(self, signal: Callable[[], Signal], connections: int | None) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop | None, connections: int | None) -> None:
         """`connections` limits the calls in flight, and separately the requests about leases."""
+        signal: Callable[[], Signal] = ThreadSignal if loop is None else LoopSignal
         self._signal = signal
+        self.stalls = Stalls(loop)
         busy = f"all {WAIT_CONNECTIONS} connections that read results were busy"
         self.requests = {Lane.WAITS: Gate(WAIT_CONNECTIONS, signal, busy)}
         """A lane that is missing has no limit."""

@@ -78,14 +78,14 @@ class HttpTransport:
     async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         pool: Pool[Any] = self._pools.get()
-        ticket = Ticket(send._replace(left_ms=0), pool.now_s())
+        ticket = Ticket(send._replace(left_ms=0), pool.now_s(), pool.gates.stalls)
         opened = await self._open(pool, ticket)
         return opened if isinstance(opened, OpenedStream) else ticket.with_queued_time(opened)
 
     async def send(self, send: Send) -> Reply | NoReply:
         """Send one request to one node, once; redirects are never followed."""
         pool: Pool[Any] = self._pools.get()
-        ticket = Ticket(send, pool.now_s())
+        ticket = Ticket(send, pool.now_s(), pool.gates.stalls)
         if (gate := pool.gates.requests.get(send.lane)) is None:
             return ticket.with_queued_time(await self._exchange(pool, ticket))
         try:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 
 from timeball.client.runtime.running import SLICE_S, WATCH
-from timeball.client.transport.gates import Gates, ThreadSignal
+from timeball.client.transport.gates import Gates
 from timeball.client.transport.http1 import (
     CONNECT_TIMEOUT_MS,
     MAX_IDLE_S,
@@ -119,7 +119,7 @@ class SyncPool:
     """Opens connections, and keeps at most `max_idle` idle ones."""
 
     def __init__(self, endpoints: Endpoints, max_idle: int, now_ms: Callable[[], int]) -> None:
-        self.gates = Gates(ThreadSignal, None)
+        self.gates = Gates(loop=None, connections=None)
         self._endpoints = endpoints
         self._max_idle = max_idle
         self._now_ms = now_ms

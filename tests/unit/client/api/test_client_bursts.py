@@ -47,6 +47,18 @@ def test_burst_that_outlasts_the_failover_wait_succeeds(kit, caplog):
     assert "fail at once" not in caplog.text
 
 
+def test_burst_that_holds_its_own_loop_beyond_the_failover_wait_succeeds(kit):
+    async def scenario():
+        async with kit.peers(1) as [peer], Client(peer.url, failover_wait_ms=3_000) as client:
+            peer.usual |= creating(kit, 0)
+            calls = burst(client, 150)
+            await asyncio.sleep(0)
+            asyncio.get_running_loop()._virtual.now += 4
+            assert not failures(await calls)
+
+    kit.run(scenario())
+
+
 def test_burst_that_outlasts_the_timeout_fails_in_time_but_is_no_outage(kit, caplog):
     async def scenario():
         options = {"failover_wait_ms": 3_000, "timeout_ms": 5_000, "connections": 2}
