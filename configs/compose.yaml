@@ -19,7 +19,7 @@ x-container: &container
 x-node: &node
   <<: *container
   restart: unless-stopped
-  stop_grace_period: 20s
+  stop_grace_period: 50s
   ulimits:
     nofile: 65536
   healthcheck:
@@ -75,11 +75,13 @@ services:
     volumes: [*config, *ca, *certs, "data-c:/var/lib/timeball"]
 
   # Runs the tasks in ./app/tasks.py. It needs an API key, so start it after the nodes:
-  # docker compose up --wait timeball-workers
+  # docker compose up --wait --no-deps timeball-workers
   # In each deploy, first run `timeball deploy check tasks` and `timeball deploy apply tasks`.
   timeball-workers:
     <<: *container
     profiles: [workers]
+    # `docker compose --profile workers stop` stops it first, so that it can report its last jobs.
+    depends_on: [timeball-a, timeball-b, timeball-c]
     restart: unless-stopped
     command: [worker, tasks, --drain=30s]
     working_dir: /opt/app

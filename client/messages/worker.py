@@ -155,6 +155,7 @@ class Beat(Request, frozen=True, omit_defaults=True):
     `progress` is any small value; if it is omitted, the previous one is kept. `buffered` extends a
     reserved lease without starting its attempt. With `reports_timeout`, the worker takes over
     `timeout_ms`: the lease outlasts it, until the worker reports that its handler has stopped.
+    `stopping` says that the worker will exit soon, so the only node waits for it before it stops.
     """
 
     execution_id: str
@@ -162,6 +163,7 @@ class Beat(Request, frozen=True, omit_defaults=True):
     progress: Any = None
     buffered: bool = False
     reports_timeout: bool = False
+    stopping: bool = False
 
 
 class Heartbeats(Request, frozen=True):
@@ -247,6 +249,7 @@ class SingleBeat(Request, frozen=True, omit_defaults=True):
     progress: Any = None
     buffered: bool = False
     reports_timeout: bool = False
+    stopping: bool = False
 
 
 class SingleSuccess(Request, frozen=True, omit_defaults=True):

@@ -26,6 +26,8 @@ _MAX_SLEEP_MS = 60_000
 WATCH_AFTER_MS = 50
 """Only a lease that is held this long is worth a request that waits for cancellations."""
 _WATCH_MS = 10_000
+_ANNOUNCE_STOP_MS = 100
+"""Jobs that end within this time need no heartbeat to announce a stop."""
 
 
 class LeaseKeeper:
@@ -55,6 +57,8 @@ class LeaseKeeper:
         """Called when leases arrive, while it is set."""
         self._hold_timeouts = hold_timeouts
         self._reports_timeout = NewerField("reports_timeout")
+        self._stopping_field = NewerField("stopping")
+        self._is_stopping = False
         self.leases: dict[int, Lease] = {}
         """By token."""
         self._client = client
@@ -232,6 +236,12 @@ class LeaseKeeper:
         if frozen:
             post(self._loop, self._frozen, frozen)
 
+    def announce_stop(self) -> None:
+        """Say in the heartbeats that this worker cannot outwait a restart of the cluster."""
+        self._is_stopping = True
+        for lease in list(self.leases.values()):
+            self.beat_by(lease, self.now_ms() + _ANNOUNCE_STOP_MS)
+
     def timeouts_refused(self) -> None:
         """Leave timeouts to the cluster for a while: it is too old to let a worker report them."""
         self.holds_timeouts = False
@@ -294,13 +304,15 @@ class LeaseKeeper:
         self, client: Client, leases: list[Lease], now_ms: int, **options: int
     ) -> tuple[list[Hold | Beat], list[Heartbeat]]:
         asks = self._hold_timeouts and not self._reports_timeout.is_omitted(now_ms)
-        beats = [lease.next_beat(now_ms, asks) for lease in leases]
+        stopping = self._is_stopping and not self._stopping_field.is_omitted(now_ms)
+        beats = [lease.next_beat(now_ms, asks, stopping) for lease in leases]
         try:
             responses = await client.heartbeat(beats, **options)
         except InvalidRequest as error:
-            if not (asks and self._reports_timeout.rejected_by(error, now_ms)):
+            if asks and self._reports_timeout.rejected_by(error, now_ms):
+                self.timeouts_refused()
+            elif not (stopping and self._stopping_field.rejected_by(error, now_ms)):
                 raise
-            self.timeouts_refused()
             return await self._send(client, leases, now_ms, **options)
         for lease, response in zip(leases, responses, strict=True):
             if asks and lease.delivery.timeout_ms and response.lease_remaining_ms:

@@ -180,17 +180,19 @@ class Lease:
             self.deadline_ms = sent_ms + remaining_ms
             self._clip_deadline()
 
-    def next_beat(self, now_ms: int, reports_timeout: bool) -> Hold | Beat:
+    def next_beat(self, now_ms: int, reports_timeout: bool, stopping: bool = False) -> Hold | Beat:
         """Build a heartbeat that is sent now, with the latest progress."""
         delivery = self.delivery
         self.beat_sent_ms, self.progress_due_ms = now_ms, NEVER_MS
         self.beat_due_ms = now_ms + delivery.lease_ms // BEATS_PER_LEASE
         buffered, packed = self.reserved and not self.started, self.context.packed_progress
         reports_timeout = reports_timeout and delivery.timeout_ms > 0
-        if not (buffered or reports_timeout or packed):
+        if not (buffered or reports_timeout or packed or stopping):
             return self.hold
         progress = None if packed is None else msgspec.Raw(packed)
-        return Beat(delivery.execution_id, delivery.token, progress, buffered, reports_timeout)
+        return Beat(
+            delivery.execution_id, delivery.token, progress, buffered, reports_timeout, stopping
+        )
 
     def expire(self) -> None:
         """Mark the lease as lost because its local deadline has passed."""

@@ -49,6 +49,8 @@ log = logging.getLogger("timeball.worker")
 
 GRACE_MS = 10_000
 """How long running handlers may continue after a stop, by default."""
+UNLIMITED_MS = 365 * 86_400_000
+"""The grace period of a process that is replaced. It interrupts no job, and drops no outcome."""
 REPORT_GRACE_MS = 5_000
 """The least time that a stopping worker waits for its last reports. For outcomes, it also uses
 what is left of its grace period."""
@@ -168,6 +170,8 @@ class Session:
         now_ms = self._keeper.now_ms()
         self._stop_by_ms = min(self._stop_by_ms, now_ms + grace_ms)
         self._hand_over_ms = min(self._hand_over_ms, now_ms + hand_over_after_ms)
+        if grace_ms < UNLIMITED_MS:
+            self._keeper.announce_stop()
         self._changed.set()
 
     def grace_left_ms(self) -> int:

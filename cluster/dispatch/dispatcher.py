@@ -110,6 +110,10 @@ class Dispatcher:
         """Whether a lease needs a heartbeat to last until this time."""
         return self._scheduler is not None and self._scheduler.leases.any_ends_before(monotonic_ms)
 
+    def has_lease_of_stopping_worker(self) -> bool:
+        """Whether a worker that will exit soon has yet to report an execution."""
+        return self._scheduler is not None and self._scheduler.leases.any_worker_is_stopping()
+
     def applied(self, applied: ApplyResult) -> None:
         """Process an applied entry. Does nothing unless this node is dispatching."""
         if self._scheduler is not None:
@@ -219,12 +223,13 @@ class Dispatcher:
         progress: bytes | None = None,
         buffered: bool = False,
         reports_timeout: bool = False,
+        stopping: bool = False,
     ) -> Heartbeat:
         """Extend a lease by its own length from now; `progress` is in MessagePack. Raises
         NotServing."""
         scheduler = self._serving()
         beat = scheduler.leases.heartbeat(
-            job, nominal_ms, token, progress, buffered, reports_timeout
+            job, nominal_ms, token, progress, buffered, reports_timeout, stopping
         )
         execution = self._state.leased.get(token) if beat.lease_remaining_ms else None
         if execution is not None:

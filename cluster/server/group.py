@@ -320,7 +320,7 @@ class RaftGroup(StateObserver):
     async def prepare_for_restart(self) -> None:
         """Let the running jobs outlast a short stop, if no other member can take over."""
         if self._restart is not None and self.serving and len(self.consensus.members.voters) == 1:
-            await self._restart.extend_leases()
+            await self._restart.prepare()
 
     async def stop(self) -> None:
         """Leave the cluster and close the archive. Safe to call twice."""

@@ -7,6 +7,9 @@ so the extension is stored in the data directory:
 
     before any heartbeat gets it    for all leases, in case the node dies now
     after the last one              for those that got it, so a dead worker's leases end as usual
+
+A worker that is stopping too, as at a reboot, will be gone after the restart. So the node waits for
+its reports, and then renews the extension for the others.
 """
 
 from __future__ import annotations
@@ -29,6 +32,11 @@ EXTENSION_MS = 25_000
 """From the request to stop: the wait for heartbeats, 15 s of downtime, and the workers' retries."""
 HEARTBEAT_WAIT_MS = 4_000
 """A worker with the default lease sends a heartbeat every 3.3 s."""
+NOTICE_MS = 1_000
+"""How long a worker that was signalled with the node may take to say that it is stopping."""
+DRAIN_WAIT_MS = 32_000
+"""A worker's default drain time, and the time to release what it then interrupts."""
+_NEVER_MS = 1 << 61
 _POLL_S = 0.1
 _FILE = "lease-extension"
 
@@ -73,24 +81,40 @@ class PlannedRestart:
             self._extension.until_ms = self._now_ms() + left_ms + 2  # both clocks round down
             self._extension.tokens = stored.tokens
 
+    async def prepare(self) -> None:
+        """End the claims, and wait until no running job would suffer from a restart."""
+        dispatcher, began_ms = self._dispatcher, self._now_ms()
+        dispatcher.end_claims()
+        await self.extend_leases()
+        await self._wait_while(
+            lambda: dispatcher.has_lease_ending_before(_NEVER_MS), began_ms + NOTICE_MS
+        )
+        if dispatcher.has_lease_of_stopping_worker():
+            _log.info("waiting for the jobs of workers that are stopping too")
+            await self._wait_while(
+                dispatcher.has_lease_of_stopping_worker, began_ms + DRAIN_WAIT_MS
+            )
+            await self.extend_leases()
+
     async def extend_leases(self) -> None:
-        """End the claims, and wait until the workers have the extension or seem to be gone."""
+        """Wait until the workers have the extension or seem to be gone."""
         dispatcher, extension, now_ms = self._dispatcher, self._extension, self._now_ms()
         until_ms = now_ms + EXTENSION_MS
-        dispatcher.end_claims()
         if not dispatcher.has_lease_ending_before(until_ms) or not self._save(until_ms, None):
             return
         _log.info("extending the leases of running jobs, for a restart")
         if extension.until_ms <= now_ms:  # else the tokens of an earlier one still count
             extension.tokens = set()
         extension.until_ms, extension.is_offered = until_ms, True
-        while (  # noqa: ASYNC110 (so that heartbeats pay nothing for it)
-            dispatcher.has_lease_ending_before(until_ms)
-            and self._now_ms() < now_ms + HEARTBEAT_WAIT_MS
-        ):
-            await asyncio.sleep(_POLL_S)
+        await self._wait_while(
+            lambda: dispatcher.has_lease_ending_before(until_ms), now_ms + HEARTBEAT_WAIT_MS
+        )
         extension.is_offered = False
         self._save(until_ms, extension.tokens)
+
+    async def _wait_while(self, condition: Callable[[], bool], until_ms: int) -> None:
+        while condition() and self._now_ms() < until_ms:  # noqa: ASYNC110 (heartbeats pay nothing)
+            await asyncio.sleep(_POLL_S)
 
     def _save(self, until_ms: int, tokens: set[int] | None) -> bool:
         stored = _Stored(self._wall_clock_ms() + until_ms - self._now_ms(), tokens)

@@ -46,14 +46,12 @@ from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S, log_read
 from timeball.client.worker.hosting.slow_start import explaining_delay
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.hosting.until_empty import stop_when_empty
-from timeball.client.worker.session import Session
+from timeball.client.worker.session import UNLIMITED_MS, Session
 from timeball.client.worker.signals import on_stop_signal
 from timeball.client.worker.worker import Worker
 
 log = logging.getLogger("timeball.worker")
 
-_UNLIMITED_MS = 365 * 86_400_000
-"""The grace period of recycling, which interrupts no job: each ends by its timeout."""
 _STUCK_DRAIN_MS = 86_400_000
 """The least time that a job without a timeout gets when another job is stuck."""
 _STOP_S = EXIT_S - 2
@@ -220,7 +218,7 @@ class WorkerProcess:
         self._retire("recycled")
         # Not at once: with `--max-jobs 1`, each checkpoint would need a new process.
         hand_over_after_ms = self._timeouts.recycle_drain_ms // 2
-        self._session.request_stop(_UNLIMITED_MS, hand_over_after_ms)
+        self._session.request_stop(UNLIMITED_MS, hand_over_after_ms)
 
     def _retire(self, reason: str) -> None:
         if self._recycled or self._session is None or self._session.stopping:
@@ -258,7 +256,7 @@ class WorkerProcess:
             self._exit()
         if not self._session.stopping:
             self._session.limit_running(max(self._timeouts.recycle_drain_ms, _STUCK_DRAIN_MS))
-            self._session.request_stop(_UNLIMITED_MS)
+            self._session.request_stop(UNLIMITED_MS)
             if self._supervisor is not None:
                 self._supervisor.take_over()
                 self._supervising = asyncio.create_task(self._supervisor.run())

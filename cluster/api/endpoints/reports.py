@@ -297,7 +297,9 @@ async def _heartbeat(
             continue
         job = call.accessible_id(job)
         reports: bool = item.reports_timeout and _takes_timeouts(call)
-        beat = dispatcher.heartbeat(job, nominal_ms, item.token, progress, item.buffered, reports)
+        beat = dispatcher.heartbeat(
+            job, nominal_ms, item.token, progress, item.buffered, reports, item.stopping
+        )
         instruction = cast("messages.Instruction | None", beat.instruction)
         head = text, beat.verdict, beat.lease_remaining_ms, instruction
         results.append(

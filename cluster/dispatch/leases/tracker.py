@@ -60,6 +60,7 @@ class Lease:
         "start_proposed",
         "token",
         "unstarted",
+        "worker_is_stopping",
     )
 
     def __init__(
@@ -90,6 +91,7 @@ class Lease:
         """Whether the latest response was lost."""
         self.awaits_start = False
         """Whether the lease is reserved and its timeout has not started."""
+        self.worker_is_stopping = False
         self.ending = False
         self.start_proposed = False
         self.unstarted = False
@@ -262,6 +264,7 @@ class LeaseTracker:
         progress: bytes | None = None,
         buffered: bool = False,
         reports_timeout: bool = False,
+        stopping: bool = False,
     ) -> Heartbeat:
         """Extend a lease by its duration from now, and return its status.
 
@@ -281,6 +284,7 @@ class LeaseTracker:
             return Heartbeat("lost")  # its end has already been proposed
         if reports_timeout:
             lease.limit_ms, lease.awaits_start = None, False
+        lease.worker_is_stopping = lease.worker_is_stopping or stopping
         lease.extend(now_ms)
         if self.extension.until_ms > lease.deadline_ms:
             self.extension.on_heartbeat(lease)
@@ -366,6 +370,10 @@ class LeaseTracker:
     def any_ends_before(self, at_ms: int) -> bool:
         """Whether the deadline of a live lease is earlier than this."""
         return any(lease.deadline_ms < at_ms for lease in self._live.values())
+
+    def any_worker_is_stopping(self) -> bool:
+        """Whether a live lease has had a heartbeat with `stopping`."""
+        return any(lease.worker_is_stopping for lease in self._live.values())
 
     def next_expiry_ms(self) -> int | None:
         """When to call `advance` next."""

@@ -9,6 +9,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import yaml
 from cloudcoil.models.keda import v1alpha1 as keda
 
 from support.deployment.files import CONFIGS, ROOT, instructions, manifests, unit_settings
@@ -112,3 +113,10 @@ def test_systemd_units_for_workers_and_backups_are_valid(network):
     verify = ["systemd-analyze", "verify", *(f"/etc/systemd/system/{name}" for name in names)]
     result = machine.attempt(verify, {"XDG_RUNTIME_DIR": str(machine.root)})
     assert (len(names), result.returncode, result.stderr) == (3, 0, "")
+
+
+def test_workers_stop_before_the_nodes():
+    services = yaml.safe_load((CONFIGS / "compose.yaml").read_text())["services"]
+    nodes = [x for x in services if "TIMEBALL_NODE" in services[x].get("environment", ())]
+    assert services["timeball-workers"]["depends_on"] == nodes
+    assert "\nBefore=timeball-worker.service\n" in (CONFIGS / "timeball@.service").read_text()

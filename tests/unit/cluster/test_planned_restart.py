@@ -10,6 +10,7 @@ from support.raft_harness import virtual
 from timeball.client import Client, Retry, Worker
 from timeball.client.messages import Hold
 from timeball.client.testing.transport import DirectTransport, VirtualNetwork
+from timeball.client.worker.session import UNLIMITED_MS
 
 
 class Site:
@@ -216,3 +217,38 @@ async def test_a_dead_workers_lease_expires_as_usual(dies, down_s, clock_step_ms
         back_s = site.now_s()
         assert await site.outcomes() == ["lease_expired"]
         assert site.now_s() - back_s < within_s + 0.1
+
+
+@pytest.mark.parametrize("left_s", [7, 29])
+@pytest.mark.parametrize("worker_later_s", [-2, 0, 0.5])
+@virtual
+async def test_the_node_waits_for_a_worker_that_stops_with_it(left_s, worker_later_s):
+    async with Site() as site:
+        await site.run_job()
+
+        async def stop_worker():
+            await asyncio.sleep(60 - left_s)
+            await site.workers[0].stop(30_000)
+
+        stopping = asyncio.create_task(stop_worker())
+        await asyncio.sleep(60 - left_s - worker_later_s)
+        await site.stop()
+        await stopping
+        assert site.now_s() < site.events[0][2] + 61
+        await site.start()
+        assert await site.outcomes() == ["succeeded"]
+
+
+@pytest.mark.parametrize(("grace_ms", "within_s"), [(None, 5), (UNLIMITED_MS, 5), (600_000, 37)])
+@virtual
+async def test_the_node_does_not_wait_for_a_worker_that_outlasts_its_restart(grace_ms, within_s):
+    async with Site() as site:
+        await site.run_job()
+        if grace_ms:
+            site.workers[0]._session.request_stop(grace_ms)
+        began_s = site.now_s()
+        await site.stop()
+        assert site.now_s() - began_s < within_s
+        await asyncio.sleep(15)
+        await site.start()
+        assert await site.outcomes() == ["succeeded"]
