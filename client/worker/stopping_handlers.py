@@ -162,13 +162,14 @@ class StoppingHandlers:
             self._report(entry.lease, "running")
 
     def _check(self, entry: _Interrupted) -> None:
-        if _is_running(entry.lease):
-            if not self._reporter.has_overdue():  # else a replacement could claim those jobs
-                self._mark_stuck(entry, blocks_loop=False)
-                self.on_change()
-            self._loop.call_later(KILL_GRACE_MS / 1_000, self._check, entry)
-        else:
+        if not _is_running(entry.lease):
             self._forget(entry)
+        elif self._reporter.has_overdue():  # a replacement could claim those jobs
+            self._reporter.call_when_acknowledged(partial(post, self._loop, self._check, entry))
+        else:
+            self._mark_stuck(entry, blocks_loop=False)
+            self.on_change()
+            self._loop.call_later(KILL_GRACE_MS / 1_000, self._check, entry)
 
     def _forget(self, entry: _Interrupted) -> None:
         self.entries.pop(entry.lease.delivery.token, None)

@@ -82,6 +82,7 @@ TIERS = {
         *_in("unit/cluster/dispatch", "dispatch_nights"),
         "unit/cluster/bulk/test_reactions_on_nodes.py::test_bulk_cancel_of_100_000",
         # Large cases of what cheaper tests also cover.
+        "integration/deployment/test_checklist.py::test_an_outage_of_all_nodes",
         "compatibility/golden/test_golden.py::test_tracked_state_size",
         "unit/client/agents/test_deploys.py::test_an_incompatible_deploy_fails_until",
         "unit/client/agents/test_langgraph.py::test_200_turns",

@@ -57,12 +57,12 @@ class Deployment:
         web = Client(urls, timeout_ms=LIMIT_S * 1_000, **access)
         self.web = await self.stack.enter_async_context(web)
 
-    async def deploy(self, release, urls=()):
+    async def deploy(self, release, urls=(), command=WORKER):
         """Apply a release's declarations, and start its worker."""
         await self.as_admin(f"deploy apply {ledgered.__name__}", RELEASE=release)
         with (self.directory / f"worker-{release}.log").open("wb") as log:
             worker = self.workers[release] = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", "timeball.client.cli", *WORKER.split()),
+                *(sys.executable, "-P", "-m", "timeball.client.cli", *command.split()),
                 cwd=self.directory,
                 env=self.environment("worker", urls) | {"RELEASE": release},
                 stdout=log,
@@ -91,6 +91,9 @@ class Deployment:
 
     def starts(self, job):
         return ledgered.tokens_in(self.ledger, "start", job.execution_id)
+
+    def ends(self, job):
+        return ledgered.tokens_in(self.ledger, "end", job.execution_id)
 
     async def until(self, is_reached):
         async with asyncio.timeout(LIMIT_S):
@@ -185,3 +188,34 @@ async def test_no_worker_exits_and_no_job_runs_twice_without_a_cause(tmp_path):
     assert shop.processes_started("2") == 3
     for name in cluster.names:
         assert "Traceback" not in cluster.log_path(name).read_text()
+
+
+@pytest.mark.timeout(600)
+async def test_an_outage_of_all_nodes_repeats_no_finished_job(tmp_path):
+    """With the default lease, tasks are interrupted after 10 s, and stuck after 16 s."""
+    timeball("init", tmp_path, "--local", "--base-port", free_dev_port())
+    cluster = LocalCluster(tmp_path / "timeball.toml")
+    async with cluster, contextlib.AsyncExitStack() as stack:
+        shop = Deployment(cluster, stack)
+        await shop.create_keys(cluster.urls)
+        await shop.deploy("1", command=f"worker {ledgered.__name__} --processes 2 --concurrency 15")
+        long = [await task.submit(shop.web, "after") for task in TASKS]
+        short = [await task.submit(shop.web, "early") for task in (*TASKS, *10 * [ledgered.plain])]
+        short += [await ledgered.plain.submit(shop.web, "late") for _ in range(3)]
+        await shop.until(lambda: all(map(shop.starts, long + short)))
+
+        await asyncio.gather(*map(cluster.kill, cluster.names))
+        (tmp_path / "early").touch()
+        await asyncio.sleep(11)
+        (tmp_path / "late").touch()
+        await asyncio.sleep(49)
+        assert all(map(shop.ends, short))
+        await cluster.restart(*cluster.names, timeout_s=LIMIT_S)
+
+        await shop.until(lambda: all(len(shop.starts(job)) == 2 for job in long))
+        (tmp_path / "after").touch()
+        for job in long + short:
+            await job.result(wait_ms=LIMIT_S * 1_000)
+        assert [len(shop.starts(job)) for job in short] == len(short) * [1]
+        assert [shop.ends(job) for job in long] == [shop.starts(job)[1:] for job in long]
+        await shop.stop_worker("1")
