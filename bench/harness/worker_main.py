@@ -14,7 +14,7 @@ from typing import Any
 from timeball.bench.harness import workload
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.harness.worker_process import WorkerSetup
-from timeball.bench.verify.history import WorkerReady
+from timeball.bench.verify.history import HandlerReturned, WorkerReady
 from timeball.client import ExecutionContext, Success, Worker
 
 CONCURRENCY = 64
@@ -55,6 +55,8 @@ class Handlers:
                 await asyncio.sleep(workload.SLOW_S)
             case workload.ZOMBIE:
                 await asyncio.sleep(workload.ZOMBIE_REPEAT_S)
+        if not (context.is_void() or context.delivery.timeout_ms):
+            self._client.recorder.record(HandlerReturned(token=context.token))
         return {"by": self._client.recorder.source}
 
     async def _record_start(self, context: ExecutionContext, label: str) -> None:
@@ -63,7 +65,7 @@ class Handlers:
     def _complete_when_lost(self, context: ExecutionContext) -> None:
         """Report a success under a lost lease, like a program that ignores leases.
 
-        The library drops a lost lease and reports nothing. Bypassing it shows that the cluster does
+        The library reports nothing for such a handler. Bypassing it shows that the cluster does
         not depend on that.
         """
 

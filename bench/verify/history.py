@@ -132,6 +132,16 @@ class HandlerStarted(Event, frozen=True, kw_only=True, tag="handler_started"):
     label: str = ""
 
 
+class HandlerReturned(Event, frozen=True, kw_only=True, tag="handler_returned"):
+    """A handler has done its work, and its worker has only to send the success."""
+
+    token: int
+
+
+class WorkerRetired(Event, frozen=True, kw_only=True, tag="worker_retired"):
+    """A worker has exited although no deadline made it."""
+
+
 class ReportSent(Event, frozen=True, kw_only=True, tag="report_sent"):
     """A worker is about to report on an execution."""
 

@@ -6,10 +6,13 @@ import pytest
 
 from timeball.bench.verify.history import (
     Event,
+    HandlerReturned,
     HandlerStarted,
     LeasePromised,
     ProcessSignalled,
+    ReportAnswered,
     ReportSent,
+    WorkerRetired,
 )
 from timeball.bench.verify.repeats import check_repeats
 
@@ -59,3 +62,34 @@ def test_start_is_allowed_once_the_lease_with_its_extensions_has_run_out():
     assert violations(9)
     assert violations(10) == []
     assert violations(10, LeasePromised(token=1, until_us=12 * SECOND))
+
+
+def returned(at_s: int, token: int = 1) -> HandlerReturned:
+    return HandlerReturned(at_us=at_s * SECOND, source="first", token=token)
+
+
+def answered(token: int) -> ReportAnswered:
+    return ReportAnswered(
+        kind="complete", execution_id="e", token=token, verdict="stale", sent_us=0
+    )
+
+
+TRIED = ReportSent(source="first", kind="complete", execution_id="e", token=1)
+
+
+@pytest.mark.parametrize(
+    "then",
+    [
+        [],
+        [TRIED, WorkerRetired(source="first"), signal("kill", 20)],
+        [TRIED, returned(14, token=7), answered(7), signal("kill", 20)],
+    ],
+)
+def test_expired_lease_does_not_excuse_a_worker_that_dropped_its_outcome(then):
+    (violation,) = violations(60, returned(12), *then)
+    assert "dropped the outcome" in violation
+
+
+@pytest.mark.parametrize("then", [TRIED, answered(1), signal("kill", 13)])
+def test_finished_work_may_be_repeated_if_its_worker_is_cut_off_refused_or_killed(then):
+    assert violations(60, returned(12), then) == []

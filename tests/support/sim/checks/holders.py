@@ -14,10 +14,13 @@ import msgspec
 
 from timeball.bench.verify.history import (
     Event,
+    HandlerReturned,
     HandlerStarted,
     LeasePromised,
     ProcessSignalled,
+    ReportAnswered,
     ReportSent,
+    WorkerRetired,
     promised_ms,
 )
 from timeball.bench.verify.repeats import check_repeats
@@ -61,6 +64,12 @@ class Holders:
     def died(self, holder: str) -> None:
         self._events.append(ProcessSignalled(at_us=self._true_us(), process=holder, signal="kill"))
 
+    def returned(self, holder: str, token: int) -> None:
+        self._events.append(HandlerReturned(at_us=self._true_us(), source=holder, token=token))
+
+    def retired(self, holder: str) -> None:
+        self._events.append(WorkerRetired(at_us=self._true_us(), source=holder))
+
     def found_no_room(self, token: int) -> None:
         """A holder's checkpoint was refused, so it must suspend.
 
@@ -86,6 +95,8 @@ class Holders:
             return None
         if path == _CLAIMS and body.get("request_id"):
             self._first_sent_us.setdefault(body["request_id"], sent_us)
+        if verb == "complete":
+            self._events += [ReportSent(**_completion(holder, x, sent_us)) for x in body["items"]]
         note = getattr(self, f"_after_{verb}")
         return lambda raw: note(holder, body, sent_us, msgspec.msgpack.decode(raw) if raw else {})
 
@@ -117,9 +128,14 @@ class Holders:
             if remaining_ms := result["lease_remaining_ms"]:  # a lost lease has none
                 self._promise(beat["token"], sent_us, remaining_ms)
 
-    def _after_complete(self, _holder: str, successes: Any, sent_us: int, response: Any) -> None:
+    def _after_complete(self, holder: str, successes: Any, sent_us: int, response: Any) -> None:
         """A completion whose result or follow-ups are refused ends its attempt without success."""
         items = successes["items"]
+        for one, result in zip(items, response.get("results", ()), strict=False):
+            fields = _completion(holder, one, self._true_us())
+            self._events.append(
+                ReportAnswered(**fields, verdict=result["verdict"], sent_us=sent_us)
+            )
         if response:
             refused = {
                 one["execution_id"]
@@ -140,6 +156,11 @@ class Holders:
             ReportSent(at_us=at_us, kind=kind, execution_id=one["execution_id"], token=one["token"])
             for one in items
         ]
+
+
+def _completion(holder: str, item: dict[str, Any], at_us: int) -> dict[str, Any]:
+    lease = {"execution_id": item["execution_id"], "token": item["token"]}
+    return {"at_us": at_us, "source": holder, "kind": "complete", **lease}
 
 
 def _may_be_refused(success: dict[str, Any]) -> bool:

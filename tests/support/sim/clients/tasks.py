@@ -36,6 +36,8 @@ from timeball.client.errors import (
     TooLarge,
     Unavailable,
 )
+from timeball.client.messages import SMALL_VALUE_BYTES
+from timeball.client.worker.lease import Lease, Outcome
 from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -345,11 +347,21 @@ class WorkerHost:
 
     async def _work(self, worker: Worker) -> None:
         programs.WORLD.set(self._workload.world)
+        worker._options = worker._options._replace(on_outcome=self._note_outcome)
         worker.start()
         session = worker._session
         session._checkpoints._unsettled = InOrder()
         await session.task
+        if session.grace_left_ms() > 0:
+            self._around.web.holders.retired(self._process.name)
         self._later(0.0, self._exit)
+
+    def _note_outcome(self, lease: Lease, outcome: Outcome) -> None:
+        """Record a success, unless it may have to wait for the object store."""
+        if isinstance(outcome, BaseException) or lease.context.is_void():
+            return
+        if lease.context.follow_ups is None and len(outcome or b"") <= SMALL_VALUE_BYTES:
+            self._around.web.holders.returned(self._process.name, lease.delivery.token)
 
     def _disturb(self) -> None:
         if self._around.honest:
@@ -361,7 +373,7 @@ class WorkerHost:
         if fault == "killed":
             self._exit()
         elif fault == "stopped":
-            process.start(self._worker.stop(rng.choice([0, 500, 5_000])))
+            process.start(self._worker.stop(rng.choice([0, 500, 5_000, 20_000])))
         else:
             process.stop()
             pause_s = rng.uniform(0.2, 5.0)
