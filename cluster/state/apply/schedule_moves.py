@@ -68,7 +68,9 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
             go_on_from(target, store.log_time_ms, keeps_last_end=target.after_end)
     else:
         reset_to_present(store, target, target.offset_ms)
-        target.made, target.skips = max(target.made, source.made), max(target.skips, source.skips)
+        was_stopped = source.planned_ms <= job.created_ms  # so no time is in both counts
+        target.made = target.made + source.made if was_stopped else max(target.made, source.made)
+        target.skips = max(target.skips, source.skips)
         target.successes = sorted({*target.successes, *source.successes[-1:]})
         if source.paused_ms and not target.paused_ms:
             target.paused_ms, target.pause_reason = source.paused_ms, source.pause_reason

@@ -17,12 +17,14 @@ from msgspec import msgpack
 from timeball.client import messages
 from timeball.client.definitions.job_names import name_of
 from timeball.cluster.api.encoding.payloads import decode_value
+from timeball.cluster.api.parsing.schedules import parse_schedule
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.writes.declarations.precedence import Precedence
 from timeball.cluster.api.writes.declarations.reconciler import owner_of
 from timeball.cluster.api.writes.declarations.rival_fleets import LONGEST_DEPLOY_S
 from timeball.cluster.api.writes.task_schedules import lookups
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.schedule_records import has_ended
 from timeball.cluster.state.schema.declarations import Declaration, app_of_module
 
 _HASH = re.compile(r"-[0-9a-f]{16}\Z")
@@ -86,11 +88,16 @@ class Moves:
         return self._left[module]
 
     def _has_left(self, declared: messages.DeclaredJob, known: Declaration, job: Job) -> bool:
+        now_ms = self._call.services.now_ms()
+        if job.timetable_ended and has_ended(job, now_ms):
+            plan = parse_schedule(declared.job.schedule, "", now_ms, former=job.timetable)
+            if plan.timetable != job.timetable:  # other times begin a new round
+                return False
         if known.queue in self._queues:
             return True
         if not self._is_of_deployment(known, job.options.task):
             return False
-        new, now_ms = self._state.named(declared.name), self._call.services.now_ms()
+        new = self._state.named(declared.name)
         both_ms = 0 if new is None else now_ms - max(new.created_ms, job.created_ms)
         is_served = self._rule.is_held(("schedule", known.name, known.queue))
         return not (is_served and both_ms >= LONGEST_DEPLOY_S * 1_000)  # as two regions are

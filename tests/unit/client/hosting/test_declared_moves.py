@@ -122,11 +122,23 @@ async def test_old_worker_that_lingers_does_not_bring_a_moved_schedule_back(shop
         assert list(await shop.schedules()) == ["b"]
 
 
-async def test_schedule_that_has_ended_stays_ended(shop):
+@pytest.mark.parametrize(("schedule", "more"), [(HOURLY, 0), (Every(2 * HOUR, max_runs=2), 2)])
+async def test_schedule_that_has_ended_stays_ended_unless_its_times_change(shop, schedule, more):
     await shop.work(shop.release("a"), 5)
-    await shop.prune(new := shop.release("b"))
+    await shop.prune(new := shop.release("b", schedule))
     await shop.work(new, 5)
-    assert [run[0] for run in shop.ran] == ["a"] * 4
+    assert [run[0] for run in shop.ran] == ["a"] * 4 + ["b"] * more
+
+
+async def test_runs_of_a_second_schedule_count_beside_those_of_a_paused_first(shop):
+    old, new = (shop.release(queue, Every(HOUR, max_runs=3)) for queue in ("a", "b"))
+    await shop.work(old, 1.5)
+    await shop.api.pause_job((await shop.schedules())["a"].job_id)
+    await shop.work(new, 1.2)
+    await shop.prune(new)
+    await shop.api.resume_job((await shop.schedules())["b"].job_id)
+    await shop.work(new, 5)
+    assert [run[:2] for run in shop.ran] == [("a", 1), ("b", 2.5), ("b", 3)]
 
 
 async def test_app_with_another_default_queue_moves_only_on_request(shop):
