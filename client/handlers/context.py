@@ -601,7 +601,8 @@ class ExecutionContext(DurableMethods, _WorkerSide):
 
         It is fixed when this run begins, so it is the same on every attempt and after a replay.
         A run that covers the period from it to `scheduled_at` leaves no gap after a run that was
-        skipped, was missed or has failed. It is None for a job that is no run of a schedule.
+        skipped, was missed or has failed. It is None before the first success, and for a job that
+        is no run of a schedule.
         """
         previous_ms = self.delivery.previous_success_ms
         return None if previous_ms is None else _utc(previous_ms)
