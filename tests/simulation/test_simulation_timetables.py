@@ -84,6 +84,11 @@ def _one_more(one: Explained) -> Explained:
     )
 
 
+def _skips_more(one: Explained) -> Explained:
+    timetable = replace(one.answer.timetable, skips=one.answer.timetable.skips + 1)
+    return replace(one, answer=replace(one.answer, timetable=timetable))
+
+
 def _paused(one: Explained) -> Explained:
     paused = Paused("2027-01-15T08:00:00Z", "falsified")
     return replace(
@@ -150,6 +155,7 @@ FALSIFIED: dict[str, list[Falsify]] = {
     "accounting": [_events(Explained, _one_more)],
     "max_runs": [_events(Requested, _runs_once)],
     "pause": [_delivered_in_a_pause],
+    "skip": [_events(Explained, _skips_more)],
     "trigger": [
         _without("trigger"),
         _events(
