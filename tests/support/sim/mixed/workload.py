@@ -256,6 +256,16 @@ class MixedWorkload:
                     yield partial(client.send_message, run.id, SIGNAL)
                 elif wait.until_ms > far_ms:
                     yield partial(client.end_sleep, run.id, wait.name)
+                elif wait.awaited and self._waits_for_key_until(wait.awaited.job) > far_ms:
+                    yield partial(client.cancel, str(wait.awaited.job))
+
+    def _waits_for_key_until(self, job_id: int) -> int:
+        """A cycle through a job that expires is no deadlock, but it may outlast the run."""
+        state = self.checker.state
+        job = state.job(job_id)
+        keys = state._store.durable.keys
+        is_held = job is not None and keys.holders_of(job.queue, job.options.concurrency_key)
+        return job.options.expires_ms if is_held else 0
 
 
 def _backs_off_for_long(run: Tracked, now_ms: int) -> bool:
