@@ -6,7 +6,7 @@ each interval, and whether its `start` only meant the present.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import first_after
 from timeball.cluster.state.model.schedule_migration import from_level_18, to_level_18
-from timeball.cluster.state.schema.definitions import At, Cron, Every, Interval, Timetable, zone_of
+from timeball.cluster.state.schema.definitions import Every, Interval, Timetable, zone_of
 
 CLOCK_ERROR_MS: Final = 10_000
 """How far a caller's clock may differ from the leader's."""
@@ -72,19 +72,18 @@ def _anchored(
     former: Timetable | None, new: Timetable, unanchored: Collection[int], now_ms: int, past_ms: int
 ) -> Timetable:
     """The n-th interval replaces the former n-th. A start up to `past_ms` is not in the future."""
-
-    def rules() -> Iterator[Every | Cron | At]:
-        former_rules = former.rules if former and not former.after_end else ()
-        intervals = (rule for rule in former_rules if isinstance(rule, Every))
-        for place, rule in enumerate(new.rules):
-            replaced = next(intervals, None) if isinstance(rule, Every) else None
-            if isinstance(rule, Every) and place in unanchored:
+    if new.after_end or not unanchored:
+        return new
+    former_rules = former.rules if former and not former.after_end else ()
+    intervals = (rule for rule in former_rules if isinstance(rule, Every))
+    rules = list(new.rules)
+    for place, rule in enumerate(new.rules):
+        if isinstance(rule, Every):
+            replaced = next(intervals, None)
+            if place in unanchored:
                 anchor_ms = _default_anchor(rule, new.start_ms, replaced, now_ms, past_ms)
-                yield replace(rule, anchor_ms=anchor_ms)
-            else:
-                yield rule
-
-    return replace(new, rules=tuple(rules())) if unanchored and not new.after_end else new
+                rules[place] = replace(rule, anchor_ms=anchor_ms)
+    return replace(new, rules=tuple(rules))
 
 
 def _default_anchor(

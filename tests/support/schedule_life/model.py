@@ -94,8 +94,10 @@ class Record:
     def add(self, run):
         """Apply `overlap` to a run that is due."""
         overlap = self.definition.overlap
-        if overlap == "cancel_running":
-            self.line = [x for x in self.line if x.is_catch_up and not x.began_with]
+        if overlap == "cancel_running":  # an attempt that is asked to stop may still succeed
+            self.line = [
+                x for x in self.line if x.is_running or (x.is_catch_up and not x.began_with)
+            ]
         elif not run.is_catch_up:  # rule 5
             is_buffer_full = any(not x.is_catch_up for x in self.line[1:])
             if (overlap == "skip" and self.line) or (overlap == "buffer_one" and is_buffer_full):

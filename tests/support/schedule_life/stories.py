@@ -164,8 +164,6 @@ class Telling:
 
     async def trigger(self):
         if self.model.has_job:
-            if self.model.record.definition.overlap == "cancel_running":
-                await self._report("succeed")
             self.model.trigger()
             await self.client.trigger_job(self.driver.job_id)
 
