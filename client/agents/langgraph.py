@@ -104,7 +104,8 @@ def create_agent(
         token_limits: Like `limits`, but the cost is an estimate, which the real tokens replace.
         middleware: As in LangChain. Models and tools that it chooses for a call are covered too.
     """
-    agent = agents.create_agent(*args, middleware=[*middleware, _Checkpoints()], **options)
+    innermost = _Checkpoints(options.get("system_prompt"), middleware)
+    agent = agents.create_agent(*args, middleware=[*middleware, innermost], **options)
     return durable(agent, stream=stream, limits=limits, token_limits=token_limits)
 
 
@@ -154,7 +155,14 @@ def _chosen(alternative: Any) -> Any:
 class _Checkpoints(AgentMiddleware[Any, Any]):
     """The innermost middleware, which sees the model and the tool that the others have chosen."""
 
+    def __init__(self, system_prompt: object, others: Sequence[Any]) -> None:
+        super().__init__()
+        self._declared = text_of(system_prompt)
+        self._hooks = [hook for x in others for hook in (x.wrap_model_call, x.awrap_model_call)]
+
     def wrap_model_call(self, request: Any, handler: Any) -> Any:
+        is_replaced = text_of(request.system_message) != self._declared
+        current_place().sources = (self._declared, *self._hooks) if is_replaced else ()
         return handler(request.override(model=durable(request.model)))
 
     def wrap_tool_call(self, request: Any, handler: Any) -> Any:

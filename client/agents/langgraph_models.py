@@ -75,6 +75,8 @@ class Place:
     prompts: set[str] = field(default_factory=set)
     """The digests of what models have been asked here."""
     numbers: CallNumbers = field(default_factory=CallNumbers)
+    sources: tuple[object, ...] = ()
+    """The system prompt of an agent, and the middleware that has replaced it."""
     refusal: CheckpointError | None = None
     node: NodeRun | None = None
     """The run that checks the calls of tools; None inside `run.unchecked()`."""
@@ -246,8 +248,8 @@ def _for_streams(model: BaseChatModel, limits: ModelLimits) -> BaseChatModel:
 def _question_of(prompt: Any, options: dict[str, Any], model: str) -> Question:
     history = messages.convert_to_messages([prompt] if isinstance(prompt, str) else prompt)
 
-    def texts_of(*kinds: type[messages.BaseMessage]) -> list[str]:
-        found = (each.content for each in history if isinstance(each, kinds))
+    def texts_of(*kinds: type[messages.BaseMessage], start: int = 0) -> list[str]:
+        found = (each.content for each in history[start:] if isinstance(each, kinds))
         parts = (part for each in found for part in ([each] if isinstance(each, str) else each))
         plain = (x if isinstance(x, str) else text_of({**x, "id": None}) for x in parts)
         # A prompt that quotes whole messages has their random ids.
@@ -260,6 +262,7 @@ def _question_of(prompt: Any, options: dict[str, Any], model: str) -> Question:
     replies = [each for each in history if isinstance(each, messages.AIMessage)]
     return Question(
         instructions=texts_of(messages.SystemMessage),
+        sources=[*current_place().sources, *texts_of(messages.SystemMessage, start=1)],
         length=len(history),
         prompt=texts_of(messages.HumanMessage, messages.ChatMessage),
         replies=[str(each.text) for each in replies]

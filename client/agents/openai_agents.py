@@ -174,6 +174,8 @@ class _Run:
         self.options = _durable_options({**options, "run_config": config})
         self._own_provider = self.options["run_config"].model_provider if is_own else None
         self._prompt: str | None = _text_of(input)
+        self.instructions: dict[str | None, object] = {}
+        """The `instructions` of its agents, by the text that they have made."""
 
     @contextmanager
     def scope(self, context: object) -> Iterator[None]:
@@ -288,6 +290,12 @@ class _DurableAgent(Agent[Any]):
         self.model = _Model.around(self.model)
         tools = await super().get_all_tools(run_context)
         return tools if _current_run() is None else [_durable_tool(each) for each in tools]
+
+    async def get_system_prompt(self, run_context: agents.RunContextWrapper[Any]) -> str | None:
+        text = await super().get_system_prompt(run_context)
+        if (run := _current_run()) is not None:
+            run.instructions[text] = self.instructions
+        return text
 
     def clone(self, **changes: Any) -> Agent[Any]:
         return self.original.clone(**changes)
@@ -426,7 +434,8 @@ class _Model(_Proxy):
         await run.check_prompt()
         given = dict(zip(PARAMETERS, args, strict=False)) | kwargs
         settings, model = given["model_settings"], str(getattr(self.wrapped, "model", ""))
-        checks = ModelCall(question_of(given, model))
+        source = run.instructions.get(given["system_instructions"])
+        checks = ModelCall(question_of(given, model, source))
         if is_streamed and run.limits.counts_tokens and settings.include_usage is None:
             counted = replace(settings, include_usage=True)
             args = tuple(counted if each is settings else each for each in args)

@@ -22,8 +22,8 @@ PARAMETERS = (
 """The first parameters of a model's methods. The SDK passes them by position or by name."""
 
 
-def question_of(given: dict[str, Any], model: str) -> Question:
-    """Return the question, given a request's arguments by name."""
+def question_of(given: dict[str, Any], model: str, source: object) -> Question:
+    """Return the question, given a request's arguments by name and the agent's `instructions`."""
     items, schema = given["input"], given["output_schema"]
     items = [{"role": "user", "content": items}] if isinstance(items, str) else [*map(dict, items)]
     template = (given.get("prompt") or {}).get("id", "")
@@ -35,6 +35,7 @@ def question_of(given: dict[str, Any], model: str) -> Question:
     summary, _ = agents.get_conversation_history_wrappers()  # of a handoff; it quotes tool results
     return Question(
         instructions=[given["system_instructions"] or "", *fixed],
+        sources=[source, *fixed],
         length=len(items),
         prompt=list(_texts_of(items, "user")),
         replies=[text for text in _texts_of(items, "assistant") if summary not in text]

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from timeball.client.agents import calls, runs
+from timeball.client.agents.instructions import digest_of_sources
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.messages import Checkpoint, split_result
 
@@ -53,6 +54,7 @@ class Question:
     """A request to a model, in terms that all frameworks share.
 
     Attributes:
+        sources: The texts and functions from which the agent builds its instructions.
         prompt: What the user has said, in the whole conversation.
         replies: What the assistant has said, and each `tool_call` that it has made.
         length: The number of messages in the conversation.
@@ -64,6 +66,7 @@ class Question:
     """
 
     instructions: Sequence[str]
+    sources: Sequence[object]
     prompt: Sequence[str]
     replies: Sequence[str]
     length: int
@@ -87,7 +90,7 @@ class ModelCall:
         """Whether nothing but its tools tells this agent from another."""
         self._asked: dict[str, Any] = {
             "instructions": _without_times(question.instructions),
-            "sources": "",  # workers of 0.17 to 0.19 read it
+            "sources": digest_of_sources(question.sources),
             "prompt": _without_times(question.prompt),
             "replies": _without_times([*filter(None, question.replies)]),
             "length": question.length,
@@ -128,8 +131,13 @@ class ModelCall:
         what = f"the stored answer of {where!r} is to a request with {how}"
         differences = run.start_durable().differences
         differences.compare(_key_of(asked), _key_of(earlier), _stored_question, what)
-        if found or earlier["exact"] != asked["exact"]:
+        # A new revision may stand for what the function reads, such as a prompt in the settings.
+        is_same_function = earlier["sources"] == asked["sources"] != ""
+        is_recomputed = is_same_function and found == [_DIFFERENCES["instructions"]]
+        if found and (differences.has_other_revision or not is_recomputed):
             differences.doubt(what, _REMEDY)
+        elif earlier["exact"] != asked["exact"]:
+            differences.tolerate(what, _REMEDY)
         return stored
 
 
@@ -150,5 +158,5 @@ def _digest(*texts: str) -> str:
 
 
 def _without_times(texts: Sequence[str]) -> str:
-    """Workers of 0.17 to 0.19 compare these digests too, so their format must not change."""
+    """A date or a time is live data. Runs store these digests, so their format must not change."""
     return _digest(*(_TIME.sub("?", text) for text in texts))

@@ -14,7 +14,8 @@ It leaves out comments, docstrings, layout, libraries, the options of `@task`, a
 tasks that are only enqueued. It is computed from syntax trees, because bytecode differs between
 versions of Python, and the value of a variable may differ between processes.
 
-Runs store the digest, so a change of these rules looks like a deploy to every run in flight.
+Runs store the digest, so a change of these rules looks like a deploy to every run in flight. Do not
+refine them: a task for which they are wrong states a `revision`, which replaces the digest.
 
 The application is every module outside the standard library and `site-packages`, and the
 distribution that contains the task. A function whose source cannot be read counts as unchanged.
@@ -23,13 +24,17 @@ distribution that contains the task. A function whose source cannot be read coun
 from __future__ import annotations
 
 import ast
+import asyncio
 import functools
 import hashlib
 import importlib.util
 import inspect
+import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context
 from itertools import groupby
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
@@ -43,6 +48,9 @@ from timeball.client.runtime.loaded_sources import (
 
 Path = tuple[str, ...]
 """A name and its attributes, such as `("prompts", "SUPPORT")`."""
+
+REVISION = "revision-"
+"""Begins the digest of a task that states its revision."""
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _DEFINITIONS = (*_FUNCTIONS, ast.ClassDef)
@@ -60,17 +68,34 @@ class LoadedCode:
     `is_strict` says that a replay of it must not differ, even if the code is the same.
     """
 
-    def __init__(self, function: object, is_strict: bool = False) -> None:
+    def __init__(
+        self, function: object, is_strict: bool = False, revision: int | str | None = None
+    ) -> None:
         self.is_strict = is_strict
+        self._digest = None if revision is None else REVISION + _hash([str(revision)])
         self._function = function
         named = function.func if isinstance(function, functools.partial) else function
         self._module = str(getattr(named, "__module__", ""))
         self._sources = loaded_sources(self._module)
 
-    @functools.cached_property
+    @property
     def digest(self) -> str:
         """The digest; "" for a function without source."""
-        return _digest(self._sources, self._module, tuple(_places_of(self._function)))
+        if self._digest is None:
+            self._digest = _digest(self._sources, self._module, tuple(_places_of(self._function)))
+        return self._digest
+
+    async def compute_in_thread(self) -> None:
+        """Make `digest` quick to read. Parsing a large application takes seconds."""
+        if self._digest is None:
+            # In the caller's context, the thread would count as a branch of its task.
+            computed = Context().run(_thread(os.getpid()).submit, lambda: self.digest)
+            await asyncio.wrap_future(computed)
+
+
+@functools.cache
+def _thread(_pid: int) -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(1, "timeball-digest")
 
 
 def _places_of(function: object) -> Iterator[tuple[str, int]]:
@@ -277,7 +302,7 @@ def _root_of(target: ast.expr) -> list[str]:
 
 
 class _Walk:
-    """Reads a syntax tree in one pass, because a worker's event loop may be waiting for it."""
+    """Reads a syntax tree in one pass, because a job may be waiting for it."""
 
     def __init__(self, root: ast.AST) -> None:
         self.words: list[str] = []

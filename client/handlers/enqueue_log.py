@@ -66,6 +66,8 @@ class _Earlier:
     """Its hashes with all fields."""
     canonical: Canonical
     result: dict[str, Any]
+    record: str
+    """The name of the checkpoint that lists it."""
 
 
 class Enqueues:
@@ -83,7 +85,8 @@ class Enqueues:
                 for request_hash, result in checkpoint.value:
                     fields = dict(result)
                     whole = Canonical(request_hash, fields.pop(_EXACT, None))
-                    earlier = _Earlier(whole, Canonical(*fields.pop(_CANONICAL, whole)), fields)
+                    canonical = Canonical(*fields.pop(_CANONICAL, whole))
+                    earlier = _Earlier(whole, canonical, fields, checkpoint.name)
                     self._unmatched.add(earlier)
                     for each in {whole.hash, earlier.canonical.hash}:
                         self._stored[each].append(earlier)
@@ -104,6 +107,10 @@ class Enqueues:
     def has_unmatched(self) -> bool:
         """Whether an earlier run has made a change that this one has not asked for."""
         return bool(self._unmatched)
+
+    def unmatched_records(self) -> set[str]:
+        """Return the names of the checkpoints that list such changes."""
+        return {each.record for each in self._unmatched.copy()}
 
     @property
     def is_whole(self) -> bool:

@@ -155,6 +155,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         soft_timeout_ms: Duration | None = None,
         sensitive: Sequence[str] | None = (),
         wait_for_worker: timedelta | None = None,
+        revision: int | str | None = None,
         strict_replay: bool = False,
         strict_retry: bool = False,
         check_arguments: CheckArguments = "strict",
@@ -197,7 +198,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         self._parameters.time_zone = time_zone_of(self.options.get("schedule")) or app_zone or ""
         if not isinstance(strict_replay, bool):
             raise TypeError(f"task {self.name!r}: strict_replay is a bool, got {strict_replay!r}")
-        self._parameters.code = LoadedCode(function, strict_replay)
+        if isinstance(revision, bool) or not isinstance(revision, int | str | None):
+            raise TypeError(f"task {self.name!r}: revision is an int or a str, got {revision!r}")
+        self._parameters.code = LoadedCode(function, strict_replay, revision)
         warn_if_refused(self.options, self.name)
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result, is_lenient)

@@ -402,6 +402,7 @@ class CallRunner:
             if task is not None:
                 await asyncio.sleep(0)  # a cancellation that is due comes before the effect
                 self._waits.add_branch(task)
+            await self.differences.queue_first_digest(self._writer.is_real_time and not blocking)
             await self.errors.store(self.raised, blocking)
             if self.transactions.unfinished and self._interruptions.has_unqueued:
                 await self.transactions.until_resolved(blocking)

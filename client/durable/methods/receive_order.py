@@ -1,19 +1,22 @@
-"""Keeps a stored message with the receive that took it, when a deploy shifts their numbers.
+"""Keeps a stored message with the receive that took it, when a deploy or live data shifts them.
 
 Only its place identifies a receive (see `places`). `differences` judges two cases:
 
 - It reaches a stored receive without a call that preceded it, and after one that did not.
   Either difference alone only causes a warning, because a loop over live data has the same effect.
+  If both calls belong to its question (see `receive_questions`), it is refused with any code.
 - A branch has a new effect between two of its stored receives of one name. That looks the same as
   the code after the second receive, once the first is removed. An effect is a call, a change or the
   task's result. New stream items are held back instead, since their number may vary.
+  It is refused with any code if the messages differ, and the first has lost a step of its question.
+  A loop that has only waited between those receives goes on: it may end when live data changes.
 
 Another branch may lag, so each is compared only with its own calls. While a handler has no other,
 the order of the table is its own. That also covers the receives which have recorded no place.
 
 The check misses an added or removed receive that has no step of its own before it, unless a new
-effect then precedes a stored receive of that name. It may miss steps that run in other asyncio
-tasks than the receive, and it does not check the value of a `restart`.
+effect then precedes a stored receive of that name. While another branch runs, it may miss a step
+that does not directly precede the receive. It does not check the value of a `restart`.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from contextvars import ContextVar
 from functools import cached_property
 from typing import NamedTuple
 
+from timeball.client.durable.methods.receive_questions import Questions, sequel_of
 from timeball.client.durable.methods.requests import takes_message
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
@@ -40,6 +44,10 @@ from timeball.client.runtime.running import IN_POOL
 
 _PREVIOUS: ContextVar[tuple[object, str]] = ContextVar("timeball_seen", default=(None, ""))
 """The `_owner`, and the latest call whose outcome this branch has seen."""
+_REMEDY = (
+    "Get live data, such as a loop's items, from a checkpoint. If the message still applies, make "
+    "the changed call inside `with run.unchecked():`"
+)
 
 
 class _Receive(NamedTuple):
@@ -68,7 +76,9 @@ class ReceiveOrder:
         self._context, self._decision, self._made = context, decision, table.made
         self._stored, self._is_alone, self._token = table.stored, is_alone, object()
         self._differences, self._streams = differences, table.streams
-        self._index = table.positions
+        self._table, self._index, self._questions = table, table.positions, Questions(table)
+        self._with_lost_step: set[str] = set()
+        """The stored receives whose question has lost a step."""
         receives = (x for x in table.delivered.values() if x.kind == "receive")
         own = {unnumbered(x.name): x for x in receives if not is_internal(x.name)}
         self._last = {name: _Stored(x.name, place_of(x)) for name, x in own.items()}
@@ -80,13 +90,14 @@ class ReceiveOrder:
         self._latest: dict[str, _Receive] = {}
         """By scoped name, the latest receive that the handler has made."""
         self._first_names: dict[object, str] = {}
-        """By branch, the scoped name of its first receive."""
+        """By branch and by line, the scoped name of its first receive."""
         self._taken: dict[str, _Receive] = {}
         """By scoped name, a receive that has returned although a later one is stored."""
 
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
         self._latest, self._first_names, self._taken = {}, {}, {}
+        self._questions.forget()
 
     # --- recording ---------------------------------------------------------------------------
 
@@ -104,6 +115,7 @@ class ReceiveOrder:
             changes is None or changes.is_whole,
             changes is not None and changes.is_used,
             earlier is not None and earlier.line != line,
+            self._first_names.setdefault(line, name) != name,
         )
         call.call_hash = place.packed()
         self._latest[name] = _Receive(call.name, branch, line, place)
@@ -118,11 +130,15 @@ class ReceiveOrder:
     def note_outcome(self, call: DurableCall) -> None:
         """Record that the current branch sees the outcome of a call."""
         if UNCHECKED.get():
+            if takes_message(call):
+                self._questions.forget()
             return
         if not is_internal(call.name):
             _PREVIOUS.set((self._owner(), call.name))
         if not self._last:
             return
+        if not is_internal(call.name):
+            self._questions.note_outcome(call)
         last = self._last.get(name := call.scoped_name)
         if last is not None and last.name not in self._made and takes_message(call):
             self._taken[name] = self._latest[name]
@@ -148,6 +164,7 @@ class ReceiveOrder:
             return
         if not (takes_message(call) and self._differences.is_checked):
             return
+        self._check_question(call)
         if self._furthest[0] > index and self._is_alone():
             while self._steps and self._steps[-1] in self._made:
                 self._steps.pop()
@@ -172,6 +189,15 @@ class ReceiveOrder:
                 f"its message. If a deploy has added this receive, that message answers another "
                 f"question. {NAME_THE_SUBJECT}"
             )
+
+    def _check_question(self, call: DurableCall) -> None:
+        last = self._last[call.scoped_name].name
+        lost, gained = self._questions.compare(call, self._previous(), last, self._is_alone())
+        if lost and gained:
+            what = _describe(call.name, f"followed {lost!r}, but now follows {gained!r}")
+            self._differences.refuse(what, _REMEDY)
+        if lost:
+            self._with_lost_step.add(call.name)
 
     @cached_property
     def _by_mark(self) -> dict[int, str]:
@@ -226,17 +252,31 @@ class ReceiveOrder:
         for name in names:
             taken, last = self._latest[name], self._last[name].name
             where = "" if self._decision.user_line() else taken.line
-            self._doubt(taken.name, f"now leads to {effect} before the stored {last!r}", where)
+            what = _describe(taken.name, f"now leads to {effect} before the stored {last!r}")
+            self._judge_for(taken.name)(f"{where}{where and ': '}{what}", _REMEDY)
             self._taken.pop(name, None)
             self._streams.release_all()
 
-    def _doubt(self, receive: str, change: str, line: str = "") -> None:
-        self._differences.doubt(
-            f"{line}{line and ': '}the stored receive {receive!r} {change}, so its message may "
-            "answer another question",
-            "Get live data, such as a loop's items, from a checkpoint. If the message still "
-            "applies, make the changed call inside `with run.unchecked():`",
+    def _judge_for(self, receive: str) -> Callable[[str, str], None]:
+        """Choose what happens to a replay that acts on a receive, and skips later ones."""
+        differences, sequel = self._differences, sequel_of(self._table, receive)
+        if not (sequel.has_effects or sequel.has_other_line):
+            return differences.tolerate
+        if not sequel.has_other_answer:
+            return differences.doubt
+        skipped = (
+            self._index.get(x, math.inf) for x in self._context.enqueues().unmatched_records()
         )
+        has_lost = receive in self._with_lost_step or any(x < self._index[receive] for x in skipped)
+        may_be_removed = sequel.has_other_line and not differences.has_same_code
+        return differences.refuse if has_lost or may_be_removed else differences.doubt
+
+    def _doubt(self, receive: str, change: str) -> None:
+        self._differences.doubt(_describe(receive, change), _REMEDY)
+
+
+def _describe(receive: str, change: str) -> str:
+    return f"the stored receive {receive!r} {change}, so its message may answer another question"
 
 
 def _has_ended(branch: object) -> bool:

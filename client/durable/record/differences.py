@@ -1,13 +1,15 @@
 """Decides whether a replay that differs from the stored calls is refused, or goes on.
 
     the difference                                       result
-    a proven fault, such as swapped answers              refused
-    any other, and the task's code has changed           refused, so that a rollback cures it
+    an answer would go to another question               refused
     any other, and the task has `strict_replay`          refused
+    evidently live data, such as a date in a prompt      it goes on, with one warning
+    any other, and the task's code has changed           refused, so that a rollback cures it
     any other                                            it goes on, with one warning
 
 With the same code, the cause is live data such as the date, and no rollback would bring that back.
-A run without a digest, as from an earlier release, goes on for the same reason.
+A run without a digest, as from an earlier release, goes on for the same reason. So does a run whose
+task has gained or lost its `revision`, which cannot be compared with a digest of source.
 
     $code-…    the digest of the task's code; the latest counts
 
@@ -25,7 +27,7 @@ import itertools
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import NoReturn
 
-from timeball.client.definitions.code_digest import LoadedCode
+from timeball.client.definitions.code_digest import REVISION, LoadedCode
 from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
@@ -36,6 +38,8 @@ from timeball.client.messages import Checkpoint
 from timeball.client.messages.internal_records import CODE, REFUSED_CODE, is_internal
 
 _GOES_ON = "The replay goes on with what is stored"
+_OTHER_SOURCE = "The task's code has changed (to decide that yourself, give the task `revision=1`)"
+_OTHER_REVISION = "The task's `revision` has changed"
 
 
 class Differences:
@@ -62,7 +66,7 @@ class Differences:
         """The stored calls. Those that are made leave from the end."""
         self._latest = latest or (self._ahead[-1] if self._ahead else "")
         self._numbers = itertools.count(len(digests))
-        self._has_recorded = False
+        self._has_recorded = self._has_logged = False
         self._questions: dict[object, set[Hashable]] = {}
         self._in_place: set[Hashable] = set()
         self._displaced: dict[Hashable, str] = {}
@@ -75,15 +79,20 @@ class Differences:
     def doubt(self, what: str, remedy: str) -> None:
         """Refuse a difference that may come from a deploy or from live data, or warn of it."""
         if self.has_other_code:
-            if self._has_recorded:  # another branch has made the last stored call
-                self._keep_old_code(REFUSED_CODE)
-            self.refuse(f"{what}. The task's code has changed", remedy)
+            why = _OTHER_REVISION if self.has_other_revision else _OTHER_SOURCE
+            self.refuse(f"{what}. {why}", remedy)
+        self.tolerate(what, remedy)
+
+    def tolerate(self, what: str, remedy: str) -> None:
+        """Warn of a difference that comes from live data. A strict task is refused."""
         if self._is_strict():
             self.refuse(what, remedy)
         self.warn(what, remedy)
 
     def refuse(self, what: str, remedy: str = "") -> NoReturn:
         """Fail the attempt, also if the task or a framework catches the error."""
+        if self._has_recorded and self.has_other_code:  # another branch has made the last call
+            self._keep_old_code(REFUSED_CODE)
         advice = (
             "If a deploy has caused this, roll it back, or keep the old code for runs in flight "
             "with run.patched or a pinned task"
@@ -91,24 +100,36 @@ class Differences:
         self._decision.fail(CheckpointMismatch(". ".join(filter(None, (what, advice, remedy)))))
 
     def warn(self, what: str, remedy: str) -> None:
-        """Warn of a difference. If later ones will be tolerated, this stands for them all."""
-        if self.has_other_code or self._is_strict():
+        """Warn of a difference. Unless the task is strict, this stands for all later ones."""
+        if self._is_strict():
             self._context.warn(f"{what}. {remedy}")
             return
         delivered = self._context.delivery.durable
-        if not (self.has_warned or (delivered and any(_GOES_ON in x for x in delivered.warnings))):
+        if not (self._has_logged or (delivered and any(_GOES_ON in x for x in delivered.warnings))):
             self._context.warn(f"{what}. {_GOES_ON}. {remedy}")
-        self.has_warned = True
+        self.has_warned, self._has_logged = not self.has_other_code, True
 
     @property
     def has_other_code(self) -> bool:
         """Whether the task's code is known to differ from that which has stored the calls."""
-        return bool(self._stored_digest) and self._code().digest not in ("", self._stored_digest)
+        if not (stored := self._stored_digest) or (own := self._code().digest) in ("", stored):
+            return False
+        return own.startswith(REVISION) == stored.startswith(REVISION)
+
+    @property
+    def has_same_code(self) -> bool:
+        """Whether the task's code is known to be that which has stored the calls."""
+        return bool(self._stored_digest) and self._code().digest == self._stored_digest
+
+    @property
+    def has_other_revision(self) -> bool:
+        """Whether the task itself states that its code has changed."""
+        return self._stored_digest.startswith(REVISION) and self.has_other_code
 
     @property
     def is_lenient(self) -> bool:
-        """Whether the code is known to be the same, and differences are tolerated."""
-        is_same = bool(self._stored_digest) and self._code().digest == self._stored_digest
+        """Whether the code counts as the same, and differences are tolerated."""
+        is_same = bool(self._stored_digest and self._code().digest) and not self.has_other_code
         return is_same and not self._is_strict()
 
     @property
@@ -131,11 +152,21 @@ class Differences:
         self.needs_digest |= any(
             x.series or (x.kind == "receive" and not is_internal(x.name)) for x in calls
         )
-        if self._has_caught_up(is_only) if self._stored_digest else self.needs_digest:
-            self._has_recorded = bool(digest := self._code().digest)
-            self._store(CODE, digest)
+        if self._stored_digest and self._has_caught_up(is_only):
+            self._store_own_code()
         elif self.has_other_code:
             self._keep_old_code(CODE)
+
+    async def queue_first_digest(self, in_thread: bool) -> None:
+        """Call this after `note_new`. A worker has computed the digest if the run has one."""
+        if self.needs_digest and not self._record:
+            if in_thread:
+                await self._code().compute_in_thread()
+            self._store_own_code()
+
+    def _store_own_code(self) -> None:
+        self._has_recorded = bool(digest := self._code().digest)
+        self._store(CODE, digest)
 
     def _keep_old_code(self, prefix: str) -> None:
         self._store(prefix, f"{self._stored_digest} {self._latest}")

@@ -36,6 +36,8 @@ class Place(NamedTuple):
     """The task had tried to make some."""
     is_on_other_line: bool = False
     """The previous receive of its name was made on another line, so this is no mere loop."""
+    shares_line: bool = False
+    """Its line had received under another name, as in a loop that names each item's message."""
 
     def packed(self) -> int:
         """Return the `call_hash`."""

@@ -1,4 +1,4 @@
-"""Runs that earlier releases have suspended finish, although they have no digest of their code."""
+"""Runs that earlier releases have suspended finish, with or without a digest of their code."""
 
 import json
 

@@ -147,3 +147,57 @@ def test_the_answers_for_two_customers_are_never_swapped(jobs, model, part, late
     customers = later
     assert (jobs.send("approval", None), len(model.requests), effects) == ("retry", 2, [])
     assert isinstance(jobs.cluster.errors[0], CheckpointMismatch)
+
+
+SUPPORT = """
+    import world
+    from support.agents import frameworks
+    from timeball.client import current_execution, task
+
+    class Accounts:
+        def balance(self):
+            return world.day
+
+    def instructions(_, __=None):
+        return f"The balance is {Accounts().balance()}."
+
+    @task(revision=world.revision)
+    async def main():
+        ask = getattr(frameworks, world.framework)
+        if world.data == "date":
+            await ask(world.url, "Help.")(f"Today is 2027-01-0{world.day}.")
+        else:
+            await ask(world.url, instructions)()
+        await current_execution().receive("approval")
+"""
+UNUSED = "class Accounts:", "class Accounts:\n    def unused(self): ..."
+
+
+@pytest.mark.parametrize(
+    ("data", "edit", "revision", "mismatch"),
+    [
+        ("date", UNUSED, None, ""),
+        ("function", UNUSED, None, ""),
+        ("date", ("Today is", "Refund all since"), None, "another prompt"),
+        ("function", ("The balance", "The debt"), None, "other instructions"),
+        ("function", UNUSED, 1, "`revision` has changed"),
+    ],
+)
+@pytest.mark.parametrize("framework", [each.__name__ for each in FRAMEWORKS])
+def test_a_deploy_stops_a_waiting_agent_only_if_it_changes_the_question(
+    jobs, model, checkout, framework, data, edit, revision, mismatch
+):
+    checkout.write(tasks=SUPPORT)
+    world = vars(checkout.world)
+    world.update(url=model.url, framework=framework, data=data, day=4, revision=revision)
+    model.script += [Say()]
+    jobs.job = checkout.deploy().enqueue()
+    jobs.cluster.run_due()
+    checkout.edit("tasks", *edit)
+    world.update(day=5, revision=revision and revision + 1)
+    checkout.deploy()
+    jobs.send("approval", None)
+    if mismatch:
+        assert mismatch in str(jobs.cluster.errors[0])
+    else:
+        assert_finished(jobs, model, 1)

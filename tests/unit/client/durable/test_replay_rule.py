@@ -273,3 +273,41 @@ async def test_a_run_stores_a_digest_only_if_it_needs_one_and_only_once():
             await execution.send("go")
         await execution.result()
         assert await digests() == 1
+
+
+@pytest.mark.parametrize(
+    ("revisions", "mismatch"),
+    [
+        ((None, None), "give the task `revision=1`"),
+        ((None, 2), ""),
+        ((2, 2), ""),
+        ((2, None), ""),
+        ((0, 2), "`revision` has changed"),
+        (("May 1", "May 2"), "`revision` has changed"),
+        ((None, 1, 2), "`revision` has changed"),
+    ],
+)
+def test_a_revision_replaces_the_digest(checkout, cluster, revisions, mismatch):
+    job = None
+    for number, revision in enumerate(revisions, 1):
+        text = REMINDERS.replace("@app.task", f"@app.task(revision={revision!r})")
+        checkout.write(tasks=text.replace("shipped", f"shipped {number}"))
+        checkout.world.is_paid, main = number == len(revisions), checkout.deploy()
+        state = send(cluster, job := job or main.enqueue(), "changed")
+    assert state == ("retry" if mismatch else "succeeded")
+    assert mismatch in str(cluster.errors)
+
+
+def test_no_source_is_parsed_for_a_task_with_a_revision(checkout, cluster, monkeypatch):
+    monkeypatch.delattr("timeball.client.definitions.code_digest._parsed")
+    checkout.write(tasks=REMINDERS.replace('"shop", ', '"shop", revision=2, '))
+    job = checkout.deploy().enqueue()
+    for checkout.world.is_paid in False, True:
+        send(cluster, job, "changed")
+    assert (job.state(), cluster.errors) == ("succeeded", [])
+
+
+@pytest.mark.parametrize("revision", [True, 1.5, [1]])
+def test_a_revision_must_be_a_number_or_a_text(revision):
+    with pytest.raises(TypeError, match="revision is an int or a str"):
+        task(name="a", revision=revision)(lambda: None)
