@@ -4,6 +4,8 @@ A change goes through the enqueue log of the running execution, from which a dur
 gets the earlier result; see `handlers.enqueue_log`. A call goes through the log once, in its
 handler's process, however many clients pass it on. The stored log depends on a method's name and
 on its `logged` and `takes`, so these must not change after a release.
+
+A read of one job, workflow or bulk action goes through `handlers.read_log` in the same way.
 """
 
 from __future__ import annotations
@@ -11,14 +13,16 @@ from __future__ import annotations
 import functools
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar, cast
+from types import SimpleNamespace
+from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args, get_type_hints
 
 from timeball.client.api import call_deadline
 from timeball.client.definitions.times import Duration
+from timeball.client.errors import Conflict, NotFound
 from timeball.client.runtime.running import ON_CHANGE, calling_execution
 
 Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
@@ -28,6 +32,28 @@ T = TypeVar("T")
 
 LOGGED: ContextVar[Any] = ContextVar("timeball_logged", default=None)
 """The execution whose log has already seen the current call."""
+_IDS = ("execution_id", "job_id", "workflow_id", "bulk_id", "job")
+_MANNERS = ("consistency", "min_index", "wait_ms", "timeout_ms", "page_size", "on_progress")
+"""The arguments that say how to read, and not what."""
+_READS_BY_ID: set[str] = set()
+
+
+class JobExpired(NotFound, Conflict):
+    """A job that the run has known is gone. It is a `Conflict` too, as any ended job causes."""
+
+
+class Read(NamedTuple):
+    """A question about a job, a workflow or a bulk action, and the type of its answer."""
+
+    id: str
+    what: str
+    kind: Any
+    is_constant: bool = False
+
+    @property
+    def key(self) -> str:
+        """Identifies it in a stored log."""
+        return f"{self.id} {self.what}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,10 +79,18 @@ class Facts:
 
     def __call__(self, method: Method) -> Method:
         FACTS[method.__name__], METHODS[method.__name__] = self, method
+        first = method.__code__.co_varnames[1:2]
+        takes_id = method.__name__ == "executions" or (
+            not self.changes and any(x.endswith("_id") for x in first)
+        )
         is_of_worker = self.for_workers or (self.changes and not self.logged)
         if self.one_deadline and not is_of_worker and inspect.iscoroutinefunction(method):
             method = cast("Method", call_deadline.shared_by(method))
-        return _logged(method) if self.logged else method
+        if takes_id:
+            _READS_BY_ID.add(method.__name__)
+            if inspect.isasyncgenfunction(method):
+                return _logged_iterator(method)
+        return _logged(method) if self.logged or takes_id else method
 
 
 reads = functools.partial(Facts, changes=False)
@@ -80,7 +114,7 @@ def wait_limit(method: str, kwargs: Mapping[str, Any]) -> Duration | None:
 
 
 def _logged(method: Method) -> Method:
-    """Pass a method through the enqueue log. Its return annotation decodes the stored result."""
+    """Pass a method through the run's logs. Its return annotation decodes the stored result."""
 
     @functools.wraps(method)
     async def call(client: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -97,6 +131,78 @@ def _logged(method: Method) -> Method:
     return cast("Method", call)
 
 
+def _logged_iterator(method: Method) -> Method:
+    @functools.wraps(method)
+    async def iterate(client: Any, /, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+        async with (
+            aclosing(method(client, *args, **kwargs)) as live,
+            aclosing(items_through_log(method.__name__, args, kwargs, live)) as items,
+        ):
+            async for item in items:
+                yield item
+
+    return cast("Method", iterate)
+
+
+@functools.cache
+def result_type(method: str) -> Any:
+    """Return the type of a method's result, or of an iterator's items."""
+    function = inspect.unwrap(METHODS[method])
+    holder = SimpleNamespace(__annotations__={"it": function.__annotations__["return"]})
+    kind = get_type_hints(holder, function.__globals__)["it"]
+    return get_args(kind)[0] if inspect.isasyncgenfunction(function) else kind
+
+
+def id_in(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the id that a call is about; "" if it has none."""
+    given = args[0] if args else next(filter(None, map(kwargs.get, _IDS)), "")
+    return given if isinstance(given, str) else ""
+
+
+def _read_of(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Read | None:
+    """Return None unless a task reads by id. Its own execution cannot expire."""
+    if method not in _READS_BY_ID or (context := calling_execution()) is None:
+        return None
+    if (given := id_in(args, kwargs)) in ("", context.execution_id):
+        return None
+    others = sorted(x for x in kwargs.items() if x[0] not in (*_IDS, *_MANNERS))
+    return Read(given, f"{method}{[*args[1:], *others]!a}", result_type(method))
+
+
+async def remembered(read: Read, send: Callable[[], Awaitable[T]]) -> T:
+    """Return what `send` returns, or has returned in an earlier run if its job has expired."""
+    if (context := calling_execution()) is None:
+        return await send()
+    return cast("T", await context.enqueues().reads().read(read, send))
+
+
+async def is_own(given: str, owner: str, check: Callable[[], Awaitable[bool]]) -> bool:
+    """Whether an id is that of a task or a workflow. A durable run still finds one that it knew."""
+    try:
+        return await remembered(Read(given, f"of {owner}", bool, True), check)
+    except JobExpired:
+        return True
+
+
+def items_through_log(
+    method: str, args: Sequence[Any], kwargs: Mapping[str, Any], items: AsyncGenerator[Any, None]
+) -> AsyncGenerator[Any, None]:
+    """Like `through_log`, for an iterator. The caller closes both."""
+    if read := _read_of(method, args, kwargs):
+        items = calling_execution().enqueues().reads().iterate(read, items)
+    return items
+
+
+async def as_logged(send: Callable[[], Awaitable[T]]) -> T:
+    """Make a call whose parts the running execution does not log again."""
+    outer = LOGGED.set(calling_execution())
+    try:
+        return await send()
+    finally:
+        with suppress(ValueError):  # an abandoned coroutine is closed in another context
+            LOGGED.reset(outer)
+
+
 async def through_log(
     method: str,
     args: Sequence[Any],
@@ -109,18 +215,15 @@ async def through_log(
 
     `blocking` says that the caller may be unable to suspend.
     """
+    if read := _read_of(method, args, kwargs):
+        return await remembered(read, lambda: send(args, kwargs))
     context = calling_execution()
     if context is None and of(method).logged:
         ON_CHANGE.get(threading.current_thread(), lambda: None)()
     if context is None or LOGGED.get() is context or not of(method).logged:
         return await send(args, kwargs)
-    outer = LOGGED.set(context)
-    try:
-        log = context.enqueues()
-        return await log.start(method, args, kwargs, send, is_transactional, blocking)
-    finally:
-        with suppress(ValueError):  # an abandoned coroutine is closed in another context
-            LOGGED.reset(outer)
+    start = context.enqueues().start
+    return await as_logged(lambda: start(method, args, kwargs, send, is_transactional, blocking))
 
 
 async def change_found(

@@ -14,12 +14,13 @@ import inspect
 import itertools
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
-from timeball.client.api.facts import LOGGED, through_log
+from timeball.client.api.facts import LOGGED, items_through_log, through_log
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.runtime.running import WATCH, calling_execution, result_of, watching
 from timeball.client.transport.scopes import can_wait_for, current_loop
@@ -96,6 +97,7 @@ class ProxyTarget:
             return await self.write_checkpoint(*args)
         if action == "handover":
             return self.handover_of(*args)
+        LOGGED.set(calling_execution())  # by `_call`, in the handler's own thread or process
         if isinstance(target, int):
             if action == "close":
                 items = self._iterators.pop(target)
@@ -105,7 +107,6 @@ class ProxyTarget:
                 return [await anext(self._iterators[target])]
             except StopAsyncIteration:
                 return []
-        LOGGED.set(calling_execution())  # by `_call`, in the handler's own thread or process
         member = getattr(self.client, target)
         value = member(*args, **kwargs) if callable(member) else member
         if isinstance(value, AsyncGenerator):
@@ -137,7 +138,15 @@ class _Proxy(Forwarder):
         return await through_log(name, args, kwargs, send)
 
     async def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        number = await self._call(name, *args, **kwargs)
+        async with (
+            aclosing(self._items(Request("call", name, args, kwargs))) as live,
+            aclosing(items_through_log(name, args, kwargs, live)) as items,
+        ):
+            async for item in items:
+                yield item
+
+    async def _items(self, call: Request) -> AsyncGenerator[Any, None]:
+        number = self._perform(call)
         try:
             while items := self._perform(Request("next", number)):
                 yield items[0]

@@ -15,6 +15,7 @@ NonRetryable
 from __future__ import annotations
 
 from timeball.client.handlers.outcomes import FailsEveryRun, RetriedAnyway
+from timeball.client.handlers.read_log import KEEP_IT
 from timeball.client.messages import ChildError
 
 
@@ -92,14 +93,19 @@ class ChildFailed(StoredFailure):
 class JobFailed(ChildFailed):
     """The job of a `wait_for` has not succeeded. Uncaught, it is not retried.
 
-    `error_type` is "ChildUnknown" if there is no such job or the worker's API key may not see it,
-    and "Deadlock" if that job waits for this one.
+    `error_type` is "ChildUnknown" if there is no such job, it has expired from the history or the
+    worker's API key may not see it, and "Deadlock" if that job waits for this one.
     """
 
     _SUBJECT = "the job of wait_for"
 
     def __str__(self) -> str:
-        if self.error_type in ("ChildUnknown", "Deadlock"):  # the job has not ended
+        if self.error_type == "ChildUnknown":
+            return (
+                f"wait_for {self.name!r} has failed: {self.message}. A job that has expired from "
+                f"the history may have succeeded. {KEEP_IT}"
+            )
+        if self.error_type == "Deadlock":  # the job has not ended
             return f"wait_for {self.name!r} has failed: {self.message}"
         return super().__str__()
 

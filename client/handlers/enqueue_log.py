@@ -9,22 +9,35 @@ sent: a repeated job is better than none.
 from __future__ import annotations
 
 import functools
-import inspect
+import threading
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from types import SimpleNamespace
-from typing import Any, TypeVar, get_origin, get_type_hints
+from typing import Any, TypeVar, get_origin
 
 import msgspec
 
 from timeball.client.api import facts
 from timeball.client.api.facts import Send
 from timeball.client.definitions.named_limits import name_and_key
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import (
+    Conflict,
+    DuplicateJob,
+    InvalidRequest,
+    KeyReused,
+    TimeballError,
+    from_problem,
+)
 from timeball.client.handlers.durable_methods import CRASH_NOTE, INSIDE, UNCHECKED
-from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoint
+from timeball.client.handlers.read_log import ReadLog
+from timeball.client.messages import (
+    SMALL_VALUE_BYTES,
+    ApiKeyCreated,
+    Checkpoint,
+    JobCreated,
+    Problem,
+)
 from timeball.client.messages.internal_records import ENQUEUED
 from timeball.client.runtime.running import calling_execution
 from timeball.client.transport.flow import encode_request
@@ -51,6 +64,8 @@ _UNHASHED = ("request_id", "of_task", "caller")
 _FIND = "$find"
 """Stands for a method in the entry of an id that `change_found` has looked up."""
 
+_lock = threading.Lock()
+
 T = TypeVar("T")
 
 
@@ -73,12 +88,13 @@ class _Earlier:
 class Enqueues:
     """The log of one call of a handler. Any thread may use it."""
 
-    def __init__(self, execution_id: str, checkpoints: Iterable[Checkpoint]) -> None:
+    def __init__(self, execution_id: str, checkpoints: Collection[Checkpoint]) -> None:
         self._execution_id = execution_id
         self._stored: defaultdict[int, deque[_Earlier]] = defaultdict(deque)
         self._unmatched: set[_Earlier] = set()
         self._is_after_replay = False
         """Whether the run has had checkpoints to replay, and has made no new durable call."""
+        self.started_reads = ReadLog(checkpoints) if checkpoints else None
         for checkpoint in checkpoints:
             self._is_after_replay = True
             if checkpoint.name.startswith(ENQUEUED):
@@ -102,6 +118,12 @@ class Enqueues:
         """Whether the run has written to an outbox, where a rollback may undo it."""
         self.has_unlogged_thread = False
         """Whether a thread that the run has started has made a change without its context."""
+
+    def reads(self) -> ReadLog:
+        """Return `started_reads`, which a first run creates on first use."""
+        with _lock:
+            self.started_reads = self.started_reads or ReadLog(())
+            return self.started_reads
 
     @property
     def has_unmatched(self) -> bool:
@@ -127,6 +149,8 @@ class Enqueues:
         blocking: bool,
     ) -> Any:
         """Make a client's call, except for what an earlier run has done."""
+        if self.started_reads is not None:
+            send = functools.partial(self.started_reads.change, method, send)
         if self._is_in_checkpoint():
             return await send(args, kwargs)
         if (context := calling_execution()).durable is not None:
@@ -153,9 +177,15 @@ class Enqueues:
                 return await self._start_many(list(args[0] if args else kwargs["jobs"]), send_new)
             request = _encode(method, args, kwargs)
             if (result := self._take(method, request)) is None:
+                if problem := self._earlier_refusal(method, request):
+                    raise from_problem(problem)
                 if facts.of(method).takes == "message" and kwargs.get("message_id") is None:
                     self._warn_if_repeated()
-                self._add(method, request, result := await send_new(args, kwargs))
+                try:
+                    self._add(method, request, result := await send_new(args, kwargs))
+                except TimeballError as error:
+                    self._add_refusal(method, request, error)
+                    raise
             return result
         except BaseException:
             self._has_gap = True
@@ -178,6 +208,19 @@ class Enqueues:
         result = await change(found := await find())
         self._add(_FIND, request, found)
         return result
+
+    def _earlier_refusal(self, method: str, request: bytes) -> Problem | None:
+        if request and (reads := self.started_reads) and reads.has_refusals:
+            return reads.refusal_of(_refusal_key(method, request))
+        return None
+
+    def _add_refusal(self, method: str, request: bytes, error: TimeballError) -> None:
+        """Keep a refusal whose cause expires: a reserved key, or a recipient that has ended."""
+        is_late = (
+            facts.of(method).takes == "message" and type(error) is Conflict and not error.reason
+        )
+        if request and (is_late or isinstance(error, DuplicateJob | KeyReused)):
+            self.reads().add_refusal(_refusal_key(method, request), error.problem())
 
     def _is_in_checkpoint(self) -> bool:
         inside = INSIDE.get()
@@ -215,6 +258,9 @@ class Enqueues:
     async def _start_many(self, jobs: list[Any], send: Send) -> Any:
         requests = [_encode("create", (), _fields_of(job)) for job in jobs]
         known = [self._take("create", request) for request in requests]
+        for place, request in enumerate(requests):
+            if known[place] is None and (problem := self._earlier_refusal("create", request)):
+                known[place] = JobCreated("refused", problem=problem)
         places = [place for place, result in enumerate(known) if result is None]
         results = await send([[jobs[place] for place in places]], {}) if places else []
         if len(results) != len(places):  # middleware has changed the batch
@@ -223,6 +269,8 @@ class Enqueues:
         for place, result in zip(places, results, strict=True):
             known[place] = result
             self._add("create", requests[place], result)
+            if isinstance(result, JobCreated) and result.problem:
+                self._add_refusal("create", requests[place], from_problem(result.problem))
         return known
 
     def _candidates(self, method: str, decoded: Any) -> Iterator[tuple[_Earlier, bool]]:
@@ -295,13 +343,14 @@ def _shown(method: str) -> str:
     return facts.of(method).shown_as or method
 
 
-@functools.cache
 def _result_type(method: str) -> Any:
-    if method == _FIND:
-        return str
-    function = inspect.unwrap(facts.METHODS[method])
-    holder = SimpleNamespace(__annotations__={"it": function.__annotations__["return"]})
-    return get_type_hints(holder, function.__globals__)["it"]
+    return str if method == _FIND else facts.result_type(method)
+
+
+def _refusal_key(method: str, request: bytes) -> str:
+    decoded = msgspec.msgpack.decode(request)
+    key = decoded[-1].get("idempotency_key")
+    return str(hash_of(method, [_hashes(method, decoded).hash, key]))
 
 
 def _as_dict(result: Any) -> dict[str, Any]:

@@ -37,6 +37,7 @@ TRIED = "$tried-"  # a call has used its idempotency key, and has raised
 FAILED = "$failed-"  # a call has raised while other branches went on
 HANDLING = "$handling-"  # a call has reacted to an error from outside the durable calls
 ENQUEUED = "$enqueued-"  # the responses to enqueues and other changes
+LEARNED = "$learned-"  # the answers to reads of other jobs
 RENEWAL = "$renewal-"  # a later lease has paid for an acquisition again
 SKIP = "$skip-"  # listens for an operator's request to skip a message
 REJECTED = "$rejected-"  # the rejection of a request of the wrong type
@@ -60,6 +61,8 @@ DEADLINE_MESSAGE = "$deadline"  # never arrives, so its receive times out
 CLOSE_MESSAGE = "$close"  # closes the inbox if it is empty
 REPLY_MESSAGE = "$reply/"  # before "EXECUTION/MESSAGE": ends when that request has its outcome
 
+HANDLES_KEY = "$handles"  # marks the value of a checkpoint that has the handles of jobs
+
 _FIXED_WORDS = {
     RESTART_CHECKPOINT: ("restart", "the last restart"),
     CLEANUP_CHECKPOINT: ("cancel", "the clean-up begins"),
@@ -74,7 +77,9 @@ def is_internal(name: str) -> bool:
 
 def has_progress(names: Iterable[str]) -> bool:
     """Whether a job has a record besides those that precede its first step."""
-    return any(name != CONTINUED_CHECKPOINT and not name.startswith(CODE) for name in names)
+    return any(
+        name != CONTINUED_CHECKPOINT and not name.startswith((CODE, LEARNED)) for name in names
+    )
 
 
 def is_reserved_message(name: str) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
@@ -168,11 +168,19 @@ class Writer(Forwarder):
 
     async def _read_blocking(self, name: str, given: str, /, **options: Any) -> Any:
         limit = _Limit(name, options)
-        given = self.resolve(given, limit.left_ms())
-        return getattr(current_sync_client(), name)(given, **limit.options())
+
+        async def resolve() -> str:
+            return self.resolve(given, limit.left_ms())
+
+        found = await _remembered(given, resolve)
+        return getattr(current_sync_client(), name)(found, **limit.options())
 
     async def _read(self, name: str, given: str, /, **options: Any) -> Any:
         limit = _Limit(name, options)
+        found = await _remembered(given, partial(self._resolve_in_thread, given, limit))
+        return await getattr(current_client(), name)(found, **limit.options())
+
+    async def _resolve_in_thread(self, given: str, limit: _Limit) -> str:
         in_thread = self._databases[0].in_test_thread if is_test_cluster() else asyncio.to_thread
         while given.startswith(ID_PREFIX):
             left_ms = limit.left_ms()
@@ -181,7 +189,14 @@ class Writer(Forwarder):
             except TimeoutError:
                 if left_ms <= _THREAD_WAIT_MS:
                     raise
-        return await getattr(current_client(), name)(given, **limit.options())
+        return given
+
+
+async def _remembered(given: str, resolve: Callable[[], Awaitable[str]]) -> str:
+    """A durable run may outlast the row that has its job's id."""
+    if not given.startswith(ID_PREFIX):
+        return given
+    return await facts.remembered(facts.Read(given, "row", str, is_constant=True), resolve)
 
 
 class _WritingClient(SyncClient):

@@ -9,12 +9,13 @@ from importlib import import_module
 from typing import Any
 from weakref import WeakValueDictionary
 
+from timeball.client.api import facts
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.named_limits import Limit, as_limits
 from timeball.client.definitions.times import normalized
 from timeball.client.errors import NotFound, PermissionDenied
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, mark_sensitive
-from timeball.client.messages import EndedJob, EndedStateName, Reaction
+from timeball.client.messages import EndedJob, EndedStateName, ParentResult, Reaction
 from timeball.client.outbox.destination import reading_client
 from timeball.client.tasks.arguments import InvalidArguments, Parameters
 from timeball.client.tasks.envelope import Envelope
@@ -145,7 +146,10 @@ async def reaction_arguments(
     if task is not None and INPUTS in call.args and ended.execution_id:
         # The workflow may be gone, or the step may have died because an output did not fit.
         with suppress(NotFound, PermissionDenied, InvalidArguments, NonRetryable):
-            parents = await fetch_parents(context, ended.execution_id, blocking=blocking)
+            parents = await facts.remembered(
+                facts.Read(ended.execution_id, "parents", list[ParentResult]),
+                lambda: fetch_parents(context, ended.execution_id, blocking=blocking),
+            )
             ending.args.update(decode_with_parents(task._parameters, call, parents))
     if names := (*call.sensitive, *(task.sensitive if task else ())):
         mark_sensitive(context, names, ending.args)

@@ -204,7 +204,8 @@ class EnqueueMethods(Generic[P, R]):
     def job(self, job_id: str, /) -> Any:
         """Return the handle of one of this task's jobs, given the `id` of an earlier handle.
 
-        A job is this task's if it has its name or an alias, and is in its queue.
+        A job is this task's if it has its name or an alias, and is in its queue or from its app.
+        After `with_options(queue=…)`, it must be in that queue.
         Ids can be guessed, so check first that the user may see this job.
 
         Raises:

@@ -225,6 +225,10 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
         return await invoke(vars(self)["client"], method, self.id, **options)
 
     async def _state(self, **freshness: Any) -> JobState:
+        read = facts.Read(self.id, "state", str)
+        return await facts.remembered(read, partial(self._read_state, **freshness))
+
+    async def _read_state(self, **freshness: Any) -> JobState:
         try:
             execution: ExecutionView = await self._call("execution", **freshness)
         except RowPending:
@@ -246,6 +250,9 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
                 _warn_of_held_slot(context, execution.task)
 
     async def _progress(self) -> Any:
+        return await facts.remembered(facts.Read(self.id, "progress", Any), self._read_progress)
+
+    async def _read_progress(self) -> Any:
         try:
             leases = (await self._call("execution")).attempts
         except Unsent:
@@ -536,27 +543,35 @@ async def find_job(task: Any, given: str, blocking: bool) -> Any:
     """Return a handle; see `Task.job`. The error does not show whether another task has the id."""
     with suppress(NotFound):
         client = finding_client(given, task.app, blocking)
-        name, queue = await _owner(client, given)
-        if name in (task.name, *task.aliases) and queue == task.queue:
+        if await facts.is_own(
+            given, f"{task.name} in {task.queue}", partial(_is_job_of, task, client, given)
+        ):
             created = JobCreated("created", job_id_of(given), given)
             return bind(client, partial(task._result, client), lambda: False, created)
     raise NotFound(
         f"task {task.name!r} has no job {clip(given, 80)!r} in queue {task.queue!r}, or it is no "
-        "longer retained. For a job in another queue, such as one that the task has left, use "
+        "longer retained. For a job without an app in another queue, use "
         "with_options(queue=...).job(...)"
     )
 
 
-async def _owner(client: Client | SyncClient, given: str) -> tuple[object, str]:
-    """Return a job's task and queue. The read is strong: another process may have created it."""
+async def _is_job_of(task: Any, client: Client | SyncClient, given: str) -> bool:
+    """The read is strong: another process may have created the job."""
+    names = (task.name, *task.aliases)
+    may_have_moved = task.app is not None and "queue" not in task._given_options
     try:
         execution = await invoke(client, "execution", given, consistency="strong")
-    except Unsent as unsent:
-        return unsent.row.name, unsent.row.queue
-    if execution.task:
-        return execution.task, execution.queue
-    payload = (await invoke(client, "job", given)).payload  # a long name, or a job from before 0.4
-    return payload.get("task") if isinstance(payload, dict) else None, execution.queue
+    except Unsent as unsent:  # the outbox is the app's own
+        return unsent.row.name in names and (unsent.row.queue == task.queue or may_have_moved)
+    is_in_queue = execution.queue == task.queue
+    if execution.task not in ("", *names) or not (is_in_queue or may_have_moved):
+        return False
+    if execution.task and is_in_queue:
+        return True
+    job = await invoke(client, "job", given)
+    # Only the payload has a long name, or that of a job from before 0.4.
+    name = execution.task or (isinstance(job.payload, dict) and job.payload.get("task"))
+    return name in names and (is_in_queue or job.app == task.app.name)
 
 
 def bind(

@@ -282,17 +282,19 @@ class Workflow(Generic[T_co]):
             raise ValueError("only a name tells this workflow's runs from others: pass name=...")
         step = self._results[0][0] if self._results else next(iter(self._calls))
         own = self._calls[step].task
-        with contextlib.suppress(NotFound):
-            client = destination.finding_client(given, self._app, blocking)
+
+        async def has_step() -> bool:
             try:
                 run = await invoke(client, "workflow", given, step=step, consistency="strong")
             except Unsent as unsent:
-                is_own = unsent.row.name == self.name
-            else:
-                found = run.steps.get(step)
-                is_own = run.name == self.name and found and found.queue == own.queue
-                is_own = is_own and found.task in (own.name, *own.aliases)
-            if is_own:
+                return unsent.row.name == self.name
+            found = run.steps.get(step)
+            is_same = found and found.queue == own.queue and found.task in (own.name, *own.aliases)
+            return bool(run.name == self.name and is_same)
+
+        with contextlib.suppress(NotFound):
+            client = destination.finding_client(given, self._app, blocking)
+            if await facts.is_own(given, self.name, has_step):
                 return client
         raise NotFound(
             f"workflow {self.name!r} has no run {clip(given, 80)!r}, or it is no longer retained"

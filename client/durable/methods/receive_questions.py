@@ -113,7 +113,7 @@ class Questions:
 def _is_part(other: object, branch: object) -> bool:
     """Whether another branch is this one, or a task that this has started and that has ended."""
     if isinstance(other, asyncio.Task) and other.done():
-        return branch in lineage(other)
+        return any(each is branch for each in lineage(other))
     return other is branch
 
 

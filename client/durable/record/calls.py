@@ -30,7 +30,6 @@ from timeball.client.durable.errors import (
 )
 from timeball.client.durable.observed.branches import current_branch, is_alone
 from timeball.client.durable.record.checkpoint_values import (
-    HANDLES_KEY,
     decode_value,
     encode_value,
     return_type,
@@ -55,7 +54,7 @@ from timeball.client.messages import (
     digest_of,
     split_result,
 )
-from timeball.client.messages.internal_records import DEADLINE_MESSAGE, NEXT, SKIP
+from timeball.client.messages.internal_records import DEADLINE_MESSAGE, HANDLES_KEY, NEXT, SKIP
 from timeball.client.runtime import django_project
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.transport.flow import encode_request

@@ -19,6 +19,7 @@ from timeball.client.durable.record.handles import HANDLES
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
+from timeball.client.messages.internal_records import HANDLES_KEY
 from timeball.client.tasks.definition import Task
 from timeball.client.values.annotations import members, resolve, signature_of
 from timeball.client.values.plain import to_builtins
@@ -29,8 +30,6 @@ from timeball.client.values.value_types import value_type as value_type
 
 RAISED_KEY = "$raised"
 """Marks the value of a checkpoint that holds an error; see `raised`."""
-HANDLES_KEY = "$handles"
-"""Marks a value that holds the handles of jobs or workflows; see `handles`."""
 
 _returned: WeakKeyDictionary[Any, ValueType] = WeakKeyDictionary()
 log = logging.getLogger("timeball.worker")

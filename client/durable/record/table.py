@@ -46,6 +46,7 @@ from timeball.client.messages import (
 from timeball.client.messages.internal_records import (
     DEADLINE,
     ENQUEUED,
+    LEARNED,
     ORDER,
     PATCH,
     REFUSED_CODE,
@@ -212,8 +213,8 @@ class CheckpointTable:
     async def _refused(
         self, call: DurableCall, fields: Fields, blocking: bool, why: Exception
     ) -> Checkpoint | None:
-        """A cluster below feature level 10 cannot drop, which a fact of the order does without."""
-        if not (call.name.startswith(ORDER) and fields.get("drop")):
+        """A cluster below feature level 10 cannot drop, which these facts can do without."""
+        if not (call.name.startswith((ORDER, LEARNED)) and fields.get("drop")):
             self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {why}")
         return await self.write(call, {**fields, "drop": None}, blocking)
 
@@ -265,7 +266,10 @@ class CheckpointTable:
         if enqueues is None:
             return bool(self._due)
         for value in enqueues.take_unstored():
-            self.add_value_fact(f"{ENQUEUED}{self._context.token}-{next(self._numbers)}", value)
+            self.add_value_fact(self._new_name(ENQUEUED), value)
+        if reads := enqueues.started_reads:
+            for name, text, dropped in reads.take_unstored(lambda: self._new_name(LEARNED)):
+                self.add_value_fact(name, text, dropped or [name])  # as in `RecordedOrder`
         if enqueues.is_incomplete:
             self._context.warn(
                 f"the task has enqueued over {MAX_ENQUEUES:,} jobs, messages and other changes, or "
@@ -284,6 +288,9 @@ class CheckpointTable:
                 "asyncio.to_thread or a ThreadPoolExecutor"
             )
         return bool(self._due)
+
+    def _new_name(self, prefix: str) -> str:
+        return f"{prefix}{self._context.token}-{next(self._numbers)}"
 
     async def store_changes(self, outcome: object, blocking: bool) -> None:
         """Before a retry or a clean-up, store the changes made after the last durable call."""

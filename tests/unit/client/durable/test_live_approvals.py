@@ -8,6 +8,7 @@ import pytest
 
 from timeball.client import CheckpointMismatch, current_execution, task
 from timeball.client.definitions.code_digest import LoadedCode
+from timeball.client.durable.replay import sequencer
 from timeball.testing import RecordingCluster
 
 CODES = ["same", "deployed", "no digest"]
@@ -151,7 +152,11 @@ def test_a_loop_over_events_may_end_with_live_data(cluster, use_digest, step, co
     assert send(cluster, job, "payment", paid) == "succeeded", cluster.errors
 
 
-def test_no_answer_goes_to_another_question_whatever_the_list_and_the_code_do(use_digest):
+@pytest.mark.slow
+def test_no_answer_goes_to_another_question_whatever_the_list_and_the_code_do(
+    use_digest, monkeypatch
+):
+    monkeypatch.setattr(sequencer, "MAX_REPLAY_WAIT_S", 0.02)  # it passes in real time
     states = set()
     for seed in range(int(os.environ.get("TIMEBALL_APPROVAL_SEEDS", "100"))):
         with RecordingCluster(raise_errors=False) as cluster:

@@ -100,7 +100,10 @@ def test_row_of_other_work_gives_no_handle(shop, no_relay, is_relayed):
     assert (flow.job(run.id).state(), run.progress()) == ("running", None)
     if is_relayed:
         shop.outbox.relay()
-    for owner in (shop.send, Workflow(shop.send.step(1), name="another")):
+    for owner in (
+        shop.send.with_options(queue="mail"),
+        Workflow(shop.send.step(1), name="another"),
+    ):
         for each in (job.id, run.id, shop.commit(1, queue="bills").id):
             with pytest.raises(NotFound):
                 owner.job(each)
@@ -130,3 +133,22 @@ def test_id_is_valid_until_keep_sent_after_its_job_has_ended(shop):
     assert shop.send.job(jobs[0].id).state() == "scheduled"
     with pytest.raises(NotFound):
         shop.send.job(jobs[-1].id)
+
+
+def test_a_waiting_run_outlasts_the_row_of_a_job_that_it_has_read(shop):
+    @shop.app.task
+    def follow(job_id: str) -> list[object]:
+        result = (job := shop.send.job(job_id)).result()
+        current_execution().sync.receive("go")
+        return [result, job.state(), job.pause()]
+
+    job = follow.enqueue(shop.commit(7).id)
+    shop.outbox.relay()
+    with shop.cluster.working(lambda client: Worker(client, tasks=shop.app)):
+        shop.cluster.advance(seconds=5)
+    shop.cluster.advance(days=9)
+    with shop.connection:
+        shop.connection.execute("DELETE FROM timeball_outbox")
+    job.send_message("go")
+    with shop.cluster.working(lambda client: Worker(client, tasks=shop.app)):
+        assert job.result(wait=timedelta(seconds=5)) == [7, "succeeded", False]

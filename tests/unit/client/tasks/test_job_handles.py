@@ -157,10 +157,16 @@ def test_task_finds_the_jobs_of_its_alias_and_of_a_copy_in_another_queue(cluster
     assert urgent.job(urgent.enqueue("a").job_id).state() == "scheduled"
 
 
-def test_error_says_how_to_find_a_job_in_a_queue_that_its_task_has_left(cluster):
-    job = ingest.with_options(queue="former").enqueue("a")
-    with pytest.raises(NotFound, match=r"with_options\(queue="):
-        ingest.job(job.id)
+def test_task_finds_its_job_in_a_queue_that_it_has_left(cluster):
+    job = App("shop", queue="former").task(name=ingest.name)(ingest.function).enqueue("a")
+    assert ingest.job(job.id) == job
+
+
+def test_lookup_stays_in_a_queue_that_the_caller_names_or_without_an_app(cluster):
+    job = ingest.with_options(queue="tenant-a").enqueue("a")
+    for other in ingest.with_options(queue="tenant-b"), task(name=ingest.name)(ingest.function):
+        with pytest.raises(NotFound, match=r"with_options\(queue="):
+            other.job(job.id)
 
 
 def test_task_with_a_name_too_long_for_the_cluster_finds_its_job(cluster):

@@ -1,0 +1,319 @@
+"""What a run has learned about other jobs, so that its replay does not depend on their retention.
+
+Reads stay live, because a task may poll. The log keeps the latest answer to each, and how often the
+task had asked by then. It is used only once the cluster no longer finds the job:
+
+    the call                                          gets
+    a read that the task had made before its wait     the latest answer
+    a further read, and the job had ended by then     that answer too
+    a change, such as a cancel or a message           what it gets from a job that has ended
+    any other read                                    `JobExpired`, since the outcome is unknown
+
+A refusal that a wait has followed stands too, because the key or the job that caused it may expire.
+
+    $learned-…    answers by key; a later record replaces those whose answers it takes over
+
+A record is opaque text, so that the cluster does not take a copied reference for a stored value.
+"""
+
+from __future__ import annotations
+
+import base64
+import threading
+import zlib
+from collections import Counter
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.msgpack import decode, encode
+
+from timeball.client import messages
+from timeball.client.api.base import job_id_of
+from timeball.client.api.facts import LOGGED, JobExpired, Read, Send, as_logged, id_in
+from timeball.client.definitions.sensitive import names_in
+from timeball.client.errors import NotFound
+from timeball.client.handlers.durable_methods import INSIDE
+from timeball.client.messages import Checkpoint, Problem
+from timeball.client.messages.internal_records import ENQUEUED, HANDLES_KEY, LEARNED, is_internal
+from timeball.client.runtime.running import calling_execution
+
+KEEP_IT = (
+    "To keep a job's outcome, start the job with `run.call`, wait for it before the long wait, or "
+    "give its queue a longer `archive_keep`"
+)
+MAX_ANSWER_BYTES, MAX_BYTES = 512 * 1024, 4 * 1024 * 1024
+_SMALL_RECORD_BYTES = 4 * 1024
+_FINAL_STATES = ("succeeded", "cancelled", "skipped")  # a dead letter may be replayed
+_REFUSED = "refused "
+_AS_ENDED: Mapping[str, Callable[[str], object]] = {
+    "cancel": lambda x: messages.JobCancelled(job_id_of(x), "finished"),
+    "cancel_workflow": lambda x: messages.WorkflowChanged(x, "unchanged"),
+    "pause_execution": lambda x: messages.PauseChanged(x, "finished"),
+    "resume_execution": lambda x: messages.PauseChanged(x, "finished"),
+    **dict.fromkeys(("_cancel_by_handle", "reschedule", "run_now"), lambda _: False),
+}
+"""What these changes return for a job that has ended, given its id."""
+_NEED_LIVE_JOB = (
+    "send_message",
+    "send_request",
+    "update_job",
+    "end_sleep",
+    "pause_job",
+    "resume_job",
+    "trigger_job",
+    "backfill_job",
+)
+
+
+class _Answer(NamedTuple):
+    asked: int
+    """How often the task had made the read."""
+    is_final: bool
+    value: bytes
+
+
+class ReadLog:
+    """The answers of one call of a handler, and of the earlier runs. Any thread may use it."""
+
+    def __init__(self, checkpoints: Iterable[Checkpoint]) -> None:
+        self._records: dict[str, dict[str, _Answer]] = {}
+        self._earlier: dict[str, _Answer] = {}
+        self._asked: Counter[str] = Counter()
+        self._unstored: dict[str, _Answer] = {}
+        self._growing: dict[str, tuple[int, _Items]] = {}
+        """The iterators that have advanced since the last record."""
+        self._lock = threading.Lock()
+        has_waited = False
+        for each in reversed(list(checkpoints)):
+            has_waited |= each.kind != "value" and not is_internal(each.name)
+            if each.name.startswith(LEARNED):
+                answers = _unpacked(each.value, has_waited)
+                self._records = {each.name: answers} | self._records
+                self._earlier = answers | self._earlier
+        self._latest = dict(self._earlier)
+        self._bytes = _size(self._latest)
+
+    # --- reads -------------------------------------------------------------------------------
+
+    async def read(self, read: Read, send: Callable[[], Awaitable[Any]]) -> Any:
+        """Return what the cluster answers, or else what it has answered."""
+        number = self._number_of(read)
+        try:
+            value = await as_logged(send)
+        except NotFound as error:
+            return decode(self._recall(read, number, error), type=read.kind)
+        if number is not None:
+            self._add(read.key, number, value)
+        has_ended = isinstance(value, messages.ExecutionView) and value.state in _FINAL_STATES
+        if has_ended and INSIDE.get() is None:  # any read of it tells the state of its handle
+            self._add(Read(read.id, "state", str).key, 0, value.state)
+        return value
+
+    async def iterate(self, read: Read, items: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
+        """Like `read`, for an iterator. Its reader may wait, or stop, after any item."""
+        number, seen = self._number_of(read), _Items()
+        while not seen.is_whole:
+            try:
+                found = [await as_logged(items.__anext__)]
+            except StopAsyncIteration:
+                found, seen.is_whole = [], True
+            except NotFound as error:
+                answer = self._recall(read, number, error)
+                earlier, is_whole = decode(answer, type=tuple[list[msgspec.Raw], bool])
+                for each in earlier[seen.count :]:
+                    yield decode(each, type=read.kind)
+                if not is_whole:
+                    raise _expired(read.id, error) from None
+                return
+            if number is not None:
+                seen.extend(found)
+                self._growing[read.key] = number, seen
+            for each in found:
+                yield each
+
+    def _number_of(self, read: Read) -> int | None:
+        """A replay skips checkpoints, and a call that is part of another needs no own answer."""
+        is_part = LOGGED.get() is calling_execution() and not read.is_constant
+        return None if is_part or INSIDE.get() else self._count(read.key)
+
+    def _count(self, key: str) -> int:
+        with self._lock:
+            self._asked[key] += 1
+            return self._asked[key]
+
+    def _add(self, key: str, number: int, value: Any) -> None:
+        """Keep an answer, unless it is too large or has sensitive arguments."""
+        if isinstance(value, messages.JobView) and names_in(value.payload):
+            return
+        is_reply = isinstance(value, messages.RequestView) and value.status == "replied"
+        state = value if isinstance(value, str) else getattr(value, "state", "")
+        with suppress(TypeError, ValueError, OverflowError):  # a test double may return anything
+            self._keep(key, _Answer(number, is_reply or state in _FINAL_STATES, encode(value)))
+
+    def _recall(self, read: Read, number: int | None, error: NotFound) -> bytes:
+        answer = self._earlier.get(read.key)
+        if not answer and (row := self._earlier.get(f"{read.id} row")):  # its id in an outbox
+            answer = self._earlier.get(f"{decode(row.value)} {read.what}")
+        if answer and (
+            answer.is_final or read.is_constant or (number is not None and number <= answer.asked)
+        ):
+            return answer.value
+        if self.knows(read.id) and not error.job_id:
+            raise _expired(read.id, error) from None
+        raise error
+
+    def _keep(self, key: str, answer: _Answer) -> None:
+        with self._lock:
+            old = self._latest.get(key)
+            if old and old.value == answer.value and (old.is_final or old.asked >= answer.asked):
+                return
+            growth = len(answer.value) - (len(old.value) if old else -len(key))
+            if len(answer.value) <= MAX_ANSWER_BYTES and self._bytes + growth <= MAX_BYTES:
+                self._bytes += growth
+                asked = max(answer.asked, old.asked if old else 0)
+                self._latest[key] = self._unstored[key] = answer._replace(asked=asked)
+
+    # --- changes -----------------------------------------------------------------------------
+
+    async def change(
+        self, method: str, send: Send, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        """Make a change. A known job that is gone counts as ended."""
+        try:
+            return await send(args, kwargs)
+        except NotFound as error:
+            given = id_in(args, kwargs)
+            if error.job_id or not self.knows(given):  # the former names a job that exists
+                raise
+            if method in _AS_ENDED:
+                return _AS_ENDED[method](given)
+            if method in _NEED_LIVE_JOB:
+                raise _expired(given, error) from None
+            raise
+
+    @cached_property
+    def has_refusals(self) -> bool:
+        """Whether `refusal_of` may find one."""
+        return any(key.startswith(_REFUSED) for key in self._earlier)
+
+    def refusal_of(self, request: str) -> Problem | None:
+        """Return why the cluster has refused a request before a wait; each refusal once."""
+        answer = self._earlier.get(f"{_REFUSED}{request} {self._asked[request] + 1}")
+        if answer is None:
+            return None
+        self._count(request)
+        return decode(answer.value, type=Problem)
+
+    def add_refusal(self, request: str, problem: Problem) -> None:
+        """Keep a refusal."""
+        self._add(f"{_REFUSED}{request} {self._count(request)}", 0, problem)
+
+    def knows(self, given: str) -> bool:
+        """Whether an earlier run has read, created, changed or awaited this job or workflow."""
+        if not (given and given.isascii()):
+            return False
+        return any(encode(each) in self._known_ids for each in (given, job_id_of(given)))
+
+    @cached_property
+    def _known_ids(self) -> bytes:
+        table = calling_execution().delivery.durable
+        stored: Sequence[Checkpoint] = table.checkpoints if table else ()
+        ids = [key.partition(" ")[0] for key in self._earlier] + [x.child_id for x in stored]
+        ids += [decode(x.value) for key, x in self._earlier.items() if key.endswith(" row")]
+        values = [
+            each.value
+            for each in stored
+            if each.name.startswith(ENQUEUED)
+            or (isinstance(each.value, dict) and HANDLES_KEY in each.value)
+        ]
+        return encode([[job_id_of(each) for each in ids if each], values])
+
+    # --- storing -----------------------------------------------------------------------------
+
+    def take_unstored(self, new_name: Callable[[], str]) -> list[tuple[str, str, list[str]]]:
+        """Return the name and the value of each record to store, and the records that it drops."""
+        for key in list(self._growing):
+            if growing := self._growing.pop(key, None):
+                self._add(key, growing[0], (growing[1].encoded, growing[1].is_whole))
+        with self._lock:
+            if not self._unstored:
+                return []
+            keys, self._unstored = dict.fromkeys(self._unstored), {}
+            dropped = [
+                name
+                for name, record in self._records.items()
+                if _size(record) < _SMALL_RECORD_BYTES or not record.keys().isdisjoint(keys)
+            ]
+            for name in dropped:
+                keys |= dict.fromkeys(self._records.pop(name))
+            records = {new_name(): x for x in _split({key: self._latest[key] for key in keys})}
+            self._records |= records
+            *_, last = records
+            return [
+                (name, _packed(x), dropped if name == last else []) for name, x in records.items()
+            ]
+
+
+def _expired(given: str, error: NotFound) -> JobExpired:
+    if isinstance(error, JobExpired):
+        return error
+    return JobExpired(
+        f"{error}. The task knew {given} before it waited, and a job that has ended expires from "
+        f"the history. {KEEP_IT}"
+    )
+
+
+def _size(answers: Mapping[str, _Answer]) -> int:
+    return sum(len(key) + len(each.value) for key, each in answers.items())
+
+
+def _split(answers: Mapping[str, _Answer]) -> Iterator[dict[str, _Answer]]:
+    record: dict[str, _Answer] = {}
+    size = 0
+    for key, each in answers.items():
+        if record and size + _size({key: each}) > MAX_ANSWER_BYTES:
+            yield record
+            record, size = {}, 0
+        record[key], size = each, size + _size({key: each})
+    yield record
+
+
+def _packed(answers: Mapping[str, _Answer]) -> str:
+    return base64.b64encode(zlib.compress(encode(answers), 1)).decode()
+
+
+def _unpacked(text: str, has_waited: bool) -> dict[str, _Answer]:
+    """A retry makes a refused request again, unless a wait has followed the refusal."""
+    answers = decode(zlib.decompress(base64.b64decode(text)), type=dict[str, _Answer])
+    for key in [key for key in answers if key.startswith(_REFUSED)]:
+        if (refusal := answers.pop(key)).is_final or has_waited:
+            answers[key] = refusal._replace(is_final=True)
+    return answers
+
+
+class _Items:
+    """The items that an iterator has yielded, as long as they fit into an answer."""
+
+    def __init__(self) -> None:
+        self.encoded: list[msgspec.Raw] = []
+        self.size = self.count = 0
+        self.is_whole = False
+
+    def extend(self, items: Sequence[object]) -> None:
+        """Copy items, which their reader may change."""
+        self.count += len(items)
+        for item in items if self.size <= MAX_ANSWER_BYTES else ():
+            self.encoded.append(raw := msgspec.Raw(encode(item)))
+            self.size += len(raw)
