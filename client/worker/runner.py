@@ -18,7 +18,7 @@ import contextvars
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 
@@ -67,6 +67,7 @@ class HandlerRunner:
     ) -> None:
         self.slots = Slots(concurrency, None if middleware else route, self._launch, environment)
         self._calls = BatchCalls(self.slots, environment, transfers)
+        self.before_replay: Callable[[ExecutionContext], Awaitable[None]] | None = None
         self._route = route
         self._transfers = transfers
         self._reporter = environment.reporter
@@ -149,15 +150,18 @@ class HandlerRunner:
         try:
             lease.task = asyncio.current_task()
             slots.begin(lease)
-            if (table := lease.delivery.durable) and is_empty_cleanup(lease.delivery):
-                context.start_durable().skip_replay()
-            if table and table.cancelled and table.cleanup_ms:
-                by_s = (lease.arrived_ms + _REPLAY_SHARE * table.cleanup_ms) / 1_000
-                alarm = self._loop.call_later(by_s - lease.began_s, _stop_replay, lease)
+            if table := lease.delivery.durable:
+                if is_empty_cleanup(lease.delivery):
+                    context.start_durable().skip_replay()
+                if table.cancelled and table.cleanup_ms:
+                    by_s = (lease.arrived_ms + _REPLAY_SHARE * table.cleanup_ms) / 1_000
+                    alarm = self._loop.call_later(by_s - lease.began_s, _stop_replay, lease)
             lease.cancellable = True
             CURRENT.set(context)
             if lease.needs_store:
                 await self._transfers.load_values(lease)
+            if table and self.before_replay is not None:
+                await self.before_replay(context)
             if chosen is not None and chosen.run_in == "loop":
                 context.handler = chosen.function
                 result = await chosen.function(context)

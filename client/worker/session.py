@@ -9,8 +9,10 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from timeball.client.api.base import wall_ms
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import Handover, ProxyTarget, client_proxy
+from timeball.client.definitions.code_digest import LoadedCode
 from timeball.client.durable.observed.branches import observe_handlers
 from timeball.client.durable.record.batch_writer import CheckpointWriter
 from timeball.client.durable.record.writers import writer_of
@@ -23,6 +25,7 @@ from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
+from timeball.client.messages.internal_records import CODE
 from timeball.client.runtime.logs import enable_own_loggers
 from timeball.client.runtime.python_version import warn_if_untested
 from timeball.client.tasks import TaskRoute
@@ -105,6 +108,7 @@ class Session:
             began_s=self._began_s,
             clock=clock_of(self.loop),
             is_in_order=self._checkpoints.is_in_order,
+            is_real_time=client.surroundings.wall_clock_ms is wall_ms,
         )
         durable = partial(DurableRun, writer)
         access = WorkerAccess(
@@ -145,6 +149,8 @@ class Session:
             runner = HandlerRunner(
                 queue, route, served.concurrency, options.middleware, outside, running, transfers
             )
+            if writer.is_real_time:
+                runner.before_replay = partial(_compute_digest, served.route)
             transfers.slots[queue] = runner.slots
             self._runners.append(runner)
             self.fetchers[queue] = fetcher = Fetcher(
@@ -402,6 +408,19 @@ class Session:
                 async with asyncio.timeout(None if by_ms() == NEVER_MS else left_ms / 1_000):
                     await self._changed.wait()
         return True
+
+
+async def _compute_digest(route: Route, context: ExecutionContext) -> None:
+    """A replay may compare its digest in any call, and cannot wait for a thread there."""
+    table = context.delivery.durable
+    if not (table and any(each.name.startswith(CODE) for each in table.checkpoints)):
+        return
+    if not isinstance(route, TaskRoute):
+        if (handler := route(context)).run_in == "loop":
+            await LoadedCode(handler.function).compute_in_thread()
+    elif (task := route.task_of(context)) and task.handling.run_in == "loop":
+        assert task._parameters.code is not None
+        await task._parameters.code.compute_in_thread()
 
 
 def _wrapped(route: Route, wrap: Callable[..., HandlerSpec] | None) -> Route:

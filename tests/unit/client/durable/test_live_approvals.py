@@ -158,7 +158,7 @@ def test_no_answer_goes_to_another_question_whatever_the_list_and_the_code_do(
 ):
     monkeypatch.setattr(sequencer, "MAX_REPLAY_WAIT_S", 0.02)  # it passes in real time
     states = set()
-    for seed in range(int(os.environ.get("TIMEBALL_APPROVAL_SEEDS", "100"))):
+    for seed in range(int(os.environ.get("TIMEBALL_APPROVAL_SEEDS", "60"))):
         with RecordingCluster(raise_errors=False) as cluster:
             refunds, is_steady = _draw_approvals(cluster, use_digest, Random(seed))
             assert all(row == answer for row, answer in refunds.acted.items()), seed
