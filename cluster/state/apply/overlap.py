@@ -118,8 +118,10 @@ def _will_expire(store: Store, execution: Execution) -> bool:
 
 def _supersede(store: Store, recurrence: Recurrence, execution: Execution) -> None:
     """Skip or cancel an occurrence because a newer one has become due."""
-    if origin_of(execution) is Origin.BACKFILL:
-        return  # each backfilled occurrence was explicitly requested
+    # A catch-up run that has begun is cancelled too: its task may never end by itself.
+    has_begun = execution.token > 0 and origin_of(execution) is Origin.TIMETABLE
+    if _keeps_place(recurrence, execution) and not has_begun:
+        return
     if execution.state is not _SCHEDULED:
         if not execution.cancel_requested:
             store.will_change(execution)
@@ -129,5 +131,5 @@ def _supersede(store: Store, recurrence: Recurrence, execution: Execution) -> No
         if not execution.missed_deadline:
             execution.reason = SUPERSEDED
         cancellation.cancel(store, execution, SUPERSEDED)
-    elif not _keeps_place(recurrence, execution):
+    else:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, SUPERSEDED)
