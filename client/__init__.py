@@ -172,6 +172,7 @@ if TYPE_CHECKING:
     from timeball.client.tasks import Ending as Ending
     from timeball.client.tasks import Envelope as Envelope
     from timeball.client.tasks import InvalidArguments as InvalidArguments
+    from timeball.client.tasks import Running as Running
     from timeball.client.tasks import SyncTaskJob as SyncTaskJob
     from timeball.client.tasks import SyncTaskSchedule as SyncTaskSchedule
     from timeball.client.tasks import Task as Task
@@ -219,7 +220,7 @@ _LAZY = {
     "outbox.outbox": "Outbox OutboxStatus",
     "outbox.table": "StoredRow",
     "tasks": "SyncTaskSchedule TaskSchedule "
-    "App BatchTask Ending Envelope InvalidArguments SyncTaskJob Task TaskFailed "
+    "App BatchTask Ending Envelope InvalidArguments Running SyncTaskJob Task TaskFailed "
     "TaskJob UnknownTask task",
     "tasks.replies": "ReplyTimeout RequestFailed",
     "tasks.streams": "StreamReader SyncStreamReader",

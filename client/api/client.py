@@ -154,7 +154,7 @@ class Client(
         breaker = Breaker(wait_ms) if wait_ms else None
         may_be_dev = settings.is_default or (settings.may_be_dev and not wait_ms)
         route = Route(
-            transport or AsyncTransport(connections, settings.trust),
+            transport or AsyncTransport(connections, settings.trust, nodes.preferred),
             Policy(nodes, backoff, rng, now_ms, SeenIndex(), authorization, breaker, may_be_dev),
             surroundings or Environment(),
         )

@@ -19,6 +19,7 @@ from yarl import URL
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages.validation import decode_text
 from timeball.client.runtime.dev_ports import project_urls
+from timeball.client.runtime.directory_layout import is_directory, parse_directory
 from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport.flow import Secret
 from timeball.client.transport.tls import TrustStore
@@ -99,7 +100,7 @@ def resolve(
         return urls
     environ: Mapping[str, str] = os.environ if use_environment else {}
     key = _find_key(api_key, api_key_file, environ)
-    listed = environ.get(URLS_VARIABLE, "").split()
+    listed = split_variable(environ.get(URLS_VARIABLE, ""))
     if urls is not None:
         bases = parse_urls(urls)
     elif listed:
@@ -152,9 +153,21 @@ def completed(given: ConnectionSettings, chosen: ConnectionSettings) -> Connecti
     return resolve(chosen.urls, given.api_key, None, chosen.trust.ca_file or given.trust.ca_file)
 
 
+def split_variable(value: str) -> list[str]:
+    """Split the value of `TIMEBALL_URLS` at spaces, unless it is a path, which may have some."""
+    return [value] if is_directory(value.lstrip()) else value.split()
+
+
 def parse_urls(urls: Sequence[str] | str) -> list[str]:
     """Parse nodes' base URLs (a sequence, or one string with commas); raises ValueError."""
-    given = urls.split(",") if isinstance(urls, str) else urls
+    if isinstance(urls, os.PathLike):
+        raise ValueError(f"write the address of a directory as a string: 'dir:{urls}'")
+    given = urls.split(",") if isinstance(urls, str) else list(urls)
+    if any(is_directory(text.lstrip()) for text in given):
+        address = ",".join(given).strip().strip(",")
+        if re.search(r"[,\s](dir:|https?://)", address):
+            raise ValueError("a directory is a whole cluster: give no other address beside it")
+        return [parse_directory(address)]
     bases = [text.strip().rstrip("/") for text in given if text.strip()]
     if not 1 <= len(bases) <= MAX_URLS:
         raise ValueError(f"expected 1 to {MAX_URLS} node URLs, got {len(bases)}")
@@ -173,7 +186,10 @@ def _check_url(base: str) -> None:
     except ValueError:
         raise ValueError(f"the URL {shown!r} has an invalid host or port") from None
     if not host or url.scheme not in ("http", "https"):
-        raise ValueError(f"not an http or https URL: {shown!r}; start it with http:// or https://")
+        raise ValueError(
+            f"not an http or https URL: {shown!r}; start it with http:// or https://, or with dir: "
+            "for a directory"
+        )
     if url.query_string or url.fragment:
         raise ValueError(f"a node URL must not have a query or a fragment: {shown!r}")
 
@@ -243,7 +259,7 @@ def _trust_store(ca_file: FilePath | None, environ: Mapping[str, str]) -> TrustS
 
 
 def _warn_if_unencrypted(bases: Sequence[str]) -> None:
-    urls = {base: URL(base) for base in bases}
+    urls = {base: URL(base) for base in bases if not is_directory(base)}
     exposed = [
         base for base, url in urls.items() if url.scheme == "http" and not _is_loopback(url.host)
     ]

@@ -32,6 +32,10 @@ _WARNINGS = {
     "limit": "nothing has declared limit %(name)r, so this job waits: check the name, or start "
     "a worker of the app that declares it",
 }
+_IMPORTED_DIFFERENTLY = (
+    "no worker of queue %(queue)r has task %(name)r, so this job waits. One has %(alike)r: "
+    "workers and callers must import the task's module under the same name"
+)
 _OF_WORKERS = ("worker", "task", "tags")
 _MAX_WARNINGS = 1_000
 _warned: set[tuple[str, str]] = set()
@@ -61,7 +65,8 @@ def warn_of_queue(queue: str, lacks: Iterable[str], origin: str = "") -> None:
 
     The line begins with `origin`, if this process has not made the call, or else with the caller.
     """
-    for cause in lacks:
+    causes = list(lacks)
+    for cause in causes:
         kind, _, name = cause.partition(" ")
         subject = "" if kind == "limit" else queue, cause
         if kind in _OF_WORKERS and _workers.get(queue, set()).issuperset(name.split(",")):
@@ -73,7 +78,10 @@ def warn_of_queue(queue: str, lacks: Iterable[str], origin: str = "") -> None:
             # A call that an event loop runs as a task of its own has no caller to name.
             place = origin or ("" if Path(file).parent.name == "asyncio" else f"{file}:{line}")
             details = {"queue": queue, "name": name, "place": place and f"{place}: "}
-            log.warning("%(place)s" + _WARNINGS[kind], details, stacklevel=level)
+            text = _WARNINGS[kind]
+            for other in (x for x in causes if kind == "task" and x.startswith("alike ")):
+                text, details["alike"] = _IMPORTED_DIFFERENTLY, other.partition(" ")[2]
+            log.warning("%(place)s" + text, details, stacklevel=level)
 
 
 def refusals(request: messages.QueueDeclarations, detail: str) -> list[messages.DeclarationResult]:

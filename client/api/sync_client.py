@@ -131,7 +131,8 @@ class SyncClient:
             backoff=backoff,
             rng=rng,
             now_ms=monotonic_ms,
-            transport=transport or SyncTransport(connections, monotonic_ms, pause, settings.trust),
+            transport=transport
+            or SyncTransport(connections, monotonic_ms, pause, settings.trust, settings.urls[0]),
         )
         self.stepped._is_blocking = True
 

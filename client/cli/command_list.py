@@ -37,6 +37,7 @@ SECTIONS = {
         "versions": Listed("List and drain app versions, and move runs.", "commands.versions"),
     },
     "Monitor": {
+        "ui": Listed("Open the web UI in a browser.", "commands.ui"),
         "top": Listed("Show problems, throughput, queues and workers, live.", "top.command"),
         "stats": Listed("Show outcomes, fire lag and durations over time.", "commands.history"),
         "events": Listed("Print job, execution and admin events.", "commands.events"),

@@ -4,26 +4,37 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import os
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple, TypeVar, cast
 
 import click
 from click.core import ParameterSource
 
 from timeball.client.api.client import Client
-from timeball.client.api.connection import DEFAULT_URLS, ConnectionSettings, parse_urls, resolve
+from timeball.client.api.connection import (
+    DEFAULT_URLS,
+    URLS_VARIABLE,
+    ConnectionSettings,
+    parse_urls,
+    resolve,
+    split_variable,
+)
 from timeball.client.cli import output
 from timeball.client.cli.options import Decorator, combined, flag, option, option_group, repeatable
 from timeball.client.cli.options.types import Milliseconds
 from timeball.client.definitions.times import ScheduleWarning
 from timeball.client.errors import IncompleteHistoryWarning, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
+from timeball.client.transport.directory.access import only_existing
 
 T = TypeVar("T")
 
 _BRIEF_MS = 2_000
+_ADDING = ("apply", "create", "declare", "import", "put", "set")
+"""The commands that make sense in an empty cluster. Only they set up a new `dir:` address."""
 
 
 class CliContext(NamedTuple):
@@ -122,7 +133,8 @@ def format_error(error: TimeballError) -> str:
 _CONNECTION_OPTIONS = (
     repeatable(
         "--url",
-        "URL of a node. Repeat, or separate URLs with commas. [env var: TIMEBALL_URLS]",
+        "URL of a node, or dir:PATH. Repeat, or separate URLs with commas. "
+        "[env var: TIMEBALL_URLS]",
         to="urls",
         envvar="TIMEBALL_URLS",
         default=DEFAULT_URLS,
@@ -147,11 +159,13 @@ _CONNECTION_OPTIONS = (
 
 
 def _connection(options: dict[str, Any]) -> ConnectionSettings:
+    context, given = click.get_current_context(), options.get("urls", ())
+    if context.get_parameter_source("urls") is ParameterSource.ENVIRONMENT:
+        given = split_variable(os.environ[URLS_VARIABLE])
     try:
-        urls = parse_urls(",".join(options.get("urls", ())))
+        urls = parse_urls(",".join(given))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--url") from error
-    context = click.get_current_context()
     is_default = context.get_parameter_source("urls") is ParameterSource.DEFAULT
     if context.invoked_subcommand is not None:
         is_default = False  # the group makes no call, and its subcommand has its own --url
@@ -190,7 +204,9 @@ def with_client(command: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(command)
     def wrapped(connection: ConnectionSettings, timeout_ms: int, as_json: bool, **own: Any) -> None:
         require_utf8(own)
-        command(CliContext(connection, timeout_ms, as_json), **own)
+        adds = click.get_current_context().command.name in _ADDING and not own.get("dry_run")
+        with nullcontext() if adds else only_existing():
+            command(CliContext(connection, timeout_ms, as_json), **own)
 
     return wrapped
 

@@ -90,6 +90,7 @@ else:
         _Popen = staticmethod(_Popen)
 
 
+_NAME_PREFIX = "timeball-"
 END_GRACE_MS = 750
 """How long an interrupted handler may take to end; less than a stopping worker waits."""
 _FINISH_POLL_S = 0.25
@@ -126,6 +127,11 @@ def _shadowed_modules() -> list[str]:
 
 class ProcessDied(Exception):
     """The process of a handler ended before the handler did: the attempt fails."""
+
+
+def is_handler_process() -> bool:
+    """Return whether a pool has started this process, which may still be importing `__main__`."""
+    return multiprocessing.current_process().name.startswith(_NAME_PREFIX)
 
 
 class ProcessPool:
@@ -235,7 +241,7 @@ class _Process:
         """The tasks that it is known to have loaded."""
         ours, theirs = multiprocessing.Pipe()
         self._pipe: Connection = ours
-        self._process = Process(target=serve, args=(theirs,), name=name, daemon=True)
+        self._process = Process(target=serve, args=(theirs,), name=_NAME_PREFIX + name, daemon=True)
         self._lock = threading.Lock()
         self._killed = False
         try:

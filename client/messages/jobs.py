@@ -195,7 +195,8 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     """"worker" if none has ever served the job's queue; "task NAME" or "tags TAG,…" if none of its
     workers has that; "key_limit" if the job has a `concurrency_key` and the queue has no
     `max_concurrency_per_key`; "key" if it has `hold_key` but no `concurrency_key`; "limit NAME" for
-    each named limit that nothing has declared."""
+    each named limit that nothing has declared; "alike NAME" if a worker has a task whose name
+    differs from the missing one only by leading packages."""
 
     def __hash__(self) -> int:
         return hash(self.execution_id or self.job_id)

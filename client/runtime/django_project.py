@@ -42,6 +42,12 @@ def is_ready() -> bool:
     return registry is not None and bool(registry.ready)
 
 
+def has_models() -> bool:
+    """Whether Django is set up, or is calling the apps' `ready` methods."""
+    registry = getattr(sys.modules.get("django.apps"), "apps", None)
+    return registry is not None and bool(registry.models_ready)
+
+
 def time_zone() -> str | None:
     """Return the setting `TIME_ZONE`; None unless the settings are loaded, and state it."""
     settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)

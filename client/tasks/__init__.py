@@ -21,6 +21,7 @@ from timeball.client.tasks.enqueue import CallArguments
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob
 from timeball.client.tasks.routing import TaskRoute, UnknownTask
+from timeball.client.tasks.running import Running
 from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedule
 
 __all__ = [
@@ -31,6 +32,7 @@ __all__ = [
     "Envelope",
     "InvalidArguments",
     "Options",
+    "Running",
     "SyncTaskJob",
     "SyncTaskSchedule",
     "Task",

@@ -10,11 +10,13 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta, tzinfo
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.job_keywords import job_fields
+from timeball.client.definitions.times import duration_ms
 from timeball.client.handlers.executors import RunIn, is_async
 from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.handlers.task_policy import RetryOn
@@ -49,6 +51,7 @@ from timeball.client.tasks.options import (
     given_options,
 )
 from timeball.client.tasks.queues import QueueMethods
+from timeball.client.tasks.running import Running
 from timeball.client.tasks.time_zones import checked_zone
 from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
@@ -56,7 +59,7 @@ from timeball.client.values.annotations import signature_of
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-_SCRIPTS = ("__main__", "__mp_main__")
+SCRIPTS = ("__main__", "__mp_main__")
 
 
 _CONNECTION = frozenset({"url", "urls", "api_key", "api_key_file", "ca_file"})
@@ -186,6 +189,56 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
     def tasks(self) -> Mapping[str, Task[..., Any]]:
         """The tasks that have been defined so far, by name."""
         return MappingProxyType(self._tasks)
+
+    def running(
+        self,
+        *,
+        queues: Sequence[str] = (),
+        concurrency: int | Mapping[str, int] = 10,
+        prune: bool = False,
+        schedules: bool | None = None,
+        drain: timedelta = timedelta(seconds=30),
+        lease: timedelta = timedelta(seconds=10),
+        name: str | None = None,
+        tags: Sequence[str] = (),
+    ) -> Running:
+        """Run the app's jobs inside this program: ``with app.running():``.
+
+        `with` and `start()` run the worker in a thread, and `async with` in the running event
+        loop. It uses the same cluster as `enqueue`, also a test's. Like `timeball worker`, it
+        calls the hooks and declares the schedules. Unlike that, it handles no signals, and cannot
+        replace its process if a task is stuck.
+
+        Args:
+            queues: Serve only these queues. Default: those of all tasks.
+            concurrency: Jobs at a time per queue: one number, or one per queue name.
+            prune: At the start, remove the schedules that this app's code no longer declares.
+            schedules: If False, declare none. Default: True, unless `TIMEBALL_NO_SCHEDULES` is 1.
+            drain: How long running jobs may continue at the end. The rest are then interrupted,
+                and run again later.
+            lease: If the program dies, its jobs are delivered again after this long.
+            name: The worker's name. Default: host-pid-random.
+            tags: The worker's capabilities, for jobs with `requires`.
+
+        Raises:
+            TypeError: `queues` is no list, or a duration is no `timedelta`.
+        """
+        for what, given in (("drain", drain), ("lease", lease)):
+            if not isinstance(given, timedelta):
+                raise TypeError(f"{what} takes a timedelta, got {given!r}")
+        embedded = import_module("timeball.client.worker.hosting.embedded")  # it imports tasks
+        running: Running = embedded.EmbeddedWorker(
+            self,
+            duration_ms(drain, "drain"),
+            queues=queues,
+            concurrency=concurrency,
+            prune=prune,
+            schedules=schedules,
+            lease_ms=lease,
+            name=name,
+            tags=tags,
+        )
+        return running
 
     def codec(self, cls: type[T], encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
         """Teach Timeball a class: ``app.codec(Money, str, Money.parse)``.
@@ -374,7 +427,7 @@ def _describe(task: Task[..., Any]) -> str:
 def qualified_name(function: Callable[..., object], app: str) -> str:
     """Return `MODULE.FUNCTION` as any process would. A long name keeps its end, after a hash."""
     named = function if hasattr(function, "__qualname__") else type(function)
-    module = _importable_name(named.__module__) or app
+    module = importable_name(named.__module__) or app
     name = f"{module}.{named.__qualname__.replace('.<locals>', '')}"
     if len(name) <= MAX_TASK_NAME:
         return name
@@ -382,13 +435,13 @@ def qualified_name(function: Callable[..., object], app: str) -> str:
     return f"{digest}-{name[len(digest) + 1 - MAX_TASK_NAME :]}"
 
 
-def _importable_name(module: str) -> str | None:
+def importable_name(module: str) -> str | None:
     """Return the name under which other programs import a module; None if it has no file."""
-    if module not in _SCRIPTS:
+    if module not in SCRIPTS:
         return module
     script = sys.modules.get(module)
     spec = getattr(script, "__spec__", None)
-    if spec is not None and spec.name not in _SCRIPTS:  # python -m
+    if spec is not None and spec.name not in SCRIPTS:  # python -m
         return str(spec.name)
     file = getattr(script, "__file__", None)
     if not file or file.startswith("<"):

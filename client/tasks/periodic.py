@@ -16,6 +16,7 @@ from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import ANY_MODULE, app_module
+from timeball.client.tasks.app import importable_name
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     ScheduleSender,
@@ -56,9 +57,16 @@ class PeriodicTasks:
     """The schedules of a worker's tasks, and the request that declares them.
 
     `modules` are those that the tasks were found in, besides the modules that define them.
+    With `names_script`, a script declares as the module that `timeball worker` would import.
     """
 
-    def __init__(self, tasks: Sequence[Task[..., Any]], modules: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        tasks: Sequence[Task[..., Any]],
+        modules: Sequence[str] = (),
+        names_script: bool = False,
+    ) -> None:
+        self._names_script = names_script
         self.skipped: list[str] = []
         """Why tasks that have a schedule are not declared."""
         entries: dict[str, _Entry] = {}
@@ -72,9 +80,13 @@ class PeriodicTasks:
 
         declaring = {each.module for task in tasks for each in task.declared_schedules}
         # Every script is `__main__`, so that name identifies no program.
-        names = sorted({*modules, *declaring, *(task.__module__ for task in tasks)} - {"__main__"})
+        found = {*modules, *declaring, *(task.__module__ for task in tasks)}
+        found |= {"__main__"} if names_script else set()
+        names = sorted(set(map(self._module_name, found)) - {"__main__"})
         apps = {task.app for task in tasks if task.app is not None}
-        defined = [task for name in names for task in _tasks_in(name)]
+        defined = [
+            task for name in found if self._module_name(name) in names for task in _tasks_in(name)
+        ]
         defined += [task for app in apps for task in app.tasks.values()]
         self._apps = sorted({app.name for app in apps})
         names += [app_module(app, name) for app in self._apps for name in names]
@@ -91,6 +103,9 @@ class PeriodicTasks:
             app_queues={x.app.name: app_queue(x) for x, *_ in self._entries if x.app} or UNSET,
         )
 
+    def _module_name(self, module: str) -> str:
+        return (self._names_script and importable_name(module)) or module
+
     def _entries_of(self, task: Task[..., Any]) -> Iterator[_Entry]:
         if task.queue != _queue_of(task):
             return
@@ -98,9 +113,11 @@ class PeriodicTasks:
             if reason := _why_not_declared(task):
                 self.skipped.append(f"task {task.name!r} is not scheduled by workers: {reason}")
             else:
-                yield _Entry(task, "", tuple(_own_job(task, name) for name in _names(task)))
+                module = self._module_name(task.__module__)
+                yield _Entry(task, "", tuple(_own_job(task, module, name) for name in _names(task)))
         for each in task.declared_schedules:
-            yield _Entry(task, each.name, (_declared_job(task, each),))
+            named = each._replace(module=self._module_name(each.module))
+            yield _Entry(task, each.name, (_declared_job(task, named),))
 
     async def resolve(self, client: ScheduleSender) -> ScheduleDeclaration:
         """Return the request, adapted to what earlier versions of the code have declared."""
@@ -200,14 +217,14 @@ def _why_not_declared(task: Task[..., Any]) -> str:
     return ""
 
 
-def _own_job(task: Task[..., Any], name: str) -> DeclaredJob:
+def _own_job(task: Task[..., Any], module: str, name: str) -> DeclaredJob:
     """Declare the schedule in a task's decorator, as a call of `name`."""
     try:
         given = with_call_limits(task.declared_options, task._parameters)
     except (InvalidRequest, TypeError) as error:
         raise InvalidSchedule(task, str(error), "") from error
     options = {key: value for key, value in given.items() if key in DECLARABLE}
-    return _declared_job(task, DeclaredSchedule("", task.__module__, Envelope(name), options))
+    return _declared_job(task, DeclaredSchedule("", module, Envelope(name), options))
 
 
 def _declared_job(task: Task[..., Any], schedule: DeclaredSchedule) -> DeclaredJob:

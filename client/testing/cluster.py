@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from timeball.client.api.base import Environment, wall_ms
 from timeball.client.api.client import Client
@@ -23,6 +23,7 @@ from timeball.client.messages import MAX_INSTANT_MS
 from timeball.client.messages.durations import either
 from timeball.client.middleware import CreateMiddleware
 from timeball.client.runtime import django_project
+from timeball.client.tasks import Task
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.dormancy import Dormancy
 from timeball.client.testing.flask_rows import FlaskRows
@@ -34,6 +35,7 @@ from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.transaction_keys import TransactionKeys
 from timeball.client.testing.transport import DirectTransport, VirtualNetwork, blocking_transport
 from timeball.client.testing.virtual_time import VirtualTime, start_from_thread
+from timeball.client.transport.guards import Stage
 from timeball.client.worker import Worker
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.cluster.dev.embedded import (
@@ -160,14 +162,15 @@ class VirtualCluster:
             assert node.group.serving, "the node starts without any virtual time passing"
             stack.push_async_callback(self._stop_node)
             loop = asyncio.get_running_loop()
+            run = partial(wait_for_other_loop, loop, self._max_freeze_s)
+            arun = partial(in_other_loop, loop)
             redirect = Redirect(
-                blocking_transport(
-                    self.way, partial(wait_for_other_loop, loop, self._max_freeze_s)
-                ),
-                DirectTransport(self.way, partial(in_other_loop, loop)),
+                blocking_transport(self.way, run),
+                DirectTransport(self.way, arun),
                 self._environment,
                 spares_named=True,
             )
+            redirect.stage = self._stage = Stage(run, arun, self.client, tasks_for_worker, _adapted)
             guards.enter_context(redirect.applied())
             if self._lifespan.has_hooks:
                 with time.elsewhere():  # hooks open real connections
@@ -229,11 +232,7 @@ class VirtualCluster:
             self._dormancy.wake()
 
     async def _start_worker(self) -> Worker:
-        tasks = self._tasks
-        if django_project.is_ready():
-            from asgiref.sync import sync_to_async
-
-            tasks = await sync_to_async(tasks_for_worker)(tasks)  # in the thread of the queries
+        tasks = await _adapted(self._tasks)
         return await self._started(Worker(self.client(), tasks=tasks))
 
     async def _started(self, worker: Worker) -> Worker:
@@ -425,6 +424,14 @@ class VirtualCluster:
         if self._time is None or self._node is None or self._network is None:
             raise RuntimeError("the cluster is not started: use it with `async with`")
         return self._time, self._node, self._network
+
+
+async def _adapted(tasks: list[Task[..., Any]]) -> list[Task[..., Any]]:
+    if not django_project.is_ready():
+        return tasks
+    from asgiref.sync import sync_to_async
+
+    return await sync_to_async(tasks_for_worker)(tasks)  # in the thread of the queries
 
 
 def instant_ms(instant: Instant, field: str) -> int:

@@ -50,6 +50,8 @@ class Redirect(Guard):
     URLs is left alone: tests have used such clients beside a virtual cluster since its release.
     """
 
+    has_cluster = True
+
     def __init__(
         self,
         blocking: Transport,

@@ -88,6 +88,7 @@ class SyncVirtualCluster:
                 self._cluster._environment,
                 spares_named=True,
             )
+            self._redirect.stage = self._cluster._stage._replace(run=self._run, arun=self._await)
             guards.enter_context(self._redirect.applied())
             if tasks := tasks_for_worker(self._tasks):
                 stack.enter_context(self.working(partial(Worker, tasks=tasks)))

@@ -80,10 +80,20 @@ class AsyncPool:
             self._forget_lookup(url)
             raise
 
-    async def _connect(self, url: str, until_s: float) -> Connection:
+    async def adopt(self, sock: socket.socket) -> Connection:
+        """Make a connection of a connected Unix socket. Raises OSError."""
+        await self._begin_lifetime()
+        connection = Connection(sock, self._open)
+        await self.loop.create_unix_connection(lambda: connection, sock=sock)
+        return connection
+
+    async def _begin_lifetime(self) -> None:
         if self._lifetime is None:
             self._lifetime = _close_with_loop(self._open, self._pid)
             await anext(self._lifetime)
+
+    async def _connect(self, url: str, until_s: float) -> Connection:
+        await self._begin_lifetime()
         endpoint = self._endpoints[url]
         tls = self._endpoints.trust.context() if endpoint.tls else None
         async with asyncio.timeout_at(until_s) as limit:

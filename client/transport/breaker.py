@@ -28,6 +28,7 @@ _NOT_OUTAGES = (
     FailureKind.OVERLOADED,
     FailureKind.BEHIND,
     FailureKind.UNTRUSTED,
+    FailureKind.UNUSABLE,
     FailureKind.QUEUED,
 )
 

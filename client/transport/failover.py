@@ -6,6 +6,7 @@ virtual time. A call makes attempts until its deadline:
     failure            next attempt                              may have been applied?
     UNREACHABLE        the next node, immediately                no
     UNTRUSTED          the next node; none if all are untrusted  no
+    UNUSABLE           none                                      no
     QUEUED             the next node, immediately                no
     NO_ROUTE           the next node, immediately                no
     NO_LEADER          the next node, immediately                no
@@ -55,6 +56,7 @@ class FailureKind(enum.Enum):
 
     UNREACHABLE = "could not be reached"
     UNTRUSTED = "failed TLS verification"
+    UNUSABLE = "cannot be used"
     QUEUED = "was not asked"
     NO_ROUTE = "leads to no node"
     NO_LEADER = "has no leader"
@@ -77,6 +79,7 @@ class RetryRule(NamedTuple):
 RULES = {
     FailureKind.UNREACHABLE: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.UNTRUSTED: RetryRule(at_once=True, maybe_applied=False),
+    FailureKind.UNUSABLE: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.QUEUED: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.NO_ROUTE: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.NO_LEADER: RetryRule(at_once=True, maybe_applied=False),
@@ -232,6 +235,8 @@ class Attempts:
         """Choose the next attempt after a failure at `now_ms`. None means giving up."""
         if failure is FailureKind.QUEUED and now_ms > self._end_ms - MIN_ATTEMPT_MS:
             return None  # without blaming the node
+        if failure is FailureKind.UNUSABLE:
+            return None
         rule = RULES[failure]
         now_ms = max(now_ms, self._paused_until_ms)  # a call also ends if a test freezes the clock
         self.maybe_applied |= rule.maybe_applied

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import PurePath
 from types import FrameType
@@ -34,9 +34,24 @@ class Route(NamedTuple):
     environment: Any
 
 
+class Stage(NamedTuple):
+    """What `App.running` needs to run its worker in a test's virtual cluster."""
+
+    run: Callable[[Any], Any]
+    """Runs a coroutine in the cluster's event loop, and blocks until it has ended."""
+    arun: Callable[[Any], Awaitable[Any]]
+    client: Callable[[], Any]
+    adapt: Callable[[Any], Any]
+    """Returns copies of tasks that see the rows of the caller's Django transaction."""
+    aadapt: Callable[[Any], Awaitable[Any]]
+
+
 class Guard:
     """Decides where calls go while it is in `ACTIVE`. This base class refuses them all."""
 
+    has_cluster = False
+    stage: Stage | None = None
+    """None unless it has a cluster whose jobs need a worker."""
     has_unrelayed_rows = False
     """Whether rows were written to an outbox that only the test can relay, and it has not yet."""
 

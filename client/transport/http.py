@@ -6,14 +6,19 @@ Only their pools differ: one waits in an event loop, and the other blocks its th
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from timeball.client.errors import TimeballError
 from timeball.client.runtime import running
+from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.async_pool import AsyncPool
+from timeball.client.transport.directory.access import UnusableDirectory
+from timeball.client.transport.directory.link import POLL_S, DirectoryLink
+from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps, needs_another_node
 from timeball.client.transport.gates import Gates, Ticket
 from timeball.client.transport.http1 import (
@@ -43,6 +48,7 @@ class Pool(Protocol[C]):
     def put(self, url: str, connection: C) -> None: ...
     def avoid(self, url: str, failed: C) -> None: ...
     async def connect(self, url: str, until_s: float) -> C: ...
+    async def adopt(self, sock: socket.socket) -> C: ...
 
 
 async def drive(
@@ -71,21 +77,25 @@ class HttpTransport:
 
     _pools: PerLoop[AsyncPool] | PerProcess[SyncPool]
 
-    def __init__(self, trust: TrustStore) -> None:
+    def __init__(self, trust: TrustStore, url: str) -> None:
+        """`url` is one of the client's. If it is that of a directory, the client has no other."""
         self._endpoints = Endpoints(trust)
+        self._links = PerProcess(partial(DirectoryLink, url)) if is_directory(url) else None
         self._closed = False
 
     async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         pool: Pool[Any] = self._pools.get()
         ticket = Ticket(send._replace(left_ms=0), pool.now_s(), pool.gates.stalls)
-        opened = await self._open(pool, ticket)
+        opened = await self._wait_for_node(pool, ticket) or await self._open(pool, ticket)
         return opened if isinstance(opened, OpenedStream) else ticket.with_queued_time(opened)
 
     async def send(self, send: Send) -> Reply | NoReply:
         """Send one request to one node, once; redirects are never followed."""
         pool: Pool[Any] = self._pools.get()
         ticket = Ticket(send, pool.now_s(), pool.gates.stalls)
+        if self._links is not None and (failure := await self._wait_for_node(pool, ticket)):
+            return ticket.with_queued_time(failure)
         if (gate := pool.gates.requests.get(send.lane)) is None:
             return ticket.with_queued_time(await self._exchange(pool, ticket))
         try:
@@ -96,6 +106,30 @@ class HttpTransport:
         finally:
             gate.leave(ticket)
         return ticket.with_queued_time(reply)
+
+    async def _wait_for_node(self, pool: Pool[C], ticket: Ticket) -> NoReply | None:
+        """Wait while a directory's node starts. That is no outage, so it uses the spare time."""
+        if self._links is None or (link := self._links.get()).is_up:
+            return None
+        try:
+            while not (self._closed or link.is_up or link.poll(pool.now_s())):
+                ticket.excuse(pool.now_s() - ticket.began_s)
+                if pool.now_s() >= ticket.deadline_s:
+                    return NoReply(FailureKind.QUEUED, "its node is still starting")
+                await self._sleep(POLL_S)
+        except UnusableDirectory as error:
+            return NoReply(FailureKind.UNUSABLE, str(error))
+        ticket.excuse(pool.now_s() - ticket.began_s)
+        ticket.restart(pool.now_s())
+        return None
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def _mark_closed(self) -> None:
+        self._closed = True
+        if self._links is not None:
+            self._links.get().close()
 
     async def _open(self, pool: Pool[C], ticket: Ticket) -> OpenedStream | Reply | NoReply:
         send = ticket.send
@@ -156,7 +190,10 @@ class HttpTransport:
     async def _connect(self, pool: Pool[C], url: str, until_s: float) -> C | NoReply:
         if not self._closed:
             try:
-                connection = await pool.connect(url, until_s)
+                if self._links is None:
+                    connection = await pool.connect(url, until_s)
+                else:
+                    connection = await pool.adopt(self._links.get().connect())
             except OSError as error:
                 return unreachable(error, self._endpoints.trust)
             if not self._closed:
@@ -173,8 +210,8 @@ class AsyncTransport(HttpTransport):
 
     _pools: PerLoop[AsyncPool]
 
-    def __init__(self, connections: int, trust: TrustStore) -> None:
-        super().__init__(trust)
+    def __init__(self, connections: int, trust: TrustStore, url: str = "") -> None:
+        super().__init__(trust, url)
         self._pools = PerLoop(partial(AsyncPool, self._endpoints, connections))
 
     async def drive(self, steps: Steps[T]) -> T:
@@ -183,7 +220,7 @@ class AsyncTransport(HttpTransport):
 
     async def close(self) -> None:
         """Close all connections. Requests in flight fail, and further ones are refused."""
-        self._closed = True
+        self._mark_closed()
         for pool in self._pools.all():
             await pool.close()
 
@@ -202,8 +239,9 @@ class SyncTransport(HttpTransport):
         now_ms: Callable[[], int],
         pause: Callable[[float], None],
         trust: TrustStore,
+        url: str = "",
     ) -> None:
-        super().__init__(trust)
+        super().__init__(trust, url)
         self._pools = PerProcess(partial(SyncPool, self._endpoints, connections, now_ms))
         self._pause = pause
 
@@ -221,7 +259,7 @@ class SyncTransport(HttpTransport):
 
     async def close(self) -> None:
         """Close this process's idle connections, and refuse further requests."""
-        self._closed = True
+        self._mark_closed()
         self._pools.get().close()
 
     async def _sleep(self, seconds: float) -> None:

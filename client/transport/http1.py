@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import httptools
 from yarl import URL
 
+from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send
 from timeball.client.transport.injected import raise_if_injected
@@ -42,7 +43,7 @@ class Endpoint(NamedTuple):
     @classmethod
     def parse(cls, base: str) -> Endpoint:
         """Parse a URL that `parse_urls` has accepted."""
-        url = URL(base)
+        url = URL("http://localhost" if is_directory(base) else base)
         assert url.raw_host is not None, "checked by parse_urls"
         assert url.port is not None, "http and https have default ports"
         headers = (

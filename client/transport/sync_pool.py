@@ -179,6 +179,10 @@ class SyncPool:
                     raise
         raise OSError(f"{endpoint.host} has no address")
 
+    async def adopt(self, sock: socket.socket) -> SyncConnection:
+        """Make a connection of a connected Unix socket."""
+        return SyncConnection(sock, "", self._now_ms)
+
     def close(self) -> None:
         """Close the idle connections, and each of the others when its exchange ends."""
         self._max_idle = 0

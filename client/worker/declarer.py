@@ -17,8 +17,16 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.api.queues import refusals, subject_of
 from timeball.client.compatibility.older_servers import lacks_route
-from timeball.client.errors import Conflict, OutcomeUnknown, Overloaded, TimeballError, Unavailable
-from timeball.client.messages import DeclarationResult, TaskDeclarations
+from timeball.client.errors import (
+    Conflict,
+    OutcomeUnknown,
+    Overloaded,
+    PermissionDenied,
+    TimeballError,
+    Unavailable,
+)
+from timeball.client.messages import DeclarationResult, ScheduleDeclaration, TaskDeclarations
+from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import Task
 from timeball.client.tasks.declarations import app_queues, own_queues, task_declarations
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
@@ -49,6 +57,10 @@ class Declarer:
         self.force = False
         """Whether the first declaration takes effect even if it is superseded or has ended."""
         self.declares_schedules = True
+        self.prunes = False
+        """Whether the first declaration removes the schedules that the code no longer has."""
+        self.names_script = False
+        """See `PeriodicTasks`."""
         self.max_claim_delay_s = 0.0
         """How long the first claims wait for the tasks and schedules to be declared."""
         self._settled = {kind: asyncio.Event() for kind in ("tasks", "schedules", "queues")}
@@ -72,7 +84,7 @@ class Declarer:
             self._settled["schedules"].set()
             return
         try:
-            periodic = PeriodicTasks(self.tasks, self.modules)
+            periodic = PeriodicTasks(self.tasks, self.modules, self.names_script)
         except InvalidSchedule as error:
             log.error("%s; no schedule is declared", error)
             self._settled["schedules"].set()
@@ -81,19 +93,21 @@ class Declarer:
             log.warning("%s", reason)
         request, resolved = replace(periodic.request, force=self.force), False
         delay_s: float = FIRST_RETRY_S
-        if not request.jobs:
+        takes_over = self.prunes or self._has_current_code()
+        if not (request.jobs or (self.prunes and request.modules)):
             self._settled["schedules"].set()
         while request.jobs or request.modules:
             try:
                 if not resolved:
                     request = replace(await periodic.resolve(self._client), force=request.force)
-                results = await self._client.declare_schedules(request)
+                declare = self._take_over if takes_over else self._client.declare_schedules
+                results, takes_over = await declare(request), False
             except TimeballError as error:
                 if request.jobs:
                     self._log_error(periodic, error)
                 if not isinstance(error, Unavailable | OutcomeUnknown):
                     self._settled["schedules"].set()
-                await asyncio.sleep(delay_s if request.jobs else INTERVAL_S)
+                await asyncio.sleep(delay_s if request.jobs or takes_over else INTERVAL_S)
                 delay_s = min(2 * delay_s, INTERVAL_S)
             else:
                 self._log_results(results)
@@ -104,13 +118,37 @@ class Declarer:
                 delay_s, self._last_error = FIRST_RETRY_S, ""
                 await asyncio.sleep(INTERVAL_S)
 
+    def _has_current_code(self) -> bool:
+        """In a directory, the worker that starts last has, unless versions say otherwise."""
+        is_local = any(map(is_directory, self._client.direct_urls))
+        return is_local and not declaring_versions(self.tasks, self.modules)
+
+    async def _take_over(self, request: ScheduleDeclaration) -> list[DeclarationResult]:
+        """Declare and prune. `force` undoes operators' edits, so only superseded ones get it."""
+        declare, first = self._client.declare_schedules, replace(request, prune=self.prunes)
+        if self.prunes and all(task.app for task in self.tasks):  # spare the tasks without an app
+            first = replace(first, modules=tuple(name for name in first.modules if "/" in name))
+        try:
+            results = {each.name: each for each in await declare(first)}
+        except PermissionDenied as error:
+            log.error("no schedule is pruned: %s", error)
+            return await declare(request)
+        superseded = {name for name, each in results.items() if each.status == "superseded"}
+        if superseded and not request.versions:
+            jobs = tuple(job for job in request.jobs if job.name in superseded)
+            others = (*request.others, *(job.name for job in request.jobs))
+            forced = await declare(replace(first, jobs=jobs, others=others, force=True))
+            results |= {each.name: each for each in forced}
+        return list(results.values())
+
     async def run_queues(self, start_claiming: Callable[[], None]) -> None:
         """Like `run`. Claims wait until the cluster has applied or refused the declared limits."""
         if self.max_claim_delay_s:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.max_claim_delay_s):
                     await self.wait_until_settled("tasks", "schedules")
-        request = replace(queue_declarations(self.tasks, self.modules), force=self.force)
+        force = self.force or self._has_current_code()
+        request = replace(queue_declarations(self.tasks, self.modules), force=force)
         logged: list[DeclarationResult] = []
         has_limits = request.queues or request.limits
         if not has_limits:
@@ -145,7 +183,7 @@ class Declarer:
         versions = declaring_versions(self.tasks, self.modules)
         request = TaskDeclarations(
             tuple(tasks),
-            self.force,
+            self.force or self._has_current_code(),
             versions=versions,
             own_queues=own_queues(self.tasks),
             watched=tuple(own_queues(self.program or self.tasks)),
@@ -208,8 +246,13 @@ class Declarer:
             if in_effect:
                 about = f"job {result.job_id}, {result.status}"
                 log.info("schedule %r (%s): %s", name, about, result.description)
+            elif result.status == "removed":
+                log.info("schedule %r is pruned: %s", name, result.detail or "no longer declared")
+                continue
             elif result.status == "ended" and not result.detail:
                 log.info("schedule %r has ended: %s", name, result.description)
+            if result.status == "undeclared" and self.names_script and not self.prunes:
+                remedy = f"start with app.running(prune=True), or {remedy}"
             if result.detail:
                 advice = "; ".join(filter(None, (result.detail, remedy)))
                 what = "may not be what you meant" if in_effect else f"is {result.status}"

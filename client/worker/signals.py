@@ -8,7 +8,8 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
 
 from timeball.client.handlers.context import NonRetryable, RetryLater, post
 from timeball.client.handlers.error_groups import is_only, leaves
@@ -26,18 +27,21 @@ _installed = ExitStack()
 
 @contextmanager
 def on_stop_signal(
-    callback: Callable[[], None], at_once: Callable[[], None] | None = None
+    callback: Callable[[], None], at_once: Callable[[], None] | None = None, *, shares: bool = False
 ) -> Iterator[None]:
     """Call `callback` in the running loop on each signal. Only the main thread gets signals.
 
     `at_once` is called by the signal handler itself, even if the loop is blocked.
+
+    With `shares`, the program's own handler gets the signal too: one of the event loop at once,
+    and any other after the block, because it may end the process.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     if not _callbacks:
         for number in STOP_SIGNALS:
-            _install(asyncio.get_running_loop(), number)
+            _install(asyncio.get_running_loop(), number, shares)
     _callbacks.append((callback, at_once))
     try:
         yield
@@ -46,6 +50,19 @@ def on_stop_signal(
         if not _callbacks:
             _installed.close()
             _received_s.clear()
+
+
+def _is_of_program(handler: object) -> bool:
+    """Whether a signal handler is neither Python's default nor that of `asyncio.run`."""
+    owner = getattr(getattr(handler, "func", None), "__self__", None)
+    is_default = handler is signal.default_int_handler or isinstance(owner, asyncio.Runner)
+    return callable(handler) and not is_default
+
+
+def _pass_on(number: int, handler: Any) -> None:
+    if number in _received_s:
+        with suppress(SystemExit, KeyboardInterrupt):  # the code after the worker still runs
+            handler(number, None)
 
 
 def hold_stop_signals() -> None:
@@ -74,15 +91,16 @@ def is_caused_by_signal(error: BaseException) -> bool:
     return any(isinstance(code, int) and code in _KILLED for code in codes)
 
 
-def _install(loop: asyncio.AbstractEventLoop, number: signal.Signals) -> None:
-    if (previous := signal.getsignal(number)) is not None:
+def _install(loop: asyncio.AbstractEventLoop, number: signal.Signals, shares: bool) -> None:
+    previous = signal.getsignal(number)
+    if is_shared := shares and _is_of_program(previous):
+        _installed.callback(_pass_on, number, previous)
+    if previous is not None:
         _installed.callback(signal.signal, number, previous)
-    try:
-        loop.add_signal_handler(number, lambda: None)  # wakes the loop, whichever thread gets it
-    except (NotImplementedError, AttributeError):  # Windows
-        pass
-    else:
-        _installed.callback(loop.remove_signal_handler, number)
+    if not is_shared:  # this would replace the program's handler in the loop
+        with suppress(NotImplementedError, AttributeError):  # Windows
+            loop.add_signal_handler(number, lambda: None)  # wakes it, whichever thread is signalled
+            _installed.callback(loop.remove_signal_handler, number)
 
     def handle(*_: object) -> None:
         _received_s[number] = time.monotonic()

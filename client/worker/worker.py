@@ -40,6 +40,7 @@ from timeball.client.middleware import HandlerMiddleware
 from timeball.client.outbox.outbox import outboxes_of
 from timeball.client.outbox.relay import Relay
 from timeball.client.outbox.waiting import uses_network
+from timeball.client.runtime import django_project
 from timeball.client.tasks import App, Task, TaskRoute
 from timeball.client.tasks.app_middleware import handler_middleware
 from timeball.client.tasks.other_queues import with_rest_of_apps
@@ -201,12 +202,18 @@ class Worker:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         served = tasks_in(tasks)
         runnable = with_rest_of_apps(served, self._declarer.program or served)
+        middleware = [*self._options.middleware, *handler_middleware(runnable)]
+        if django_project.has_models() and uses_network(self.client):  # a test lends its own
+            from timeball.client.worker.hosting import django_requests
+
+            runnable = django_requests.as_requests(runnable)
+            if middleware and django_requests.around_middleware not in middleware:
+                middleware.insert(0, django_requests.around_middleware)
         for queue, route in TaskRoute.by_queue(runnable).items():
             self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
         unpinned = [x.name for x in served if x.options.get("pin") and x.app and not x.app.version]
         if unpinned:
             log.warning("task %r is pinned, but its app has no version to pin it to", unpinned[0])
-        middleware = [*self._options.middleware, *handler_middleware(runnable)]
         self._options = self._options._replace(middleware=middleware)
         self._declarer.tasks += served
         return self
@@ -264,7 +271,8 @@ class Worker:
         """Work until SIGTERM, SIGINT, `stop` or an instruction to terminate.
 
         A second signal ends the grace period at once. Outside the main thread no signals arrive:
-        call `stop`. `grace_ms` is how long running handlers may continue after that.
+        call `stop`. `grace_ms` is how long running handlers may continue after that. If the
+        program has its own handler for the signal, as a web server does, that is called too.
 
         Raises (after a graceful stop):
             Unauthenticated: The API key is missing, unknown, expired or revoked.
@@ -275,7 +283,7 @@ class Worker:
         grace_ms = duration_ms(grace_ms, "grace_ms")
         session = self._start()
         session.grace_ms = grace_ms
-        with on_stop_signal(session.signalled):
+        with on_stop_signal(session.signalled, shares=True):
             await session.task
 
     async def stop(self, grace_ms: Duration = GRACE_MS) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import faulthandler
 import functools
 import gc
@@ -47,9 +46,9 @@ from timeball.cluster.raft.errors import Removed
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStore, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
-from timeball.cluster.runtime import timerfd as alarm
 from timeball.cluster.runtime.resources import MIB, configure_malloc, plan_memory
-from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers, wall_clock_ms
+from timeball.cluster.runtime.timerfd import best_timers
+from timeball.cluster.runtime.timers import Timers, wall_clock_ms
 from timeball.cluster.server.exit_codes import (
     EXIT_CONFIG,
     EXIT_DAMAGED,
@@ -106,11 +105,7 @@ def server(
 async def _serve(settings: Settings, name: str, lifeline: bool) -> int:
     if lifeline:
         asyncio.get_running_loop().add_reader(sys.stdin, _stop_at_end_of_input)
-    if not alarm.AVAILABLE:
-        return await _run_node(settings, name, LoopTimers())
-    call_soon = asyncio.get_running_loop().call_soon
-    timers = AlignedTimers(alarm.TimerFd, call_soon, time.monotonic_ns, time.time_ns)
-    with contextlib.closing(timers):
+    with best_timers() as timers:
         return await _run_node(settings, name, timers)
 
 

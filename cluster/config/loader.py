@@ -24,25 +24,40 @@ MAX_SECRET_BYTES = 4096
 
 def load_settings(path: Path, environ: Mapping[str, str] = os.environ) -> Settings:
     """Read and validate a configuration file. Raises ConfigError."""
+    return parse_settings(read_text(path), path, environ)
+
+
+def read_text(path: Path) -> str:
+    """Return the text of a configuration file. Raises ConfigError."""
     try:
-        text = decode_text(path.read_bytes())
+        return decode_text(path.read_bytes())
     except (OSError, ValueError) as error:
         raise ConfigError(path, "", f"cannot be read: {_reason(error)}") from error
-    return parse_settings(text, path, environ)
+
+
+def parse_toml(text: str, path: Path) -> dict[str, Any]:
+    """Parse the text of the file at `path`. Raises ConfigError."""
+    try:
+        return tomllib.loads(text.removeprefix("\ufeff"))
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(path, "", _explain_syntax(text, error)) from error
+
+
+def settings_of(document: dict[str, Any], path: Path) -> Settings:
+    """Validate the parsed file at `path`, without expanding variables. Raises ConfigError."""
+    settings = _build(_convert(document, path), path)
+    validate(settings)
+    return settings
 
 
 def parse_settings(text: str, path: Path, environ: Mapping[str, str] = os.environ) -> Settings:
     """Validate `text` as the content of the file at `path`. Raises ConfigError."""
-    try:
-        document = tomllib.loads(text.removeprefix("\ufeff"))
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(path, "", _explain_syntax(text, error)) from error
+    document = parse_toml(text, path)
     warnings = list(_keep_literal_paths(document, path))
     expander = Expander(path, environ)
     document = expander.expand(document, inspect.type_info(ConfigFile))
     try:
-        settings = _build(_convert(document, path), path)
-        validate(settings)
+        settings = settings_of(document, path)
     except ConfigError as error:
         if names := expander.variables.get(error.field):
             origin = f"the value comes from the environment: {', '.join(names)}"

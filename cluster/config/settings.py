@@ -35,6 +35,8 @@ class NodeSettings(msgspec.Struct, frozen=True):
     raft_listen: Address | None = None
     http_listen: Address | None = None
     https: bool = False
+    directory_url: str = ""
+    """The address `dir:PATH`, if the node serves that in place of its ports."""
 
     @property
     def raft_bind(self) -> Address:
@@ -49,7 +51,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     @property
     def http_url(self) -> str:
         """The base URL of the node's API."""
-        return f"{'https' if self.https else 'http'}://{self.http}"
+        return self.directory_url or f"{'https' if self.https else 'http'}://{self.http}"
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +59,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     path: Path
     has_file: bool = True
-    """False for one node that variables describe. `path` then only names them in messages."""
+    """False for the node of variables or of a directory. `path` is then only for messages."""
     name: str
     secret: bytes
     secret_file: Path | None = None

@@ -102,11 +102,14 @@ class HttpServer(ConnectionOwner):
         """The number of connections, including those that are being rejected."""
         return len(self._connections)
 
-    def bind(self) -> None:
-        """Bind the address without accepting connections yet. Raises OSError."""
+    def bind(self, bound: socket.socket | None = None) -> None:
+        """Bind the address, or take a bound socket, without accepting yet. Raises OSError."""
         # The rest is for the journal, snapshots, peers and forwarded requests.
         files = raise_open_files_limit() * 3 // 4
         self.max_connections = min(self.max_connections, files, MAX_CONNECTIONS)
+        if bound is not None:
+            self._socket = bound
+            return
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         self._socket = socket.create_server(
             (self._host, self._port), family=family, dualstack_ipv6=self._dual_stack

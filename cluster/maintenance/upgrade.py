@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.raft.interface import Replica
@@ -67,6 +67,9 @@ class FeatureLevelUpgrader:
         self._proposed: asyncio.Future[object] | None = None
         self._serve: Callable[[], None] | None = None
         self._wait_until_s = 0.0
+        self.before_raise: Callable[[], Awaitable[bool]] | None = None
+        """Called unless the cluster is new. If it returns False, this process keeps the level."""
+        self._is_declined = False
 
     def start(self, serve: Callable[[], None] | None = None) -> None:
         """Start checking the members' levels, until `stop`.
@@ -87,22 +90,32 @@ class FeatureLevelUpgrader:
 
     def _check(self) -> None:
         level = self._state.level
-        if level == self._state.supported_level:
+        if level == self._state.supported_level or self._is_declined:
             self._serve_unless_raising()
             return
         self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
         common = common_level(self._state.supported_level, self._replica)
         if common is not None and common > level and self._proposed is None:
-            self._proposed = self._propose(RaiseLevel(level, common))
+            operation = RaiseLevel(level, common)
+            if self.before_raise is None or self._is_new():
+                self._proposed = self._propose(operation)
+            else:
+                self._proposed = asyncio.create_task(self._raise_if(self.before_raise, operation))
             self._proposed.add_done_callback(self._done)
         self._serve_unless_raising()
+
+    async def _raise_if(self, allows: Callable[[], Awaitable[bool]], raising: RaiseLevel) -> object:
+        self._is_declined = not await allows()
+        return not self._is_declined and await self._propose(raising)
+
+    def _is_new(self) -> bool:
+        return self._state.level == FIRST_LEVEL and not self._state.counters.created
 
     def _serve_unless_raising(self) -> None:
         state, serve = self._state, self._serve
         if serve is None or self._proposed is not None:
             return
-        is_new = state.level == FIRST_LEVEL and not state.counters.created
-        may_wait = is_new and asyncio.get_running_loop().time() < self._wait_until_s
+        may_wait = self._is_new() and asyncio.get_running_loop().time() < self._wait_until_s
         if not (may_wait and _awaited(state, self._replica, FIRST_LEVEL + 1)):
             self._serve = None
             serve()

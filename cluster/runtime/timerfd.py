@@ -10,7 +10,10 @@ import ctypes
 import os
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+
+from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers
 
 _libc = ctypes.CDLL(None, use_errno=True)
 AVAILABLE = hasattr(_libc, "timerfd_create")
@@ -20,6 +23,17 @@ _ABSOLUTE = 1
 """TFD_TIMER_ABSTIME of timerfd_settime(2)."""
 _itimerspec = struct.Struct("4l").pack
 """Seconds and nanoseconds of the interval, then of the first expiry."""
+
+
+@contextmanager
+def best_timers() -> Iterator[Timers]:
+    """Yield the most precise timers that this system has for the running loop."""
+    if not AVAILABLE:
+        yield LoopTimers()
+        return
+    call_soon = asyncio.get_running_loop().call_soon
+    with closing(AlignedTimers(TimerFd, call_soon, time.monotonic_ns, time.time_ns)) as timers:
+        yield timers
 
 
 class TimerFd:

@@ -259,7 +259,7 @@ class RaftGroup(StateObserver):
             version=build_info.version(),
             core=build_info.core(),
             scrape_metrics=metrics.scrape,
-            openapi_document=openapi.document(),
+            openapi_document=openapi.document,
             archive=self.archive or Archive(),
             pending_index=pending_index,
             views=views,

@@ -18,6 +18,7 @@ import random
 import socket
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -86,6 +87,7 @@ class Node:
         timers: Timers | None = None,
         archive: Location | None = None,
         memory: MemoryPlan = UNLIMITED,
+        private: socket.socket | None = None,
     ) -> None:
         """Build every part. Nothing is opened before `start`. Raises ConfigError.
 
@@ -93,13 +95,18 @@ class Node:
         timers. `member` builds a replacement for the consensus module. A node with `disk` or
         `member` has an archive only if `archive` is given. Without `memory`, the node puts no limit
         on the size of the state.
+
+        The node of a directory serves a `private` socket in place of its port. A program waits for
+        its start, so it prepares nothing that only peers or the API's documentation need.
         """
+        self._private = private
         self.settings = settings
         self.me = settings.node(name)
         self.guarded_clock = GuardedClock(wall_clock_ms, clock, alone=len(settings.nodes) == 1)
         self.wall_clock_ms = self.guarded_clock.now_ms
         """The time for every part of the node. It ignores a step that no majority confirms."""
         self._stop_requested = asyncio.Event()
+        self._worker_wait_s: float | None = None
         self.stalls = LoopLagMonitor(lambda: self.group.pacer.is_idle)
         self.views = DerivedViews(clock)
         self.metrics = Metrics(self.views)
@@ -211,13 +218,16 @@ class Node:
         files that cannot be trusted, Halted for those of a newer release, Removed if the node is no
         longer a member, and OSError for files that cannot be read.
         """
+        if self._private is None:
+            self.group.services.openapi_document()  # later, building it would stall the loop
         try:
-            self.http.bind()
+            self.http.bind(self._private)
         except OSError as error:
             raise self._address_error("http", self.me.http_bind, error) from error
         try:
             await self.group.start()
-            await self.forwarder.start()
+            if self._private is None:
+                await self.forwarder.start()
             await self.http.start()
         except OSError as error:
             await self._close()
@@ -241,7 +251,9 @@ class Node:
         _log.info(
             "node %s is listening on %s (version: %s, core: %s, allocator: %s)",
             self.me.name,
-            self.me.http_url if self.settings.has_file else f"http://{self.me.http_bind}",
+            self.me.http_url
+            if self.settings.has_file or self._private
+            else f"http://{self.me.http_bind}",
             build_info.version(),
             build_info.core(),
             build_info.allocator(),
@@ -295,13 +307,20 @@ class Node:
         """Probe the peers' addresses, and exchange problems with them, until cancelled."""
         await self.group.roster.health.run(self.forwarder.ask, self.views, self.group.pacer)
 
-    def request_stop(self) -> None:
-        """Begin a graceful shutdown, after which `run` returns."""
+    def request_stop(self, worker_wait_s: float | None = None) -> None:
+        """Begin a graceful shutdown, after which `run` returns.
+
+        `worker_wait_s` shortens an only node's wait for its workers; see `planned_restart`.
+        """
+        self._worker_wait_s = worker_wait_s
         self._stop_requested.set()
 
     async def _leave(self) -> None:
         _log.info("node %s is stopping", self.me.name)
-        await self.group.prepare_for_restart()
+        if self._worker_wait_s != 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._worker_wait_s):
+                    await self.group.prepare_for_restart()
         self.group.stopping = True
         await self.http.stop_accepting()
         self.group.end_waits()

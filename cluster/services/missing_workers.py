@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Final
 
 from timeball.client.messages import Unserved
@@ -32,6 +33,15 @@ def missing_worker(services: Services, queue: str, task: str, tags: Sequence[str
     if any(_has_task(one, task) for one in everyone):
         return "tags " + ",".join(tags)
     return f"task {task}" if everyone else ""
+
+
+def other_import_name(services: Services, queue: str, task: str) -> str:
+    """Return a worker's task whose name differs only by leading packages, such as `src.`; or ""."""
+    for one in islice(services.dispatcher.rosters().known(queue), _MAX_LISTED):
+        alike = [x for x in one.tasks or () if x.endswith(f".{task}") or task.endswith(f".{x}")]
+        if alike:
+            return min(alike)
+    return ""
 
 
 def _has_task(profile: Profile, task: str) -> bool:

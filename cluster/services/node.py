@@ -116,7 +116,7 @@ class Services:
     log_time: LogTime
     scrape_metrics: Callable[[], Awaitable[bytes]]
     """Renders the node's metrics in the Prometheus text format."""
-    openapi_document: bytes
+    openapi_document: Callable[[], bytes]
     """Built before the node serves, because building it would stall the event loop."""
     ask_node: Callable[[str, Request], Awaitable[Response]] | None = None
     """Sends a read to the node at a base URL. Raises Unavailable if there is no response."""

@@ -26,7 +26,8 @@ PAGES = {
     "tasks": Page(
         "Tasks",
         {
-            CLIENT: "App task Task BatchTask SyncTaskJob TaskJob SyncTaskSchedule TaskSchedule "
+            CLIENT: "App Running task Task BatchTask SyncTaskJob TaskJob SyncTaskSchedule "
+            "TaskSchedule "
             "TaskFailed InvalidArguments "
             "UnknownTask Ending "
             "Envelope"

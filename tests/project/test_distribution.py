@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import signal
 import subprocess
@@ -196,6 +197,25 @@ def test_editable_install_is_imported_in_the_checkout_and_beside_it(tmp_path: Pa
     for directory in (ROOT, tmp_path):
         done = run(sys.executable, "-c", program, cwd=directory, PYTHONSAFEPATH="")
         assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("origin", ["wheel", "git"])
+def test_the_readmes_first_example_runs_in_a_new_environment(origin, built, tmp_path):
+    source = built.as_uri()
+    if origin == "git":
+        clone, author = copy_sources(tmp_path / "clone"), "-c user.name=test -c user.email=test"
+        for command in ("init", "add .", f"{author} commit -m Sources"):
+            assert run("git", *command.split(), cwd=clone).returncode == 0
+        source = f"git+{clone.as_uri()}"
+    commands = (ROOT / "README.md").read_text("utf-8").split("```sh\n")[1].partition("```")[0]
+    commands = commands.replace("'.[server]'", f"-q 'timeball[server] @ {source}'")
+    _, name, text = next(samples.steps(ROOT / "README.md"))
+    samples.save({name: text}, shop := tmp_path / "shop")
+    script = f'{commands}test "$VIRTUAL_ENV" = "$PWD/.venv"\npython -W error {name} 2>&1'
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    pins = str(ROOT / "constraints.txt")
+    done = run("sh", "-ec", script, cwd=shop, PATH=path, PIP_CONSTRAINT=pins)
+    assert (done.returncode, done.stdout) == (0, "sent to ann\n"), done.stderr
 
 
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:

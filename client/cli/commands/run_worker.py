@@ -38,7 +38,7 @@ from timeball.client.runtime.logs import LogFormat, LogLevel, log_format_option,
 from timeball.client.worker import WorkerStartError, run_worker
 from timeball.client.worker.hosting.discovery import Source
 from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
-from timeball.client.worker.hosting.plan import NO_SCHEDULES_VARIABLE
+from timeball.client.worker.hosting.plan import NO_SCHEDULES_VARIABLE, start_directory_node
 from timeball.client.worker.hosting.process import HostedWorker
 
 _log = logging.getLogger("timeball.cli")
@@ -88,6 +88,7 @@ _TASK_OPTIONS = (
         "With modules: declare no schedules, as for staging. Those that the cluster has go on. "
         f"[env var: {NO_SCHEDULES_VARIABLE}]",
     ),
+    flag("--prune", "With modules: at the start, remove schedules that they no longer declare."),
     flag("--reload", "With modules: restart when a source file changes. For development."),
     option(
         "--prefetch N",
@@ -358,6 +359,7 @@ async def _work(
             worker.serve(queue, handler, concurrency=concurrency)
         worker.observe(probe)
         worker.until_empty = until_empty
+        await start_directory_node(client)
         await worker.run(grace_ms=drain_ms)
 
 

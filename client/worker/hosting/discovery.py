@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, TypeAlias
 
 from msgspec.structs import replace
@@ -28,7 +28,8 @@ from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
 from timeball.client.tasks.other_queues import copies_in
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
-from timeball.client.worker.hosting.hooks import Hook, kinds_of
+from timeball.client.transport.scopes import ContextValue
+from timeball.client.worker.hosting.hooks import SETTING_UP, Hook, kinds_of
 from timeball.client.worker.hosting.locations import location_of_function, summary
 from timeball.client.worker.hosting.slow_start import explaining_delay
 
@@ -115,7 +116,11 @@ class Discovered:
 
 @explaining_delay("importing the tasks", 'move the call under `if __name__ == "__main__":`')
 def discover(
-    sources: Sequence[Source], *, allow_empty: bool = False, queues: Sequence[str] = ()
+    sources: Sequence[Source],
+    *,
+    allow_empty: bool = False,
+    queues: Sequence[str] = (),
+    owns_process: bool = True,
 ) -> Discovered:
     """Collect tasks, given as such or as the names of their modules. Raises `WorkerStartError`.
 
@@ -123,6 +128,8 @@ def discover(
     that have been imported. In a Django project these include Django's tasks, which are also
     served in `queues` if their backend allows any queue. An app, also among those attributes,
     contributes its tasks, and the hooks in its modules.
+
+    Unless the caller `owns_process`, Django's connections are left alone: they may be a test's.
     """
     found = Discovered()
     alias = None
@@ -134,12 +141,14 @@ def discover(
         elif isinstance(source, django_project.InstalledApps):
             alias = source.backend
             for name in django_project.tasks_modules():
-                _collect(import_module(name), found)
+                if not _collect(module := import_module(name), found):
+                    _collect_imported(module, found)
         elif isinstance(source, str) and ":" in source:
             found.apps.append(_import_app(source))
         elif isinstance(source, str):
             module = _import_in_project(source)
             has_tasks = _collect(module, found) or _collect_tasks_module(module, found)
+            has_tasks = has_tasks or _collect_imported(module, found)
             if not (has_tasks or allow_empty or alias or _has_hooks(module)):
                 raise WorkerStartError(
                     f"module {module.__name__!r} ({getattr(module, '__file__', None) or 'no file'})"
@@ -150,7 +159,12 @@ def discover(
     _add_apps(found)
     found.tasks = _distinct(found.tasks)
     if django_project.is_ready():
+        from timeball.client.worker.hosting.django_requests import as_requests, close_all
+
         _add_django(found, alias, queues)
+        if owns_process:
+            close_all()  # the connections that the checks or the imports have opened
+            found.tasks = as_requests(found.tasks)
     if not (found.tasks or allow_empty):
         hint = ", and make timeball.client.django.TimeballBackend a backend in TASKS"
         for app in found.apps:
@@ -221,10 +235,13 @@ def set_up_django(*, required: bool) -> None:
     """Set Django up if there is a project. Modules that do not need it run also if that fails."""
     if django_project.is_ready() or (settings := django_project.settings_module()) is None:
         return
+    if django_project.has_models() and not required:  # called from an `AppConfig.ready`
+        return
     _search_current_directory()
     try:
         if settings not in _broken_settings:
-            django_project.set_up(settings)
+            with ContextValue(SETTING_UP, True):
+                django_project.set_up(settings)
     except (Exception, SystemExit) as error:  # noqa: BLE001 (it is reported below)
         _broken_settings[settings] = error
         if not required:
@@ -234,9 +251,7 @@ def set_up_django(*, required: bool) -> None:
 
 
 def _add_django(found: Discovered, alias: str | None, queues: Sequence[str]) -> None:
-    """Add the project's Django tasks and its cluster, and treat every task like a request."""
-    from timeball.client.worker.hosting.django_requests import as_requests
-
+    """Add the project's Django tasks and its cluster."""
     if alias or found.django_tasks or django_project.backend_options():
         with _as_start_error():
             backend = django_project.worker_backend(alias)
@@ -246,7 +261,6 @@ def _add_django(found: Discovered, alias: str | None, queues: Sequence[str]) -> 
             found.of_django = {task.name for task in tasks}
             found.in_listed_queues = found.of_django if backend.queues else set()
             found.connection = _as_start_error()(backend.connection)
-    found.tasks = as_requests(found.tasks)
 
 
 @contextmanager
@@ -275,7 +289,7 @@ def import_module(given: str) -> ModuleType:
         )
     directory = _search_current_directory()
     try:
-        with recording_definitions() as defined:
+        with recording_definitions() as defined, ContextValue(SETTING_UP, True):
             module = importlib.import_module(name)
     except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
@@ -330,7 +344,28 @@ def _collect_tasks_module(package: ModuleType, found: Discovered) -> bool:
     name = f"{package.__name__}.tasks"
     if not hasattr(package, "__path__") or importlib.util.find_spec(name) is None:
         return False
-    return _collect(_import_in_project(name), found)
+    return _collect(module := _import_in_project(name), found) or _collect_imported(module, found)
+
+
+def _collect_imported(module: ModuleType, found: Discovered) -> bool:
+    """Collect for a module that only imports others, as with `import shop.services.tasks`."""
+    values = list(vars(module).values())
+    if any(type(x) is FunctionType and x.__module__ == module.__name__ for x in values):
+        return False  # its own code may only enqueue those tasks
+    roots = {x.__name__ for x in values if issubclass(type(x), ModuleType)} - {"timeball"}
+    with_tasks = [
+        other
+        for name, other in list(sys.modules.items())
+        if any(_is_within(name, root) for root in roots)
+        and any(map(_is_task, list(getattr(other, "__dict__", {}).values())))
+    ]
+    for other in with_tasks:
+        _collect(other, found)
+    return bool(with_tasks)
+
+
+def _is_task(value: object) -> bool:
+    return issubclass(type(value), Task) or django_project.is_django_task(value)
 
 
 def _collect_hooks(module: ModuleType, found: Discovered) -> None:

@@ -27,7 +27,6 @@ from timeball.client.tasks import Task
 
 def as_requests(tasks: list[Task[..., Any]]) -> list[Task[..., Any]]:
     """Return copies of the tasks whose handlers manage Django's connections."""
-    _close_all()  # those that the checks or the imports have opened
     return [_managed(task) for task in tasks]
 
 
@@ -38,11 +37,13 @@ async def around_middleware(context: ExecutionContext, call_next: Handle) -> obj
             return await call_next(context)
         finally:
             if scope in SyncToAsync.context_to_thread_executor:  # else it has used no thread
-                await sync_to_async(_close_all)()
+                await sync_to_async(close_all)()
 
 
 def _managed(task: Task[..., Any]) -> Task[..., Any]:
     function, run_in = task.handling
+    if isinstance(function, _ProcessHandler) or getattr(function, "func", None) in (_await, _call):
+        return task
     managed = task.with_options()
     if run_in == "process":
         managed.handling = HandlerSpec(_ProcessHandler(function), run_in)
@@ -72,10 +73,11 @@ async def _await(function: Handler, context: ExecutionContext) -> object:
         try:
             return await function(context)
         finally:
-            await sync_to_async(_close_all)()
+            await sync_to_async(close_all)()
 
 
-def _close_all() -> None:
+def close_all() -> None:
+    """Close this thread's connections to databases and caches."""
     connections.close_all()
     caches.close_all()
 

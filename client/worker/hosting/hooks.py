@@ -5,17 +5,22 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncContextDecorator, AsyncExitStack, ContextDecorator, asynccontextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Literal, TypeVar
 
 from timeball.client.hooks.around import as_context_manager
 from timeball.client.hooks.registry import is_generator
 from timeball.client.runtime.django_project import allowing_queries
+from timeball.client.transport.scopes import ContextValue
 
 Hook = Callable[[], object]
 """A plain or async function without arguments."""
 HookKind = Literal["startup", "shutdown"]
 H = TypeVar("H", bound=Hook)
+
+SETTING_UP: ContextVar[bool] = ContextVar("timeball_setting_up", default=False)
+"""Whether the caller is a module or a hook that is run for a worker or a deploy check."""
 
 _MARK = "_timeball_hook"
 
@@ -48,7 +53,7 @@ def kinds_of(value: Any) -> tuple[HookKind, ...]:
 async def call_hook(hook: Hook) -> Hook | None:
     """Call a hook in the worker's event loop. For a generator, return the rest of it as a hook."""
     rest = None
-    with allowing_queries():
+    with allowing_queries(), ContextValue(SETTING_UP, True):
         result = as_context_manager(hook())
         if isinstance(result, ContextDecorator | AsyncContextDecorator):  # unlike a returned pool
             block: Any = result
@@ -57,7 +62,8 @@ async def call_hook(hook: Hook) -> Hook | None:
             rest = partial(block.__aexit__ if is_async else block.__exit__, None, None, None)
             vars(rest)["__name__"] = getattr(hook, "__name__", hook)
     if inspect.isawaitable(result):
-        await result
+        with ContextValue(SETTING_UP, True):
+            await result
     return rest
 
 

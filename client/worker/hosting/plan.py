@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.current import configured_middleware
 from timeball.client.definitions.times import Duration
+from timeball.client.errors import Unavailable
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import App, Task
 from timeball.client.worker.hosting.discovery import (
     Source,
@@ -39,18 +41,21 @@ class WorkerSettings:
     tasks: Sequence[Source] | App
     queues: Sequence[str]
     concurrency: int | Mapping[str, int]
-    prefetch: int | None
-    on_startup: Sequence[Hook]
-    on_shutdown: Sequence[Hook]
-    middleware: Sequence[HandlerMiddleware | str]
+    prefetch: int | None = None
+    on_startup: Sequence[Hook] = ()
+    on_shutdown: Sequence[Hook] = ()
+    middleware: Sequence[HandlerMiddleware | str] = ()
     name: str | None
     tags: Sequence[str]
     lease_ms: Duration
-    hold_timeouts: bool
-    isolate_crashes: bool
-    keep_logs: KeepLogs
-    until_empty: bool
+    hold_timeouts: bool = True
+    isolate_crashes: bool = True
+    keep_logs: KeepLogs = "failed"
+    until_empty: bool = False
     schedules: bool | None
+    prune: bool
+    is_embedded: bool = False
+    """Whether it shares its process with the application; see `App.running`."""
 
     def __post_init__(self) -> None:
         for what, given in (("tasks", self.tasks), ("queues", self.queues)):
@@ -68,11 +73,15 @@ class WorkerPlan:
     def __init__(self, settings: WorkerSettings, connection: ConnectionSettings) -> None:
         sources = [settings.tasks] if isinstance(settings.tasks, App) else settings.tasks
         self._settings = settings
-        self._program = program = discover(sources, queues=settings.queues)
+        self._program = program = discover(
+            sources, queues=settings.queues, owns_process=not settings.is_embedded
+        )
         self.connection = program.choose_cluster(connection)
         self.tasks = program.tasks_of(settings.queues)
         self._periodic = periodic_tasks(self.tasks, program.modules)
         self._schedules = _declares_schedules(settings.schedules)  # an import may load `.env`
+        if settings.prune and not self._schedules:
+            raise WorkerStartError("a worker that declares no schedules cannot prune them")
         self.slots = _slots_by_queue(settings.concurrency, {task.queue for task in self.tasks})
         self.middleware = program.with_django(
             [import_object(x) if isinstance(x, str) else x for x in settings.middleware]
@@ -80,11 +89,17 @@ class WorkerPlan:
         self.startup = [*settings.on_startup, *program.startup]
         self.shutdown = [*settings.on_shutdown, *program.shutdown]
 
+    def open_worker(
+        self, force_declarations: bool = False
+    ) -> AbstractAsyncContextManager[HostedWorker]:
+        """Build a worker with a client of its own. Any thread may enter the block that has it."""
+        client = Client(self.connection, middleware=configured_middleware())
+        return self._connected(self.build_worker(client, force_declarations))
+
     @asynccontextmanager
-    async def open_worker(self, force_declarations: bool = False) -> AsyncIterator[HostedWorker]:
-        """Yield a worker that has not started, with a client of its own."""
-        async with Client(self.connection, middleware=configured_middleware()) as client:
-            worker = self.build_worker(client, force_declarations)
+    async def _connected(self, worker: HostedWorker) -> AsyncIterator[HostedWorker]:
+        async with worker.client as client:
+            await start_directory_node(client)
             if self._schedules:
                 await check_schedules(self.connection, self._periodic)
             yield worker
@@ -107,8 +122,22 @@ class WorkerPlan:
         except (TypeError, ValueError) as error:
             raise WorkerStartError(str(error)) from error
         worker.until_empty = settings.until_empty
-        worker.declare_for(self._program.modules, force_declarations, self._schedules)
+        declarer = worker.declarer
+        declarer.modules, declarer.force = self._program.modules, force_declarations
+        declarer.declares_schedules = self._schedules
+        declarer.prunes = settings.prune
+        # Other scripts go on declaring as `__main__`, which is part of their stored fingerprints.
+        declarer.names_script = settings.prune or settings.is_embedded
         return worker
+
+
+async def start_directory_node(client: Client) -> None:
+    """Raise `WorkerStartError` for an unusable directory. Unlike an outage, that will not pass."""
+    if any(map(is_directory, client.direct_urls)):
+        try:
+            await client.cluster()
+        except Unavailable as error:
+            raise WorkerStartError(error.detail) from error
 
 
 def _declares_schedules(given: bool | None) -> bool:

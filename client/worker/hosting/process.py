@@ -32,6 +32,7 @@ from timeball.client.handlers.context import ExecutionCancelled, ExecutionContex
 from timeball.client.handlers.error_groups import leaves
 from timeball.client.middleware import Handle
 from timeball.client.tasks import Task
+from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.health.probe import Probe
 from timeball.client.worker.hosting.hooks import Hook, call_hook
@@ -83,10 +84,10 @@ class HostedWorker(Worker):
             self._probe = probe
             self._options = self._options._replace(on_outcome=probe.count_outcome)
 
-    def declare_for(self, modules: Sequence[str], force: bool, schedules: bool = True) -> None:
-        """Set the modules whose periodic tasks it declares; see `Declarer`."""
-        self._declarer.modules, self._declarer.force = modules, force
-        self._declarer.declares_schedules = schedules
+    @property
+    def declarer(self) -> Declarer:
+        """Declares its tasks and schedules. Configure it before the start."""
+        return self._declarer
 
     def among(self, program: Sequence[Task[..., Any]]) -> Self:
         """Name all tasks of the program, before `serve_tasks` gets those of some queues."""
@@ -192,7 +193,7 @@ class WorkerProcess:
                 self._deadline.within(max(self._drain_ms / 1_000, EXIT_S))
                 self._abandon()
                 self._send_report()
-                await _shut_down([*closing, *shutdown])
+                await shut_down([*closing, *shutdown])
                 await self._finish_supervising()
                 self._deadline.within(self._threads_s)
 
@@ -345,16 +346,7 @@ class WorkerProcess:
         # The hooks run in this task, so that the handlers inherit their context variables.
         self._starting = asyncio.current_task()
         try:
-            for hook in hooks:
-                activity = f"running the start-up hook {_name(hook)}"
-                try:
-                    with explaining_delay(activity, "call the task's function directly"):
-                        rest = await call_hook(hook)
-                    if rest is not None:
-                        closing.append(rest)
-                except (Exception, SystemExit) as error:
-                    detail = f"the start-up hook {_name(hook)} failed: {summary(leaves(error)[0])}"
-                    raise WorkerStartError(detail) from error
+            await start_up(hooks, closing)
             await asyncio.sleep(0)  # a signal that arrived during a plain hook
         except asyncio.CancelledError:
             if not self._signalled:
@@ -376,7 +368,22 @@ class WorkerProcess:
             self._starting.cancel()
 
 
-async def _shut_down(hooks: Sequence[Hook]) -> None:
+async def start_up(hooks: Sequence[Hook], closing: list[Hook]) -> None:
+    """Call hooks, and add the rest of each generator to `closing`. Raises `WorkerStartError`."""
+    for hook in hooks:
+        activity = f"running the start-up hook {_name(hook)}"
+        try:
+            with explaining_delay(activity, "call the task's function directly"):
+                rest = await call_hook(hook)
+            if rest is not None:
+                closing.append(rest)
+        except (Exception, SystemExit) as error:
+            detail = f"the start-up hook {_name(hook)} failed: {summary(leaves(error)[0])}"
+            raise WorkerStartError(detail) from error
+
+
+async def shut_down(hooks: Sequence[Hook]) -> None:
+    """Call hooks in reverse order, and log their errors."""
     for hook in reversed(hooks):
         try:
             await call_hook(hook)

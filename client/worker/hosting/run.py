@@ -70,6 +70,7 @@ def run_worker(
     health: str | None = None,
     until_empty: bool = False,
     schedules: bool | None = None,
+    prune: bool = False,
 ) -> None:
     """Run tasks until SIGTERM or SIGINT, as `timeball worker` does. Call it in the main thread.
 
@@ -90,6 +91,7 @@ def run_worker(
             here. It waits for rate limits, but not for pauses or for jobs that are due later.
         schedules: If False, declare no schedules, as for staging. Those that the cluster has go
             on. Default: True, unless `TIMEBALL_NO_SCHEDULES` is 1.
+        prune: At the start, remove the schedules that this code no longer declares.
         on_startup: Plain or async functions that each process calls before it claims jobs.
             A generator continues from its `yield` when the process stops.
         on_shutdown: Functions that each process calls after its last job, in reverse order.
@@ -128,6 +130,7 @@ def run_worker(
         keep_logs=keep_logs,
         until_empty=until_empty,
         schedules=schedules,
+        prune=prune,
     )
     timeouts = _stop_timeouts(drain_ms, recycle_drain_ms, kill_grace_ms)
     health = os.environ.get(HEALTH_VARIABLE, "") if health is None else health
@@ -228,6 +231,7 @@ def _work_supervised(
 
     async def work(plan: WorkerPlan) -> None:
         async with plan.open_worker(force_declarations=reload and is_first) as worker:
+            worker.declarer.prunes &= is_first  # a replacement may have older code than others
             if link.slot > 1:
                 worker.leave_outboxes()
             await process.run(worker, plan.startup, plan.shutdown, started)

@@ -70,7 +70,8 @@ async def take_backup(call: ApiCall) -> Response:
     await record_on_any_node(call)
     headers = {"Cache-Control": "no-store", APPLIED_INDEX: str(services.applied_index)}
     stream = Stream(
-        _parts(services, with_archive), lambda: _log.warning("backup aborted: the client stalled")
+        backup_parts(services, with_archive),
+        lambda: _log.warning("backup aborted: the client stalled"),
     )
     return Response(200, content_type=BACKUP_MEDIA_TYPE, headers=headers, stream=stream)
 
@@ -101,7 +102,7 @@ def _require_whole_archive(services: Services) -> None:
         )
 
 
-async def _parts(services: Services, with_archive: bool) -> AsyncGenerator[bytes, None]:
+async def backup_parts(services: Services, with_archive: bool) -> AsyncGenerator[bytes, None]:
     """Yield the backup. The next part is encoded only when the client has read the last one."""
     clock = asyncio.get_running_loop().time
     encoder = BackupEncoder() if with_archive else None

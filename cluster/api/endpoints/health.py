@@ -83,4 +83,4 @@ async def get_metrics(call: ApiCall) -> Response:
     replies={200: Reply(None, "The OpenAPI 3.1 document.", media_type="application/json")},
 )
 async def get_description(call: ApiCall) -> Response:
-    return Response(200, call.services.openapi_document, "application/json")
+    return Response(200, call.services.openapi_document(), "application/json")

@@ -41,7 +41,7 @@ from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.api.writes.scheduled_workflows import render_steps
 from timeball.cluster.history.lookups import find_job, not_found, required, with_archived
 from timeball.cluster.runtime.inline_future import InlineFuture
-from timeball.cluster.services.missing_workers import missing_worker
+from timeball.cluster.services.missing_workers import missing_worker, other_import_name
 from timeball.cluster.services.named_limits import limit_waits
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.model.records import Execution, Job, JobState
@@ -300,6 +300,12 @@ def queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
     """Return what a job needs and its queue lacks; see `JobCreated.queue_lacks`."""
     worker = missing_worker(services, job.queue, job.options.task, job.options.requires)
     lacks: tuple[str, ...] = (worker,) if worker else ()
+    if (
+        worker
+        and worker.startswith("task ")
+        and (alike := other_import_name(services, job.queue, job.options.task))
+    ):
+        lacks = (*lacks, f"alike {alike}")
     for use in job.options.limits:
         if use.limit not in services.state.limits.definitions:
             lacks = (*lacks, f"limit {use.limit}")

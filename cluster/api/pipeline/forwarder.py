@@ -19,12 +19,10 @@ import io
 import logging
 import ssl
 import uuid
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING
 
-import aiohttp
 from yarl import URL
 
 from timeball.client import messages
@@ -53,6 +51,9 @@ from timeball.cluster.http.connection import SMALL_BYTES
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.eager_task import shielded
 
+if TYPE_CHECKING:
+    import aiohttp  # slow to import, and the node of a directory never starts its forwarder
+
 _log = logging.getLogger(__name__)
 
 MAX_CLAIMS = 2_000
@@ -65,9 +66,6 @@ TLS_CONNECTION_BYTES = 320 * 1024
 LARGE_READS = 2
 """Large responses that are read from the leader at a time."""
 CONNECT_TIMEOUT_S = 1.0
-MAX_HANDSHAKES = 4
-TURN_TIMEOUT_S = 3.0
-"""How long a request waits for its turn to connect: less than a client's attempt."""
 RESPONSE_TIMEOUT_S = 75.0
 """Longer than the longest long-poll."""
 ASK_TIMEOUT_S = 2.0
@@ -88,32 +86,6 @@ _RESPONSE_HEADERS = (
     *(APPLIED, IDEMPOTENT, "WWW-Authenticate"),
 )
 _claims = BodyDecoder(messages.Claim)
-
-
-class _PacedConnector(aiohttp.TCPConnector):
-    """Opens a few connections to a node at a time. Claims have their own turns.
-
-    After a failover, the claims of all workers need a new connection at once. Those handshakes
-    would hold this node's loop beyond the election timeout.
-    """
-
-    def __init__(self, limit: int) -> None:
-        super().__init__(limit=limit, keepalive_timeout=30)
-        self._turns: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(
-            lambda: asyncio.Semaphore(MAX_HANDSHAKES)
-        )
-
-    async def connect(self, req: aiohttp.ClientRequest, *args: Any, **kwargs: Any) -> Any:
-        turns = self._turns[req.url.raw_authority, req.url.raw_path == "/v1/claims"]
-        try:
-            async with asyncio.timeout(TURN_TIMEOUT_S) if turns.locked() else nullcontext():
-                await turns.acquire()
-        except TimeoutError as error:  # nothing was sent
-            raise aiohttp.ConnectionTimeoutError from error
-        try:
-            return await super().connect(req, *args, **kwargs)
-        finally:
-            turns.release()
 
 
 class Forwarder:
@@ -151,8 +123,12 @@ class Forwarder:
 
     async def start(self) -> None:
         """Open the connection pool. Must be called in the running loop."""
+        import aiohttp
+
+        from timeball.cluster.api.pipeline.connector import PacedConnector
+
         self._session = aiohttp.ClientSession(
-            connector=_PacedConnector(self._max_connections),
+            connector=PacedConnector(self._max_connections),
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -197,6 +173,8 @@ class Forwarder:
         return await asyncio.create_task(self._ask(url, request))
 
     async def _ask(self, url: str, request: Request) -> Response:
+        import aiohttp
+
         assert self._session is not None, "start() comes first"
         limit_s = ASK_TIMEOUT_S if request.method == "GET" else SEARCH_TIMEOUT_S
         try:
@@ -216,6 +194,8 @@ class Forwarder:
             raise Unavailable(f"{url}: {cause or 'no response'}") from error
 
     async def _send(self, url: str, request: Request, *, write: bool) -> Response:
+        import aiohttp
+
         assert self._session is not None, "start() comes first"
         headers = {**_forwarded_headers(request), HOPS: "1"}
         target = f"{url}{request.path}" + (f"?{request.query}" if request.query else "")
@@ -365,6 +345,8 @@ async def _never_resend(
     It would resend a PUT or a DELETE. The second attempt's result, even a failure to connect,
     would then hide that the first may have been applied.
     """
+    import aiohttp
+
     try:
         return await send(request)
     except aiohttp.ClientConnectorError:

@@ -1,0 +1,82 @@
+"""Passes a browser's requests on to the socket of a directory's node.
+
+Every path must begin with a secret. A cookie would not do: a browser sends it to every port of
+127.0.0.1, also to those of other users.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, closing
+
+import aiohttp
+from aiohttp import web
+from yarl import URL
+
+from timeball.client.transport.directory.access import UnusableDirectory
+from timeball.client.transport.directory.link import POLL_S, DirectoryLink
+
+_HOST = "127.0.0.1"
+_OF_ONE_HOP = {"connection", "keep-alive", "transfer-encoding", "cookie"}
+
+
+@asynccontextmanager
+async def serving(url: str, port: int) -> AsyncIterator[str]:
+    """Serve a directory on loopback, and yield the link to its web UI. Raises OSError."""
+    secret = secrets.token_urlsafe(24)
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        given, _, target = request.raw_path.removeprefix("/").partition("/")
+        if not (given.isascii() and secrets.compare_digest(given, secret)):
+            return web.Response(status=403, text="Open the link that `timeball ui` has printed.\n")
+        return await _forward(request, target, link)
+
+    with closing(DirectoryLink(url)) as link:
+        server = web.Server(handle, access_log=None, handler_cancellation=True)
+        runner = web.ServerRunner(server, shutdown_timeout=0.1)
+        await runner.setup()
+        try:
+            await web.TCPSite(runner, _HOST, port).start()
+            yield f"http://{_HOST}:{runner.addresses[0][1]}/{secret}/ui/"
+        finally:
+            await runner.cleanup()
+
+
+async def _forward(
+    request: web.BaseRequest, target: str, link: DirectoryLink
+) -> web.StreamResponse:
+    response = None
+    try:
+        while not link.poll(asyncio.get_running_loop().time()):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        async with (
+            aiohttp.ClientSession(
+                connector=aiohttp.UnixConnector(link.socket_path),
+                timeout=aiohttp.ClientTimeout(),
+                auto_decompress=False,
+            ) as session,
+            session.request(
+                request.method,
+                URL(f"http://localhost/{target}", encoded=True),
+                headers=_passed_on(request.headers),
+                data=request.content if request.body_exists else None,
+                allow_redirects=False,
+                skip_auto_headers=["Content-Type"],
+            ) as reply,
+        ):
+            response = web.StreamResponse(status=reply.status, headers=_passed_on(reply.headers))
+            await response.prepare(request)
+            async for part in reply.content.iter_any():
+                await response.write(part)
+    except (UnusableDirectory, aiohttp.ClientError, ConnectionError) as error:
+        if response is None:
+            return web.Response(status=502, text=f"{link.path} cannot be reached: {error}\n")
+        if request.transport is not None:  # or the browser would take the part for the whole
+            request.transport.abort()
+    return response
+
+
+def _passed_on(headers: Mapping[str, str]) -> list[tuple[str, str]]:
+    return [(name, value) for name, value in headers.items() if name.lower() not in _OF_ONE_HOP]

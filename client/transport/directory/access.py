@@ -1,0 +1,95 @@
+"""Opens the directory of a node, and makes sure that only its owner can use it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS, START_LOCK
+
+_HARMLESS = {DATA, BACKUPS, SETTINGS, ".gitignore", ".gitkeep", ".keep", "lost+found"}
+_only_existing: list[None] = []
+
+
+class UnusableDirectory(Exception):
+    """No node can serve a directory. The message says why, and what to do."""
+
+
+@contextmanager
+def only_existing() -> Iterator[None]:
+    """Keep this process's clients from setting up a new directory, whose path may be mistyped."""
+    _only_existing.append(None)
+    try:
+        yield
+    finally:
+        _only_existing.pop()
+
+
+def open_private(path: Path) -> int:
+    """Return a descriptor of the directory, which may be new. Raises UnusableDirectory, OSError."""
+    if not path.exists() and not _only_existing:
+        _create(path)
+    if path.exists():
+        _check_owner(path)
+    if _only_existing and not any((path / name).exists() for name in (DATA, START_LOCK)):
+        raise UnusableDirectory("no program has stored jobs there; check the path")
+    _make_private(path)
+    return os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+
+
+def _create(path: Path) -> None:
+    """Sync the parents too, or a power cut could lose the directory with all its jobs."""
+    new = [each for each in (path, *path.parents) if not each.exists()]
+    path.mkdir(0o700, parents=True, exist_ok=True)
+    for each in new:
+        with suppress(PermissionError):
+            parent = os.open(each.parent, os.O_RDONLY)
+            try:
+                os.fsync(parent)
+            finally:
+                os.close(parent)
+
+
+def _check_owner(path: Path) -> None:
+    status = path.stat()
+    if not stat.S_ISDIR(status.st_mode):
+        raise UnusableDirectory("it is a file, not a directory")
+    if os.geteuid() not in (0, status.st_uid):
+        owner = str(status.st_uid)
+        with suppress(KeyError):
+            owner = path.owner()
+        raise UnusableDirectory(
+            f"it belongs to user {owner}; run this as that user, or name a directory of your own"
+        )
+
+
+def _make_private(path: Path) -> None:
+    """Change the mode of a directory that was made for the node, but of no other."""
+    status = path.stat()
+    if not status.st_mode & 0o077:
+        return
+    foreign = [
+        each.name
+        for each in path.iterdir()
+        if not (each.name in _HARMLESS or each.name.startswith("node."))
+        or _owner_of(each) not in (0, status.st_uid)
+    ]
+    if foreign or status.st_mode & stat.S_ISVTX:
+        raise UnusableDirectory(
+            "other users have access to it"
+            + (f", and it holds other files, such as {min(foreign)!r}" if foreign else "")
+            + f"; name a directory of its own, such as {shlex.quote(f'dir:{path}/jobs')}"
+            + ", or make it private with `chmod 700`" * (not status.st_mode & stat.S_ISVTX)
+        )
+    path.chmod(0o700)
+
+
+def _owner_of(path: Path) -> int:
+    try:
+        return path.lstat().st_uid
+    except FileNotFoundError:  # a node has just removed it
+        return 0

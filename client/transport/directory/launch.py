@@ -1,0 +1,70 @@
+"""Launches the node of a directory as a process that belongs to no program."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from timeball.client.runtime.extras import needs_extra
+from timeball.client.transport.directory.access import UnusableDirectory
+
+_NODE = "timeball.cluster.directory"
+_INHERITED = ("PATH", "PYTHON", "LANG", "LC_", "TZ", "LD_", "DYLD_", "MALLOC_", "TMPDIR")
+"""Prefixes of variables. The others may be secrets, which another user's node must not get."""
+
+
+def require_server() -> None:
+    """Raise UnusableDirectory unless this program could launch a node."""
+    if getattr(sys, "frozen", False):
+        raise UnusableDirectory(
+            "a frozen program has no Python for its node; use `timeball server`"
+        )
+    if find_spec("pysyncobj") is None:
+        raise UnusableDirectory(f"its node {needs_extra('server')}")
+
+
+def launch(path: Path, start_lock: int, errors: int) -> None:
+    """Start a node as the directory's owner. Raises UnusableDirectory.
+
+    The node releases `start_lock` when it serves, or when it has written to `errors` why not.
+    """
+    require_server()
+    owner, python = path.stat(), _python()
+    user: dict[str, Any] = {}
+    if owner.st_uid != os.geteuid():
+        user = {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": ()}
+    variables = {name: value for name, value in os.environ.items() if name.startswith(_INHERITED)}
+    try:
+        subprocess.run(  # it forks before its imports, so this takes milliseconds
+            [python, "-P", "-m", _NODE, path, str(start_lock)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=errors,
+            pass_fds=[start_lock],
+            cwd=path,
+            env=variables | {"PYTHONPATH": os.pathsep.join(_import_path())},
+            start_new_session=True,
+            check=False,
+            **user,
+        )
+    except OSError as error:
+        raise UnusableDirectory(f"its owner cannot run {python}: {error.strerror}") from error
+
+
+def _python() -> str:
+    """Under uWSGI and mod_wsgi, `sys.executable` is the web server."""
+    if Path(sys.executable or "").name.lower().startswith("python"):
+        return sys.executable
+    return str(Path(sys.prefix, "bin", f"python3.{sys.version_info.minor}"))
+
+
+def _import_path() -> list[str]:
+    """Put the program's own directories last: its `secrets.py` must not hide the standard one."""
+    paths, standard = list(map(os.path.abspath, sys.path)), os.path.dirname(os.__file__)
+    first = paths.index(standard) if standard in paths else 0
+    with_timeball = [each for each in paths[:first] if Path(each) == Path(__file__).parents[4]]
+    return [standard, *with_timeball, *paths[first:], *paths[:first]]

@@ -1,0 +1,203 @@
+"""One client's use of a directory: it keeps the node alive, and starts one when none runs."""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import re
+import socket
+import threading
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from timeball.client.runtime.directory_layout import LOG, NODE_LOCK, SCHEME, SOCKET, START_LOCK
+from timeball.client.runtime.extras import needs_extra
+from timeball.client.transport.directory.access import UnusableDirectory, open_private
+from timeball.client.transport.directory.launch import launch, require_server
+
+log = logging.getLogger("timeball.client")
+
+POLL_S = 0.02
+"""The pause between calls of `DirectoryLink.poll`."""
+RELAUNCH_S = 5.0
+"""After a node has failed to start, calls get its error for this long, and launch no other."""
+_MAX_LAUNCHES = 3
+"""In a row, of nodes that die without a reason."""
+_MAX_SOCKET_PATH = 100
+
+
+class DirectoryLink:
+    """Call `poll` until it returns True, and again whenever `is_up` is False; from any thread.
+
+    `directory_layout` has the rules of the locks.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.path = Path(url.removeprefix(SCHEME))
+        self.is_up = False
+        self._pid = os.getpid()
+        self._polling = threading.Lock()
+        self._directory: int | None = None
+        self._errors: io.FileIO | None = None
+        """The pipe from the node that this link has launched, until that serves or has ended."""
+        self._launches = 0
+        self._may_replace = True
+        self._failure, self._failed_until_s = "", 0.0
+
+    def close(self) -> None:
+        """Let the node end, unless it has other users."""
+        self.is_up = False
+        directory, self._directory = self._directory, None
+        if directory is not None and os.getpid() == self._pid:  # a daemon closes what it inherits
+            os.close(directory)
+        self._take_error()
+
+    __del__ = close
+
+    @property
+    def socket_path(self) -> str:
+        """A path of the node's socket that is short enough to connect to."""
+        if len(bytes(path := self.path / SOCKET)) <= _MAX_SOCKET_PATH:
+            return str(path)
+        if not os.path.isdir("/proc/self/fd"):
+            raise UnusableDirectory("its path is too long for a socket; choose a shorter one")
+        return f"/proc/self/fd/{self._directory}/{SOCKET}"
+
+    def connect(self) -> socket.socket:
+        """Return a non-blocking connection to the node, at once. Raises OSError."""
+        path, sock = self.socket_path, socket.socket(socket.AF_UNIX)
+        try:
+            sock.setblocking(False)
+            sock.connect(path)
+        except BaseException:
+            self.is_up = False
+            sock.close()
+            raise
+        return sock
+
+    def poll(self, now_s: float) -> bool:
+        """Take the next step to a node, and return whether it serves. Raises UnusableDirectory."""
+        if not self._polling.acquire(blocking=False):
+            return False
+        try:
+            self.is_up = self._hold() and (self._finds_node() or self._start_node(now_s))
+            if self.is_up:
+                self._launches = 0
+                self._take_error()
+            return self.is_up
+        except OSError as error:
+            if error.errno is None:  # raised into the call, as by an alarm's handler
+                raise
+            raise UnusableDirectory(f"{error.filename or self.path}: {error.strerror}") from error
+        finally:
+            self._polling.release()
+
+    def _hold(self) -> bool:
+        """Become a user of the directory. That fails while a node without users ends."""
+        try:
+            import fcntl
+        except ImportError as error:
+            raise UnusableDirectory(f"it {needs_extra('server', error)}") from None
+        if self._directory is None or not _is_at(self._directory, self.path):
+            self.close()
+            if not self.path.exists():
+                require_server()
+            self._directory = open_private(self.path)
+        return _try_lock(self._directory, fcntl.LOCK_SH)
+
+    def _finds_node(self) -> bool:
+        try:
+            self.connect().close()
+        except (FileNotFoundError, ConnectionRefusedError):
+            return False
+        except BlockingIOError:  # it is busy
+            return True
+        return not (self._may_replace and self._is_outdated())
+
+    def _is_outdated(self) -> bool:
+        from importlib import metadata  # slow to import
+
+        with suppress(OSError, metadata.PackageNotFoundError):
+            running = _release((self.path / NODE_LOCK).read_text("ascii", "replace"))
+            return () < running < _release(metadata.version("timeball"))
+        return False
+
+    def _start_node(self, now_s: float) -> bool:
+        """Launch a node unless one is starting. Return True if one turns out to serve."""
+        import fcntl
+
+        if now_s < self._failed_until_s:
+            raise UnusableDirectory(self._failure)
+        with ExitStack() as stack:
+            stack.callback(os.close, lock := self._open_start_lock())
+            if not _try_lock(lock, fcntl.LOCK_EX):
+                return False
+            unlocking = stack.enter_context(ExitStack())
+            unlocking.callback(fcntl.flock, lock, fcntl.LOCK_UN)  # a fork may have copied it
+            if self._finds_node():
+                return True
+            try:
+                self._launch(lock)
+            except UnusableDirectory as error:
+                self._may_replace, self._launches = False, 0
+                if self._finds_node():
+                    log.warning("%s keeps its node of an older release: %s", self.path, error)
+                    return True
+                self._failure, self._failed_until_s = str(error), now_s + RELAUNCH_S
+                raise
+            unlocking.pop_all()
+        return False
+
+    def _open_start_lock(self) -> int:
+        """Open the file, which root must not leave as its own."""
+        path, flags = self.path / START_LOCK, os.O_RDONLY | os.O_NOFOLLOW
+        try:
+            lock = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o644)
+        except FileExistsError:
+            return os.open(path, flags)
+        if (owner := self.path.stat()).st_uid != os.geteuid():
+            os.fchown(lock, owner.st_uid, owner.st_gid)
+        return lock
+
+    def _launch(self, start_lock: int) -> None:
+        """Launch a node, or raise the error of the previous one."""
+        if reason := self._take_error():
+            raise UnusableDirectory(reason)
+        if self._launches == _MAX_LAUNCHES:
+            raise UnusableDirectory(f"its node dies while it starts; see {self.path / LOG}")
+        self._launches += 1
+        reading, writing = os.pipe()
+        try:
+            os.set_blocking(reading, False)
+            self._errors = io.FileIO(reading)
+            launch(self.path, start_lock, writing)
+        finally:
+            os.close(writing)
+
+    def _take_error(self) -> str:
+        errors, self._errors = self._errors, None
+        if errors is None:
+            return ""
+        with errors:
+            return (errors.read() or b"").decode(errors="replace").strip().rpartition("\n")[2]
+
+
+def _try_lock(descriptor: int, kind: int) -> bool:
+    import fcntl
+
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _is_at(directory: int, path: Path) -> bool:
+    """Return False if the directory was deleted or moved after it was opened."""
+    return path.exists() and os.path.samestat(os.fstat(directory), path.stat())
+
+
+def _release(text: str) -> tuple[int, ...]:
+    found = re.match(r"(\d+)\.(\d+)\.(\d+)", text)
+    return tuple(map(int, found.groups())) if found else ()

@@ -1,0 +1,55 @@
+"""The process of a directory's node. Its arguments are the directory and the open start lock.
+
+It is started in the directory, and uses only relative paths. So if that is deleted or moved, it
+cannot write into a new one of the same name.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import gc
+import os
+import signal
+import sys
+from contextlib import suppress
+
+
+class _Launcher:
+    """The client that has launched this process, and waits for the start lock."""
+
+    def __init__(self, start_lock: int) -> None:
+        self._start_lock = start_lock
+        self._errors: int | None = os.dup(2)
+
+    def release(self, error: str = "") -> None:
+        """End the start, unless it has ended. `error` is why the node cannot serve."""
+        if self._errors is not None:
+            with suppress(OSError), open(self._errors, "wb") as pipe:  # the client may have ended
+                pipe.write(error.replace("\n", " ").encode(errors="replace"))
+            self._errors = None
+            fcntl.flock(self._start_lock, fcntl.LOCK_UN)
+
+
+def main() -> None:
+    """Detach and serve. The exit code is 0: gunicorn halts for some, even of an adopted process."""
+    if os.fork():
+        os._exit(0)
+    launcher = _Launcher(int(sys.argv[2]))
+    os.umask(0o077)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    gc.disable()  # collections would take a sixth of the time of the imports
+    try:
+        from timeball.cluster.directory.node import serve
+    except ImportError as error:
+        from timeball.client.runtime.extras import needs_extra
+
+        launcher.release(f"its node {needs_extra('server', error)}")
+    else:
+        gc.freeze()
+        gc.enable()
+        launcher.release(serve(sys.argv[1], launcher.release))
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,38 @@
+"""The log of a directory's node: two files of a bounded size."""
+
+from __future__ import annotations
+
+import faulthandler
+import logging
+import os
+from logging.handlers import RotatingFileHandler
+
+from timeball.client.runtime.directory_layout import LOG
+from timeball.client.runtime.logs import formatter
+
+MAX_BYTES = 1024 * 1024
+
+
+class _LogFile(RotatingFileHandler):
+    def __init__(self) -> None:
+        super().__init__(LOG, maxBytes=MAX_BYTES, backupCount=1, encoding="utf-8", delay=True)
+        self.baseFilename = LOG  # relative, like all paths of this node
+        _redirect_stderr()
+
+    def doRollover(self) -> None:  # noqa: N802
+        super().doRollover()
+        _redirect_stderr()
+
+
+def _redirect_stderr() -> None:
+    with open(LOG, "ab") as file:
+        os.dup2(file.fileno(), 2)
+
+
+def log_to_file() -> None:
+    """Send log records, warnings and the traceback of a crash to the file. Raises OSError."""
+    handler = _LogFile()
+    handler.setFormatter(formatter("text"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
+    logging.captureWarnings(True)
+    faulthandler.enable(2)

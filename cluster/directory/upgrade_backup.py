@@ -1,0 +1,49 @@
+"""Backs a directory up before its feature level rises, which no earlier release can undo."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import aclosing, closing, suppress
+from pathlib import Path
+
+from timeball.client.runtime.directory_layout import BACKUPS
+from timeball.cluster.api.endpoints.backup import backup_parts
+from timeball.cluster.http.messages import StreamBroken
+from timeball.cluster.raft.errors import DiskFull
+from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.services.node import Services
+
+_log = logging.getLogger(__name__)
+
+BACKUP = Path(BACKUPS, "before-upgrade.backup")
+_UNFINISHED = BACKUP.with_suffix(".tmp")
+
+
+async def back_up(services: Services) -> bool:
+    """Replace the backup of the previous upgrade. Return whether the level may rise."""
+    try:
+        try:
+            await _write(services, with_archive=services.archive.status().state != "off")
+        except StreamBroken:
+            _log.warning("%s will lack the history of finished jobs", BACKUP)
+            await _write(services, with_archive=False)
+    except (OSError, DiskFull) as error:
+        with suppress(OSError):
+            _UNFINISHED.unlink()
+        _log.error("new features stay off until a start at which a backup succeeds: %s", error)
+        return False
+    _log.info("wrote %s, at feature level %d", BACKUP, services.state.level)
+    return True
+
+
+async def _write(services: Services, *, with_archive: bool) -> None:
+    disk = RealDisk()
+    BACKUP.parent.mkdir(exist_ok=True)
+    with closing(disk.create(_UNFINISHED)) as file:
+        async with aclosing(backup_parts(services, with_archive)) as parts:
+            async for part in parts:
+                file.append(part)
+        file.sync()
+    disk.replace(_UNFINISHED, BACKUP)
+    for directory in BACKUP.parents:
+        disk.sync_directory(directory)

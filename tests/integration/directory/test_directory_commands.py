@@ -1,0 +1,134 @@
+"""The commands, the web UI and the guide's way to three nodes, with a `dir:` address."""
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import urllib.error
+import urllib.request
+
+import pytest
+from click.testing import CliRunner
+from playwright.async_api import expect
+
+from support.building import ROOT
+from support.directories import until
+from support.tasks.worker_programs import free_dev_port
+from timeball.bench.ui.browser import chromium
+from timeball.client import SyncClient
+from timeball.client.cli import main
+
+READS = [
+    *(f"{noun} list" for noun in ("job", "schedule", "queue", "task", "dead", "workers", "audit")),
+    *("cluster", "cluster status", "stats", "execution search", "top --once"),
+]
+TASKS = """
+from timeball import App, Cron, current_execution
+
+app = App("shop")
+
+@app.task(schedule=Cron("0 3 1 1 *"))
+def yearly(user: str = "") -> None: ...
+
+@app.task
+async def fulfil() -> str:
+    run = current_execution()
+    await run.checkpoint("charge", lambda: print("charged", flush=True))
+    return await run.receive("approval", str)
+"""
+
+
+def invoke(product, command):
+    return CliRunner().invoke(main, command, env={"TIMEBALL_URLS": product.url})
+
+
+def test_command_that_only_reads_creates_no_directory(product):
+    for command in (*READS, "ui --no-browser", "job cancel 4096", "events"):
+        result = invoke(product, command)
+        assert (result.exit_code, "check the path" in result.output) == (1, True), result.output
+    assert list(product.root.iterdir()) == []
+
+
+def test_commands_work_on_a_directory(product):
+    backup = f"cluster backup {product.root}/b"
+    for command in ("job create --payload 1", *READS, backup, "cluster compact"):
+        result = invoke(product, command)
+        assert result.exit_code == 0, (command, result.output)
+        assert "7001" not in result.output.replace(str(product.root), "").split(":")
+    assert "WARNING" not in product.log
+
+
+async def test_web_ui_opens_only_with_the_secret_of_its_link(product):
+    with SyncClient(product.url) as client:
+        client.create(queue="letters", payload=1)
+    product.write("browser", '#!/bin/sh\necho "$1" > opened')
+    (product.root / "browser").chmod(0o755)
+    ui = product.start("-m", "timeball.client.cli", "ui", BROWSER=str(product.root / "browser"))
+    (opened,) = until(lambda: product.lines("opened"))
+    origin, secret = re.search(r"(http://127.0.0.1:\d+)/(.+)/ui/", ui.output()).groups()
+    assert secret not in opened
+    assert {status_of(f"{origin}{x}/v1/jobs") for x in ("", "/", f"/{secret[:-1]}")} == {403}
+
+    async with chromium() as browser:
+        page = await browser.new_page()
+        await page.goto(opened)
+        await expect(page.get_by_role("main")).to_contain_text("letters", timeout=60_000)
+        os.kill(product.node, signal.SIGKILL)
+        until(lambda: status_of(f"{origin}/{secret}/readyz") == 200)
+        post = "{method: 'POST', headers: {'content-type': 'application/json'}, body: '{}'}"
+        assert await page.evaluate(f"fetch('../v1/jobs', {post}).then(r => r.status)") == 201
+    ui.send_signal(signal.SIGINT)
+    assert "Traceback" not in product.finish(ui)
+    product.wait_until_no_process_is_left()
+
+
+def status_of(url):
+    try:
+        response = urllib.request.urlopen(url)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        return response.status
+
+
+@pytest.mark.timeout(300)
+def test_directory_grows_to_three_nodes_by_the_guide(product):
+    product.write("tasks.py", TASKS)
+    before = "yearly.put_schedule('ann', Cron('0 4 1 1 *'), 'ann'); print(fulfil.enqueue().id)"
+    job = product.python("-c", f"from tasks import *; {before}").split()[-1]
+    assert "charged" in product.timeball("worker", "tasks", "--until-empty")
+    with SyncClient(product.url) as client:
+        jobs = {each.job_id for each in client.jobs()}
+    assert len(jobs) == 3
+
+    guide = (ROOT / "docs/guides/one-directory.md").read_text().partition("## Grow")[2]
+    guide = guide.replace("tb-a", "127.0.0.1").replace("$PWD", str(product.root))
+    lines = re.search(r"```sh\n(.*?)\n *```", guide, re.DOTALL)[1].splitlines()
+    init, wait, server = (shlex.split(line, comments=True) for line in lines)
+    port = free_dev_port()
+    printed = product.timeball(*init[1:], "--base-port", port)
+    subprocess.run(wait, cwd=product.root, check=True)
+    first = product.start("-m", "timeball.client.cli", *server[1:])
+    until(lambda: "is the leader" in first.output())
+    assert "use its URL" in product.timeball("job", "list", code=1)
+    product.variables |= dict(re.findall(r"export (\w+)=(\S+)", printed))
+    for name, http in (("b", port + 1), ("c", port + 2)):
+        addresses = ("--http", f"127.0.0.1:{http}", "--raft", f"127.0.0.1:{http + 100}")
+        product.timeball("cluster", "add", name, *addresses)
+        product.start("-m", "timeball.client.cli", *server[1:-1], name)
+        product.timeball("cluster", "add", name, "--wait")
+    first.kill()
+    first.wait()
+    assert "one of a cluster" in product.timeball("job", "list", "--url", product.url, code=1)
+
+    after = f"""
+from tasks import *
+from timeball.client import SyncClient
+assert {{each.job_id for each in SyncClient().jobs()}} == {jobs!r}
+with app.running():
+    fulfil.job({job!r}).send_message("approval", "approved")
+    print(fulfil.job({job!r}).result())
+"""
+    output = product.python("-c", after, TIMEBALL_URLS=f"https://127.0.0.1:{port + 1}")
+    assert ("approved" in output, "charged" in output) == (True, False)

@@ -1,0 +1,229 @@
+"""The node of a `dir:` address: how it starts and ends, who may use it, and its upgrades."""
+
+import fcntl
+import os
+import shutil
+import signal
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from support.directories import Product, processes_in, until
+from timeball.client import Client, SyncClient, Unavailable
+from timeball.cluster.directory.lifetime import LINGER_S
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+
+CREATE = "from timeball.client import SyncClient; SyncClient().create(payload=1)"
+TWENTY = """
+import multiprocessing
+from timeball.client import SyncClient
+
+def create(number):
+    barrier.wait()
+    SyncClient().create(payload=number)
+
+forks = multiprocessing.get_context("fork")
+barrier = forks.Barrier(20)
+for number in range(20):
+    forks.Process(target=create, args=[number]).start()
+"""
+OLDER_NODE = f"""
+from timeball.cluster.monitoring import build_info
+from timeball.cluster.server import group
+from timeball.cluster.state.machine import StateMachine
+
+build_info.version = lambda: "0.3.0"
+group.StateMachine = lambda: StateMachine({SUPPORTED_LEVEL - 1})
+"""
+
+
+def in_node(product, source):
+    """Return the variables with which a program's node first runs this code."""
+    is_node = "'timeball.cluster.directory' in sys.orig_argv"
+    product.write("patch/sitecustomize.py", f"import sys\nif {is_node}: exec({source!r})")
+    return {"PYTHONPATH": str(product.root / "patch")}
+
+
+def payloads(url):
+    with SyncClient(url) as client:
+        return sorted(client.job(job.job_id).payload for job in client.jobs())
+
+
+def refusal(url):
+    with SyncClient(url, timeout_ms=3_600_000) as client, pytest.raises(Unavailable) as raised:
+        client.create(payload=1)
+    return str(raised.value)
+
+
+def test_twenty_processes_that_start_at_once_get_one_node(product):
+    assert "Traceback" not in product.python("-c", TWENTY)
+    assert product.node_starts == 1
+    assert payloads(product.url) == list(range(20))
+    product.wait_until_no_process_is_left()
+    assert "no program uses the directory" in product.log
+
+
+def test_client_that_arrives_as_the_node_ends_gets_the_next_one(product):
+    stops_at_its_end = """
+import os, signal
+from timeball.cluster.server.node import Node
+leave = Node._leave
+Node._leave = lambda self: os.kill(os.getpid(), signal.SIGSTOP) or leave(self)
+"""
+    product.python("-c", CREATE, **in_node(product, stops_at_its_end))
+    ending = product.node
+    until(lambda: "(stopped)" in Path(f"/proc/{ending}/status").read_text())
+    with SyncClient(product.url) as client, ThreadPoolExecutor() as threads:
+        created = threads.submit(client.create, payload=2)
+        time.sleep(0.5)
+        os.kill(ending, signal.SIGCONT)
+        created.result()
+        assert (payloads(product.url), product.node_starts) == ([1, 2], 2)
+
+
+def test_idle_client_keeps_the_node_and_replaces_one_that_ends(product, caplog):
+    with SyncClient(product.url) as client:
+        client.create(payload=0)
+        time.sleep(LINGER_S + 1)
+        assert "the node ends" not in product.log
+        for payload, number in enumerate([signal.SIGKILL, signal.SIGTERM], 1):
+            os.kill(product.node, number)
+            product.wait_until_no_process_is_left()
+            client.create(payload=payload)
+        assert payloads(product.url) == [0, 1, 2]
+    assert "responds" not in caplog.text
+
+
+async def test_slow_start_outlasts_the_failover_wait_in_silence(product, caplog):
+    product.jobs.mkdir(parents=True)
+    with (product.jobs / "node.start").open("w") as starting, ThreadPoolExecutor() as threads:
+        fcntl.flock(starting, fcntl.LOCK_EX)
+        threads.submit(lambda: time.sleep(4) or starting.close())
+        async with Client(product.url, failover_wait_ms=3_000) as client:
+            assert (await client.cluster()).leader == "a"
+    assert caplog.text == ""
+
+
+def test_node_has_no_port_and_no_variable_or_module_of_its_program(product):
+    product.write("uvloop.py", "raise RuntimeError")
+    product.write("main.py", f"import sys; sys.executable = '/bin/uwsgi'\n{CREATE}\ninput()")
+    product.start("main.py", PASSWORD="hunter2")
+    until((product.jobs / "node.sock").exists)
+    process = Path(f"/proc/{product.node}")
+    assert b"hunter2" not in (process / "environ").read_bytes()
+    ports = {f"socket:[{x.split()[9]}]" for x in (process / "net/tcp").read_text().splitlines()}
+    assert ports.isdisjoint(each.resolve().name for each in (process / "fd").iterdir())
+
+
+def test_long_path_with_spaces_and_commas_works_as_a_variable(product):
+    url = f"dir:{product.root}/My Shop, Inc/{'ü' * 80}/#jobs?"
+    product.python("-c", CREATE, TIMEBALL_URLS=url)
+    product.timeball("job", "create", "--payload", "2", TIMEBALL_URLS=url)
+    assert payloads(url) == [1, 2]
+
+
+def test_node_of_a_deleted_directory_leaves_the_new_one_alone(product):
+    with SyncClient(product.url) as old:
+        old.create(payload=1)
+        orphan = product.node
+        shutil.rmtree(product.jobs)
+        new = SyncClient(product.url)
+        new.create(payload=2)
+    with new:
+        until(lambda: orphan not in processes_in(product.root))
+        assert (payloads(product.url), product.node_starts) == ([2], 1)
+
+
+def test_only_a_directory_of_its_own_is_made_private(product):
+    product.write("data/jobs/shop.db", "")
+    product.jobs.chmod(0o775)
+    assert "holds other files, such as 'shop.db'" in refusal(product.url)
+    assert "is a file" in refusal(f"{product.url}/shop.db")
+    assert "Not a directory" in refusal(f"{product.url}/shop.db/jobs")
+    assert product.jobs.stat().st_mode & 0o777 == 0o775
+    (product.jobs / "shop.db").rename(product.jobs / ".gitkeep")
+    assert payloads(product.url) == []
+    assert product.jobs.stat().st_mode & 0o777 == 0o700
+
+
+def test_another_user_is_refused_and_root_leaves_no_files_of_its_own():
+    if os.geteuid():
+        pytest.skip("only root can run programs as other users")
+    owner, other = 61_001, 61_002
+    with tempfile.TemporaryDirectory() as root, closing(Product(Path(root))) as product:
+        product.root.chmod(0o755)
+        product.jobs.mkdir(parents=True)
+        os.chown(product.jobs, owner, owner)
+        with SyncClient(product.url) as client:
+            client.create(payload=0)
+            product.python("-c", CREATE, user=owner)
+            assert f"belongs to user {owner}" in product.python("-c", CREATE, user=other, code=1)
+            raw = "from socket import *; socket(AF_UNIX).connect('data/jobs/node.sock')"
+            assert "PermissionError" in product.python("-c", raw, user=other, code=1)
+            assert payloads(product.url) == [0, 1]
+        product.wait_until_no_process_is_left()
+        assert {each.stat().st_uid for each in product.jobs.rglob("*")} == {owner}
+
+
+@pytest.mark.parametrize(("lacks", "text"), [("pysyncobj", "server extra"), ("fcntl", "Windows")])
+def test_program_that_cannot_run_a_node_says_why(product, lacks, text):
+    source = f"import sys; sys.modules[{lacks!r}] = None; {CREATE}"
+    assert text in product.python("-c", source, code=1)
+    assert not product.jobs.parent.exists()
+
+
+def test_settings_apply_and_a_wrong_one_fails_at_once(product):
+    product.write("data/jobs/settings.toml", "[limits]\nmax_pendng = 1")
+    assert "settings.toml: limits.max_pendng: unknown key" in refusal(product.url)
+    product.write("tasks.py", "import timeball\nnap = timeball.task(lambda: 0)")
+    for arguments in (["tasks"], ["--exec", "true"]):
+        assert "max_pendng" in product.timeball("worker", *arguments, code=1)
+    product.write("data/jobs/settings.toml", "[process]\nlog_level = 'error'")
+    assert (payloads(product.url), product.node_starts) == ([], 0)
+
+
+def test_log_is_rotated(product):
+    product.write("data/jobs/node.log", "old\n" * 300_000)
+    payloads(product.url)
+    assert ("old\n" in product.log, product.node_starts) == (False, 1)
+    assert Path(f"/proc/{product.node}/fd/2").resolve().name == "node.log"
+
+
+def test_newer_client_replaces_the_node_which_first_backs_up(product):
+    older = in_node(product, OLDER_NODE)
+    is_old = "from importlib import metadata; metadata.version = lambda _: '0.3.0'\n"
+    stays = "from timeball.client import SyncClient; import sys; client = SyncClient()\n"
+    stays += "client.create(payload=1); print('ready', flush=True); sys.stdin.read()\n"
+    program = product.start("-c", is_old + stays + "client.create(payload=2)", **older)
+    until(lambda: "ready" in program.output())
+    assert not (product.jobs / "backups").exists()
+    with SyncClient(product.url) as client:
+        assert client.cluster().feature_level == SUPPORTED_LEVEL
+        product.finish(program)
+        assert (payloads(product.url), product.node_starts) == ([1, 2], 2)
+    product.wait_until_no_process_is_left()
+    assert "will lack the history" not in product.log
+
+    assert "before-upgrade.backup" in product.python("-c", is_old + CREATE, code=1, **older)
+    backup = product.jobs.rename(product.root / "old") / "backups/before-upgrade.backup"
+    product.timeball("restore", backup, TIMEBALL_DATA_DIR="data/jobs")
+    product.python("-c", is_old + CREATE, **older)
+    product.wait_until_no_process_is_left()
+
+    (product.jobs / "backups").touch()  # so that no backup can be written
+    with SyncClient(product.url) as client:
+        assert client.cluster().feature_level == SUPPORTED_LEVEL - 1
+        assert payloads(product.url) == [1, 1]
+
+
+def test_older_node_stays_if_the_newer_one_cannot_start(product, caplog):
+    with SyncClient(product.url) as client:
+        client.create(payload=1)
+        (product.jobs / "node.lock").write_text("0.3.0 1")
+        product.write("data/jobs/settings.toml", "[tls]")
+        assert (payloads(product.url), product.node_starts) == ([1], 1)
+    assert "keeps its node of an older release" in caplog.text

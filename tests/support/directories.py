@@ -1,0 +1,99 @@
+"""Runs programs that use a `dir:` address, and finds the processes of its node."""
+
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+import time
+from contextlib import suppress
+from pathlib import Path
+
+
+def until(condition, seconds=90):
+    deadline = time.monotonic() + seconds
+    while not (found := condition()):
+        assert time.monotonic() < deadline, "the condition was not met in time"
+        time.sleep(0.05)
+    return found
+
+
+def processes_in(directory):
+    """Return the other processes that run in a directory, or below it."""
+    found = set()
+    for link in Path("/proc").glob("[0-9]*/cwd"):
+        with suppress(OSError):
+            if link.readlink().is_relative_to(directory):
+                found.add(int(link.parent.name))
+    return found - {os.getpid()}
+
+
+class Product:
+    """A test's own project, with its jobs in `data/jobs`."""
+
+    def __init__(self, root):
+        self.root, self.jobs = root, root / "data/jobs"
+        self.url = f"dir:{self.jobs}"
+        self.variables = {"TIMEBALL_URLS": "dir:data/jobs", "PYTHONSAFEPATH": ""}
+        self._started = []
+
+    def write(self, name, text):
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / name).write_text(textwrap.dedent(text))
+
+    def lines(self, name):
+        path = self.root / name
+        return path.read_text().splitlines() if path.exists() else []
+
+    def start(self, *arguments, user=None, **variables):
+        """Start Python. `finish` returns its output."""
+        path = self.root / f"output-{len(self._started)}"
+        with path.open("w") as output:
+            process = subprocess.Popen(
+                [sys.executable, *map(str, arguments)],
+                cwd=self.root,
+                env=os.environ | self.variables | variables,
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+                user=user,
+                start_new_session=True,
+            )
+        process.output = path.read_text
+        self._started.append(process)
+        return process
+
+    def finish(self, process, code=0):
+        process.communicate(timeout=100)
+        assert process.returncode == code, process.output()
+        return process.output()
+
+    def python(self, *arguments, code=0, **options):
+        return self.finish(self.start(*arguments, **options), code)
+
+    def timeball(self, *arguments, **options):
+        return self.python("-m", "timeball.client.cli", *arguments, **options)
+
+    @property
+    def node(self):
+        return int((self.jobs / "node.lock").read_text().split()[1])
+
+    @property
+    def log(self):
+        return (self.jobs / "node.log").read_text()
+
+    @property
+    def node_starts(self):
+        return self.log.count("is listening on")
+
+    def wait_until_no_process_is_left(self):
+        until(lambda: not processes_in(self.root))
+
+    def close(self):
+        while left := processes_in(self.root):
+            for pid in left:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        for process in self._started:
+            process.stdin.close()
+            process.wait()
