@@ -110,7 +110,7 @@ def test_start_at_import_adds_no_worker_to_the_command_or_a_tasks_process(produc
 
 def test_prune_removes_only_what_this_code_has_declared(product):
     def declared():
-        names = {job.name.removeprefix("default.") for job in client.jobs(state="active")}
+        names = {job.timetable.name.removeprefix("default.") for job in client.jobs(state="active")}
         assert "user-of-main.report-shop" in names
         return {name for name in names if not name.startswith("user")}
 
