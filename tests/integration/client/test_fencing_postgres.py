@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -34,6 +35,14 @@ def notes(connection) -> list[str]:
 def write(connection, resource: str, token: int, text: str | None) -> None:
     with postgres.fenced(connection, resource, token):
         connection.execute("INSERT INTO notes (text) VALUES (%s)", (text,))
+
+
+def test_column_that_the_guide_gives_holds_every_token(store) -> None:
+    guide = (ROOT / "docs/guides/idempotent-handlers.md").read_text("utf-8")
+    (column,) = re.findall("`(fence [A-Z].*?)`", guide)
+    store.execute(f"CREATE TEMPORARY TABLE documents ({column})")
+    stored = store.execute("INSERT INTO documents VALUES (%s) RETURNING fence", (2**53 - 1,))
+    assert stored.fetchone() == (2**53 - 1,)
 
 
 def test_write_with_an_older_fencing_token_is_rejected(store) -> None:
