@@ -93,6 +93,14 @@ groups:
           description: "Read the log of the timer or CronJob that runs timeball cluster backup. This alert expects daily backups, and is silent until the first one."
   - name: timeball-tls
     rules:
+      - alert: TimeballApiKeyExpiring
+        expr: max by (job, name) (timeball_expiry_warning{kind="api_key"}) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "API key {{ $labels.name }} is in use, and expires soon or has expired."
+          description: "Give its programs a new key, and then revoke it."
       - alert: TimeballCertificateExpiring
         expr: timeball_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels:

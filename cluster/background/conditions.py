@@ -155,7 +155,7 @@ class ConditionObserver:
             ("memory", used_pct - WARNING_PCT, text),
             _usage("max_pending", state.backlog, state.settings.max_pending),
             *self._disk(),
-            *self._node_problems(),
+            *self._problems(),
         ]
         for name, configured in list(state.configured.items()):
             used, quota = memory.of_queue(name, state.queues.get(name)), configured.settings
@@ -182,11 +182,14 @@ class ConditionObserver:
             text = f"node {name} has {free_mib:,} MiB free; below {min_mib:,} it stops leading"
             yield "the leader's disk", 100 - free_mib * 100 // (DISK_MARGIN * min_mib), text
 
-    def _node_problems(self) -> Iterator[tuple[str, int, str]]:
+    def _problems(self) -> Iterator[tuple[str, int, str]]:
         """A problem that becomes critical gets another name, so that it notifies again."""
         for problem in self._services.roster.health.problems():
             name = f"{problem.kind.replace('_', ' ')} of node {problem.node} ({problem.severity})"
             yield name, 0, f"node {problem.node}: {problem.text}"
+        for expiry in self._services.expiries():
+            if expiry.needs_action:
+                yield f"{expiry.title} ({expiry.severity})", 0, expiry.text
 
 
 def _is_immediate(delay: Delay) -> bool:

@@ -12,6 +12,8 @@ import socket
 from collections.abc import Mapping
 from pathlib import Path
 
+import msgspec
+
 from timeball.client.messages.key_secrets import key_digest
 from timeball.cluster.config.address import PORTS, Address
 from timeball.cluster.config.schema import Auth, ConfigError, LimitsSection, Process, StaticKey
@@ -19,6 +21,7 @@ from timeball.cluster.config.settings import NodeSettings, Settings
 
 DATA_DIR = "TIMEBALL_DATA_DIR"
 ADMIN_KEY = "TIMEBALL_ADMIN_KEY"
+BACKUP_EVERY = "TIMEBALL_BACKUP_EVERY_MS"
 PORT = "PORT"
 """Hosting platforms set it. Kubernetes would set a prefixed name to the URL of a service."""
 NODE = "a"
@@ -48,7 +51,7 @@ def single_node_settings(environ: Mapping[str, str] = os.environ) -> Settings:
         secret=os.urandom(32),
         nodes=(node,),
         queues=None,
-        limits=LimitsSection(),
+        limits=_limits(environ),
         process=Process(
             data_dir=str(_data_dir(environ) / "{node}"),
             allowed_hosts=None if key else (),  # or a proxy on this machine would expose it
@@ -85,6 +88,17 @@ def _port(environ: Mapping[str, str]) -> int:
     if not re.fullmatch("[0-9]{1,5}", value) or int(value) not in PORTS:
         raise ConfigError(_SOURCE, PORT, "expected a number from 1 to 65535")
     return int(value)
+
+
+def _limits(environ: Mapping[str, str]) -> LimitsSection:
+    value = _value(environ, BACKUP_EVERY)
+    try:
+        return msgspec.convert(
+            {"backup_every_ms": value} if value else {}, LimitsSection, strict=False
+        )
+    except msgspec.ValidationError as error:
+        detail = "expected a number of milliseconds, from 0 to a year"
+        raise ConfigError(_SOURCE, BACKUP_EVERY, detail) from error
 
 
 def _admin_key(environ: Mapping[str, str]) -> str | None:

@@ -9,6 +9,7 @@ from prometheus_client.core import Metric
 
 from timeball.cluster.archive.service import ArchiveService
 from timeball.cluster.derived.event_log import EventLog
+from timeball.cluster.health.expiries import ExpiryMonitor
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.families import counter, gauge, replicated
@@ -275,6 +276,23 @@ def http_metrics(server: HttpServer, sent: Mapping[tuple[str, str, int], int]) -
         "by pool and action",
         {(name, action): getattr(pool, action) for name, pool in pools for action in actions},
         ("pool", "action"),
+    )
+
+
+def expiry_metrics(monitor: ExpiryMonitor) -> Iterator[Metric]:
+    """What runs out on a known day."""
+    expiries = {(one.kind, one.name): one for one in (*monitor.of_node(), *monitor.of_cluster())}
+    yield gauge(
+        "expiry_timestamp_seconds",
+        "When an API key in use or a certificate expires, or a backup is overdue (Unix time)",
+        {labels: one.at_ms / 1_000 for labels, one in expiries.items()},
+        ("kind", "name"),
+    )
+    yield gauge(
+        "expiry_warning",
+        "1 if it is time to replace that key or certificate, or the backup is overdue",
+        {labels: one.needs_action for labels, one in expiries.items()},
+        ("kind", "name"),
     )
 
 

@@ -32,6 +32,7 @@ from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher, blocks_proposer, may_wait
 from timeball.cluster.health.elections import ElectionMonitor
+from timeball.cluster.health.expiries import ExpiryMonitor
 from timeball.cluster.health.node_health import storage_problems, view_problems
 from timeball.cluster.health.roster import Roster
 from timeball.cluster.maintenance.compaction import Compactor, RetentionTimer
@@ -234,6 +235,13 @@ class RaftGroup(StateObserver):
         pending_index = PendingIndex(self.state)
         metrics.search_index_bytes.set_function(lambda: pending_index.size)
         observe(failures.SEARCH, pending_index)
+        self.expiries = ExpiryMonitor(
+            name,
+            self.state,
+            guarded_clock.now_ms,
+            lambda: self.serving,
+            settings.limits.backup_every_ms,
+        )
         self.services = Services(
             settings=settings,
             me=settings.node(name),
@@ -256,6 +264,7 @@ class RaftGroup(StateObserver):
             ready=lambda: self.ready,
             log_time=self.log_time,
             wall_clock_ms=guarded_clock.now_ms,
+            expiries=self.expiries.of_cluster,
             version=build_info.version(),
             core=build_info.core(),
             scrape_metrics=metrics.scrape,
@@ -268,6 +277,7 @@ class RaftGroup(StateObserver):
         self.roster.health.sources += [
             partial(storage_problems, self.consensus, self.services.archive),
             partial(view_problems, views),
+            self.expiries.problems,
             ElectionMonitor(self.consensus, clock, settings.process.election_timeout_ms).problems,
         ]
         self._bulk = BulkRunner(self.services, self.archive)

@@ -143,6 +143,7 @@ class Node:
         if (tls := self.tls) is not None:
             tls.members = lambda: group.consensus.members
             group.roster.health.sources.append(tls.problems)
+            group.expiries.certificates = lambda: tls.expiry_s
         self.forwarder = Forwarder(
             group.leader_url,
             self.me.http_url,
@@ -204,6 +205,7 @@ class Node:
         add(node_metrics.time_metrics, group.services, self.guarded_clock, self.stalls)
         add(node_metrics.build_metrics, self._exposure is not None)
         add(node_metrics.state_metrics, group.state)
+        add(node_metrics.expiry_metrics, group.expiries)
         add(node_metrics.event_metrics, group.event_log)
         add(node_metrics.http_metrics, self.http, self.application.response_counts)
         if self.tls is not None:

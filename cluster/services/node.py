@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from timeball.cluster.derived.event_log import EventLog
 from timeball.cluster.derived.failures import HEALTH, DerivedViews
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.health.diagnosis import Diagnosis
+from timeball.cluster.health.expiries import Expiry
 from timeball.cluster.health.roster import Roster
 from timeball.cluster.health.schedule_health import Health, ScheduleJudge
 from timeball.cluster.http.messages import Request, Response
@@ -126,6 +127,8 @@ class Services:
     may_be_deposed: Callable[[], bool] | None = None
     archiving_peers: Callable[[], Mapping[str, bool | None]] = dict
     """Returns whether each peer keeps an archive; None for one that is not connected."""
+    expiries: Callable[[], Iterable[Expiry]] = tuple
+    """See `ExpiryMonitor.of_cluster`."""
     version: str = ""
     core: str = ""
     """The node's release, and whether its hot paths are compiled."""

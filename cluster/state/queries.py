@@ -22,7 +22,7 @@ from timeball.cluster.state.model.dead_reasons import matches_reason
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.api_keys import ApiKey, KeyUse
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.settings import ClusterSettings
@@ -267,6 +267,10 @@ class StateReader:
     def api_key(self, digest: bytes) -> ApiKey | None:
         """Return the API key with this SHA-256 digest. It may be revoked or expired."""
         return self._store.api_keys.with_digest(digest)
+
+    def used_api_keys(self) -> list[tuple[ApiKey, KeyUse]]:
+        """Return the API keys that expire and have been used."""
+        return self._store.api_keys.used()
 
     def list_api_keys(self, after: str, limit: int) -> list[ApiKey]:
         """Return the first `limit` API keys whose names sort after `after`."""

@@ -11,7 +11,6 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -28,9 +27,6 @@ from timeball.cluster.tls.pem import CertificateError
 _log = logging.getLogger(__name__)
 
 POLL_S = 1.0
-WARNING_BEFORE = timedelta(days=14)
-CRITICAL_BEFORE = timedelta(days=3)
-"""How long before a certificate expires it is a problem of each severity."""
 
 
 class NodeTls:
@@ -89,16 +85,7 @@ class NodeTls:
         return {"node": credentials.expiry.timestamp(), "ca": credentials.ca_expiry.timestamp()}
 
     def problems(self) -> Iterator[Found]:
-        """Report certificates in use that expire soon, and files that could not be loaded."""
-        credentials, now = self._credentials, datetime.now(UTC)
-        for kind, what, expiry, remedy in (
-            ("certificate", "its", credentials.expiry, "renew it with `timeball cert issue`"),
-            ("ca_certificate", "its CA's", credentials.ca_expiry, "change to a new CA"),
-        ):
-            if expiry - now < WARNING_BEFORE:
-                when = f"{'expired' if expiry < now else 'expires'} on {expiry:%Y-%m-%d %H:%M} UTC"
-                text = f"{what} certificate {when}: {remedy}"
-                yield kind, "critical" if expiry - now < CRITICAL_BEFORE else "warning", text
+        """Report files that could not be loaded."""
         if error := self.reload_error:
             text = f"it keeps its previous TLS files, and could not restart: {error}"
             yield "tls_files", "critical", text

@@ -32,7 +32,9 @@ MISSED = on("a", "timeball_queue_executions_total", f'{MAIL},outcome="deadline_e
 VIEW_FAILURES = "timeball_derived_view_failures_total"
 LAST_BACKUP = "timeball_last_backup_timestamp_seconds"
 NODE_EXPIRY = on("a", "timeball_tls_certificate_expiry_timestamp_seconds", 'certificate="node"')
+KEY_WARNING = on("a", "timeball_expiry_warning", 'kind="api_key",name="shop"')
 HEALTHY = {
+    KEY_WARNING: 0,
     **everywhere("up", 1),
     **everywhere("timeball_raft_serving", 0),
     on("a", "timeball_raft_serving"): 1,
@@ -106,6 +108,7 @@ CASES = [
     Case(
         everywhere(LAST_BACKUP, 270) | {on("c", LAST_BACKUP): 1}, 26 * 60 + 10, "TimeballBackupOld"
     ),
+    Case({KEY_WARNING: 1}, 5, "TimeballApiKeyExpiring", 'name="shop"'),
     Case(
         {NODE_EXPIRY: 14 * DAY_S},
         0,

@@ -75,6 +75,7 @@ NOT_LOG_TIMES = fields(
     RowReceipt="nominal_ms",
     Debounce="max_wait_ms",
     ApiKey="expires_ms",
+    KeyUse="longest_pause_ms",
     Workflow="started_by previous_success_ms",
     StepEnd="nominal_ms",
     Example="nominal_ms",

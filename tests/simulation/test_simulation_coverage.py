@@ -31,7 +31,7 @@ FORBIDDEN_PAIRS = {
 OF_OTHER_FEATURES = {
     "deploys": {"Decline", "FollowTasks"},
     "durable": {"RewindLogTime"},
-    "named_limits": {"CreateApiKey", "RevokeApiKey", "DeleteLimit", "Scoped"},
+    "named_limits": {"CreateApiKey", "RecordKeyUse", "RevokeApiKey", "DeleteLimit", "Scoped"},
     "notifications": {
         *("PutNotificationRule", "DeleteNotificationRule", "SendTestNotification", "Notify"),
     },

@@ -20,6 +20,7 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Runs
+from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
 from timeball.cluster.state.schema.declarations import StoreUse, TaskDeclaration, Variant
 from timeball.cluster.state.schema.definitions import (
@@ -45,6 +46,7 @@ from timeball.cluster.state.schema.operations import (
     ConfigureLimit,
     ConfigureQueue,
     ConfirmBackup,
+    CreateApiKey,
     DeclareLimit,
     DeclareQueue,
     DeclareTask,
@@ -56,6 +58,7 @@ from timeball.cluster.state.schema.operations import (
     LetThrough,
     PutJob,
     RaiseBarrier,
+    RecordKeyUse,
     RecordProfiles,
     RecordVersion,
     ServeQueues,
@@ -225,6 +228,7 @@ def sample_states():
     busy.apply(DeclareTask(TaskDeclaration("bill", "r", "shop", "1", lineage=lineage), "r", ""))
     busy.apply(RecordVersion("shop@1", [Variant(("task", "pay", "r"), "1", b"\x80")]))
     busy.apply(ConfirmBackup(), RaiseBarrier())
+    busy.apply(CreateApiKey(ApiKey("used", b"u" * 32, ("work",))), RecordKeyUse(b"u" * 32))
     once = Timetable((Every(1_000, 0),), max_runs=1)
     owned = Options(tags=("managed-by:task:t",), task="t")
     busy.apply(PutJob("once", NewJob("r", b"\xc0", busy.now_ms, timetable=once, options=owned)))

@@ -191,6 +191,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
         *(("members", warning) for warning in view.membership_warnings),
         ("configuration", view.config_warning),
         *((f"node {problem.node}", problem.text) for problem in view.problems),
+        *((one.severity, f"{one.title}: {one.detail}") for one in view.expiries),
     )
     nodes = _nodes_table(view.nodes)
     shown: list[QueueView | QueueDetails] = [counts.get(own.name, own) for own in view.queues]

@@ -19,7 +19,9 @@ from timeball.cluster.api.encoding.handler_results import AUTHORIZATION
 from timeball.cluster.config.schema import StaticKey
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.operations import RecordKeyUse
 
 if TYPE_CHECKING:
     from timeball.cluster.api.auth.sign_on import SignOn
@@ -42,6 +44,7 @@ class Authenticator:
         self._freshness = KeyFreshness(services.replica)
         self._principals: dict[bytes, tuple[ApiKey, Principal]] = {}
         """By digest, with the record that each was made from. Validity is checked at each use."""
+        self._recorded_ms: dict[bytes, int] = {}
 
     def check(self, permission: Permission | None, request: Request) -> Awaitable[None] | None:
         """Set `request.principal`, or raise Unauthenticated or PermissionDenied.
@@ -89,10 +92,21 @@ class Authenticator:
         if principal is None or cached is not key:
             if len(self._principals) >= MAX_CACHED_PRINCIPALS:
                 self._principals.clear()
+                self._recorded_ms.clear()
             revalidate = partial(self._revalidate, digest)
             principal = Principal(key.name, key.roles, key.queues, revalidate)
             self._principals[digest] = key, principal
+        if key.expires_ms:
+            self._record_use(key)
         return principal
+
+    def _record_use(self, key: ApiKey) -> None:
+        """Now and then, let the log show that a key is needed; see `health.expiries`."""
+        services, now_ms = self._services, self._services.wall_clock_ms()
+        is_due = abs(now_ms - self._recorded_ms.get(key.digest, 0)) >= key.use_step_ms
+        if is_due and services.serving() and services.state.level >= feature_levels.KEY_USES:
+            self._recorded_ms[key.digest] = now_ms
+            services.propose(RecordKeyUse(key.digest))
 
     def _revalidate(self, digest: bytes) -> None:
         self._valid_key(digest)

@@ -231,6 +231,7 @@ def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
     found = [_of_problem(problem) for view in views.values() for problem in view.problems]
     found += [each for view in checked for each in _check_node(view)]
     yield from {each.title: each for each in found}.values()
+    yield from best.expiries
     for warning in best.membership_warnings:
         yield _of_cluster("warning", "Check the cluster's members", warning)
     if len(versions := sorted({view.version for view in views.values()})) > 1:
@@ -307,12 +308,18 @@ def unchecked(what: str, why: str) -> Finding:
 
 def check_versions(versions: list[messages.VersionView]) -> Iterator[Finding]:
     """Note pinned runs without a worker. Their version may have scaled to zero while they sleep."""
-    for version in versions:
-        if count := sum(version.stuck.values()):
-            runs = "1 run" if count == 1 else f"{count:,} runs"
-            title = f"Version {version.name} has no worker for {runs}"
-            detail = f"Once due, they need one in queue {', '.join(islice(version.stuck, 5))}."
-            yield Finding("info", title, detail, "workers")
+    if not (unserved := [version for version in versions if version.stuck]):
+        return
+    count = sum(sum(version.stuck.values()) for version in unserved)
+    runs = "1 run" if count == 1 else f"{count:,} runs"
+    more = f"and {len(unserved) - 1:,} more have" if len(unserved) > 1 else "has"
+    queues = sorted({queue for version in unserved for queue in version.stuck})
+    detail = (
+        f"Once due, they need one in queue {', '.join(queues[:5])}. See `timeball versions list`."
+    )
+    yield Finding(
+        "info", f"Version {unserved[0].name} {more} no worker for {runs}", detail, "workers"
+    )
 
 
 def check_schedules(unhealthy: messages.ScheduleList) -> Iterator[Finding]:

@@ -144,6 +144,15 @@ def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.Cluste
         config_warning=services.roster.config_warning(),
         problems=tuple(services.roster.health.problems()) if whole else (),
         last_backup_age_ms=_backup_age_ms(services) if whole else msgspec.UNSET,
+        expiries=_expiries(services) if whole else (),
+    )
+
+
+def _expiries(services: Services) -> tuple[messages.Finding, ...]:
+    return tuple(
+        messages.Finding(one.severity, one.title, one.text, "cluster")
+        for one in services.expiries()
+        if one.severity
     )
 
 

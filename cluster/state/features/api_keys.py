@@ -1,4 +1,4 @@
-"""Creating and revoking API keys.
+"""Creating and revoking API keys, and recording their use.
 
 A revoked or expired key stays listed until a new key takes its name or needs its place.
 """
@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.schema import bounds, feature_levels
-from timeball.cluster.state.schema.api_keys import ApiKey
-from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
+from timeball.cluster.state.schema.api_keys import ApiKey, KeyUse
+from timeball.cluster.state.schema.operations import CreateApiKey, RecordKeyUse, RevokeApiKey
 from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
 from timeball.cluster.state.schema.validation import is_valid_api_key
 from timeball.cluster.state.store import Store
@@ -48,6 +48,26 @@ def revoke_api_key(store: Store, operation: RevokeApiKey) -> ApiKeyChanged:
     return ApiKeyChanged(ChangeStatus.CHANGED, key)
 
 
+def record_key_use(store: Store, operation: RecordKeyUse) -> None:
+    """Record the present log time as a use, unless the key is gone."""
+    keys, digest, now_ms = store.api_keys, operation.digest, store.log_time_ms
+    if keys.with_digest(digest) is not None:
+        old = keys.uses.get(digest)
+        pause_ms = 0 if old is None else max(old.longest_pause_ms, now_ms - old.last_ms)
+        keys.uses[digest] = KeyUse(digest, now_ms, pause_ms)
+
+
+def _use_records(store: Store) -> list[KeyUse]:
+    return [use for _, use in sorted(store.api_keys.uses.items())]
+
+
+def _load_use(store: Store, use: KeyUse) -> str | None:
+    if store.api_keys.with_digest(use.digest) is None or not 0 <= use.last_ms <= store.log_time_ms:
+        return "the use of an API key is invalid"
+    store.api_keys.uses[use.digest] = use
+    return None
+
+
 def _records(store: Store) -> list[ApiKey]:
     return list(store.api_keys)
 
@@ -67,10 +87,20 @@ def _rewind(store: Store, _from_ms: int) -> None:
     for key in store.api_keys:  # an expiry is an absolute time, and stays
         created_ms, revoked_ms = min(key.created_ms, now_ms), min(key.revoked_ms, now_ms)
         store.api_keys.put(replace(key, created_ms=created_ms, revoked_ms=revoked_ms))
+    for digest, use in store.api_keys.uses.items():
+        if use.last_ms > now_ms:  # its longest pause was the leap
+            store.api_keys.uses[digest] = KeyUse(digest, now_ms, 0)
 
 
 FEATURE: Feature = Feature(
-    rules={CreateApiKey: create_api_key, RevokeApiKey: revoke_api_key},
-    sections=(Section(13, feature_levels.API_KEYS, ApiKey, _records, _load),),
+    rules={
+        CreateApiKey: create_api_key,
+        RevokeApiKey: revoke_api_key,
+        RecordKeyUse: record_key_use,
+    },
+    sections=(
+        Section(13, feature_levels.API_KEYS, ApiKey, _records, _load),
+        Section(61, feature_levels.KEY_USES, KeyUse, _use_records, _load_use),
+    ),
     rewind=_rewind,
 )

@@ -9,7 +9,7 @@ from typing import Final
 from timeball.cluster.state.indexes.app_versions import AppVersions
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.sizes import profile_bytes, string_bytes
-from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.api_keys import ApiKey, KeyUse
 from timeball.cluster.state.schema.bulk import MAX_KEPT, RUNNING, BulkAction, BulkRequest
 from timeball.cluster.state.schema.declarations import (
     Declaration,
@@ -38,6 +38,8 @@ class ApiKeys:
     def __init__(self) -> None:
         self._by_name: dict[str, ApiKey] = {}
         self._by_digest: dict[bytes, ApiKey] = {}
+        self.uses: dict[bytes, KeyUse] = {}
+        """By the digest of a stored key."""
         self._names = SortedNames()
         self.size = 0
         """Their bytes in the memory budget."""
@@ -53,6 +55,10 @@ class ApiKeys:
         """Return the key with this name."""
         return self._by_name.get(name)
 
+    def used(self) -> list[tuple[ApiKey, KeyUse]]:
+        """Return the keys whose use is recorded, in no particular order."""
+        return [(self._by_digest[digest], use) for digest, use in self.uses.items()]
+
     def with_digest(self, digest: bytes) -> ApiKey | None:
         """Return the key with this SHA-256 digest."""
         return self._by_digest.get(digest)
@@ -63,8 +69,11 @@ class ApiKeys:
 
     def put(self, key: ApiKey) -> None:
         """Add a key, replacing any that has its name."""
+        use = self.uses.get(key.digest)
         if key.name in self._by_name:
             self.remove(key.name)
+        if use is not None:
+            self.uses[key.digest] = use
         self._by_name[key.name] = self._by_digest[key.digest] = key
         self._names.add(key.name)
         self.size += _key_size(key)
@@ -72,6 +81,7 @@ class ApiKeys:
     def remove(self, name: str) -> None:
         """Remove a key, which must be present."""
         self.size -= _key_size(self._by_name[name])
+        self.uses.pop(self._by_name[name].digest, None)
         del self._by_digest[self._by_name.pop(name).digest]
         self._names.remove(name)
 

@@ -9,6 +9,7 @@ import msgspec
 
 ROLES = ("submit", "work", "read", "operate", "backup", "admin")
 DIGEST_BYTES = 32
+_MIN_USE_STEP_MS, _MAX_USE_STEP_MS = 10_000, 6 * 3_600_000
 
 Scope = tuple[str, ...]
 """Queue names, and prefixes that end in `*`. Empty means all queues."""
@@ -47,3 +48,21 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def is_active(self, now_ms: int) -> bool:
         """Return whether the key is neither revoked nor expired."""
         return not self.revoked_ms and not 0 < self.expires_ms <= now_ms
+
+    @property
+    def lifetime_ms(self) -> int:
+        """For how long a key that expires was made."""
+        return self.expires_ms - self.created_ms
+
+    @property
+    def use_step_ms(self) -> int:
+        """The least time between two recorded uses of a key that expires."""
+        return min(max(self.lifetime_ms // 16, _MIN_USE_STEP_MS), _MAX_USE_STEP_MS)
+
+
+class KeyUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """When a key that expires was last recorded as used, and the longest time between records."""
+
+    digest: bytes
+    last_ms: int
+    longest_pause_ms: int

@@ -192,3 +192,5 @@ SKIP_NEXT: Final = 19
 TIMED_PAUSES: Final = 19  # of schedules
 DECLARED_MOVES: Final = 19  # a declared schedule takes its record to another queue
 ZONE_CHANGES: Final = 19  # a planned run follows new rules of its time zone
+
+KEY_USES: Final = 19  # the state knows which of the API keys that expire are in use

@@ -1388,6 +1388,14 @@ class ConfirmBackup(AdminOperation, frozen=True, tag=196):
     LEVEL = feature_levels.CONFIRMED_BACKUPS
 
 
+class RecordKeyUse(Operation, frozen=True, tag=221):
+    """Record that the API key with this digest has just been used. Result: None."""
+
+    LEVEL = feature_levels.KEY_USES
+
+    digest: bytes
+
+
 class ExpireHistory(Operation, frozen=True, tag=203):
     """Delete some finished records that were too old at `as_of_ms`. Result: whether more remain."""
 

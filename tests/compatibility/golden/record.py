@@ -399,9 +399,10 @@ class Recorder:
             self.apply(self.entries[-1][0] + 1, [operation])
 
     def record_backups(self) -> None:
-        """Append entries that create a key for backups, and confirm two."""
+        """Append entries that create a key for backups, and confirm two with it."""
         key = CreateApiKey(ApiKey("backups", b"b" * 32, ("backup",)))
-        for operation in (key, operations.ConfirmBackup(), operations.ConfirmBackup()):
+        use, confirm = operations.RecordKeyUse(key.key.digest), operations.ConfirmBackup()
+        for operation in (use, key, use, confirm, use, confirm):
             self.apply(self.entries[-1][0] + 1, [operation])
 
     def record_declared_tasks(self, count: int) -> None:

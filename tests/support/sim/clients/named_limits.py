@@ -119,6 +119,7 @@ class Customer(Client):
             queues=(LIMITED,),
             limits=(_OWN,),
             sha256=key_digest(_CUSTOMER_KEY).hex(),
+            expires_at="2900-01-01T00:00:00Z",
         )
         created = await self.insist("POST", "/v1/apikeys", Any, key)
         if isinstance(created, messages.Problem):

@@ -142,6 +142,19 @@ async def test_each_run_of_a_schedule_is_pinned_by_itself(fleet):
     assert sorted(results) == [["1", "1"], ["2", "2"]]
 
 
+async def test_deploys_that_each_leave_a_run_make_one_finding(fleet):
+    for version in range(1, 9):
+        await fleet.order("sleep")
+        await fleet.workers[str(version)].stop()
+        await fleet.start(str(version + 1))
+    await fleet.cluster.advance(MINUTE)
+    (finding,) = [x for x in (await fleet.client.findings()).findings if x.subject == "workers"]
+    assert finding.title == "Version shop@1 and 7 more have no worker for 8 runs"
+    await fleet.cluster.advance(20 * MINUTE)
+    titles = [x.title for x in (await fleet.client.findings()).findings if x.subject != "cluster"]
+    assert titles == ["Queue shop is stuck", finding.title]
+
+
 async def test_run_without_a_worker_is_stuck_until_it_is_moved(fleet):
     job, client = await fleet.order("sleep"), fleet.client
     await fleet.roll_over()

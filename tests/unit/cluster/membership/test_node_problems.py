@@ -90,6 +90,18 @@ async def test_certificate_that_expires_soon_is_reported_until_it_is_renewed(sec
 
 
 @virtual
+async def test_node_logs_and_exports_that_its_certificate_expires_soon(secure, caplog):
+    make, settings = secure
+    install(settings, "b", *issue(settings, "b", 10))
+    async with make() as nodes:
+        await asyncio.sleep(10)
+        metrics = await nodes.nodes["b"].metrics.scrape()
+    assert caplog.text.count("node b: its certificate expires on") == 1
+    assert b'timeball_expiry_warning{kind="certificate",name="b"} 1' in metrics
+    assert b'timeball_expiry_warning{kind="ca_certificate",name="b"} 0' in metrics
+
+
+@virtual
 async def test_certificate_copied_without_its_key_is_reported(secure):
     make, settings = secure
     async with make() as nodes:
