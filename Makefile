@@ -48,7 +48,6 @@ CORE_TESTS := tests/unit/wheel tests/compatibility/golden tests/project/test_cor
 	$(addprefix tests/unit/client/,worker tasks) tests/raft/test_raft_commit.py
 # Makes targets side by side: most of them use one CPU, or wait for a download.
 TOGETHER := --no-print-directory --keep-going --jobs=3
-IN_TURN := --no-print-directory --keep-going --jobs=1
 
 # Seeds of the simulator (docs/internals/testing.md): how many, and the first one.
 SEEDS ?= 200
@@ -106,10 +105,9 @@ test-virtual: $(TOOLS) $(NODE_TOOLS) $(EVERYDAY_CORE)
 test-realtime: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
 	$(PYTEST) $(BY_FILE) 3 --above quick --tier ci --phase realtime
 
-# Each part can run alone. The seeds are new each time, and a failing one is printed.
+# Runs the parts that have not passed on this commit, or on any from SINCE on.
 release-check:
-	$(MAKE) $(IN_TURN) check test-long test-oldest test-newest mutants test-upgrade \
-		test-compiled cost chaos simulate FIRST=$$(date +%s)
+	"$(PYTHON)" tests/project/release_check.py $(if $(SINCE),--since $(SINCE))
 
 test-long: setup $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) --above ci --phase virtual

@@ -10,6 +10,7 @@ from itertools import product
 import pytest
 
 from mutants.table import MUTANTS
+from project.release_check import PARTS
 from support.selection import (
     NEEDS_LINUX,
     PHASES,
@@ -70,9 +71,9 @@ def test_every_test_is_run_by_the_command_of_its_tier():
     script = (ROOT / ".ci/run").read_text()
     targets = " ".join(re.findall(r"(?m)^make (?:--\S+ )*(.*)", script)).split()
     assert targets[:2] == ["lint", "test"]
-    ci, release = recipes(*targets), recipes("release-check")
+    ci, release = recipes(*targets), recipes(*PARTS)
     assert "node --test tests/ui/*.test.js" in ci
-    assert "\n.ci/run\n" in release
+    assert ".ci/run" in release.splitlines()
     covered = {"quick": recipes("test"), "ci": ci, "release": ci + release}
     covered = {tier: covered_by(commands) for tier, commands in covered.items()}
     assert [
