@@ -72,7 +72,6 @@ def python_with_django_6(directory, with_server=False):
     for package in ("client", "cluster", "wheel") if with_server else ("client",):
         (site / "timeball" / package).symlink_to(ROOT / package)
     (site / "timeball-0.dist-info").mkdir()
-    (site / "timeball-0.dist-info/METADATA").write_text(
-        distribution("timeball").read_text("METADATA")
-    )
+    read = distribution("timeball").read_text  # it may be the checkout's timeball.egg-info
+    (site / "timeball-0.dist-info/METADATA").write_text(read("METADATA") or read("PKG-INFO"))
     return python, [site]

@@ -119,7 +119,7 @@ async def test_a_command_can_call_the_cluster_with_pass_api_key(cluster, client,
     (key_file := tmp_path / "saved.key").write_bytes(f"{WORKER.secret}\r\n".encode("utf-8-sig"))
     arguments = ("--queue", "parent", "--api-key-file", key_file, "--pass-api-key")
     async with worker_process(
-        cluster, *arguments, "--exec", f"{TIMEBALL} job create --queue child"
+        cluster, *arguments, "--exec", f"'{TIMEBALL}' job create --queue child"
     ):
         await run_job(client, "parent")
     assert len([job async for job in client.jobs(queue="child")]) == 1

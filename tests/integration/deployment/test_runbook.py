@@ -15,7 +15,6 @@ from support import patient_nodes
 from support.deployment.files import CONFIGS, ROOT, shell_blocks, unit_settings
 from support.deployment.machines import SYSTEM_PATH
 
-PATIENTLY = f"env PYTHONPATH={patient_nodes.DIRECTORY}"
 STAND_INS = ("ssh", "scp", "systemctl", "useradd", "python3")
 (DEFINITIONS,) = shell_blocks("runbook.md", "Before you start")
 
@@ -39,13 +38,15 @@ class Site:
             (directory / "bin" / name).symlink_to(Path(__file__).with_name("stand_ins.sh"))
         (directory / "dist/timeball-1-py3-none-any.whl").touch()
         (directory / "configs").symlink_to(CONFIGS)
+        self.patient = directory / "patient"  # the unit's command is split at spaces
+        self.patient.symlink_to(patient_nodes.DIRECTORY)
         shutil.copy(ROOT / "constraints.txt", directory)
 
     def shell(self, script):
         environ = {
             "PATH": f"{self.directory}/bin:{SYSTEM_PATH}:/opt/timeball/bin",
             "MACHINES": str(self.workstation.root.parent),
-            "UNIT_COMMAND": f"{PATIENTLY} {unit_settings()['ExecStart']}",
+            "UNIT_COMMAND": f"env PYTHONPATH={self.patient} {unit_settings()['ExecStart']}",
         }
         script = f'cd "$1"\n{DEFINITIONS}{script}'
         return self.workstation.shell(script, self.directory, environ=environ)
