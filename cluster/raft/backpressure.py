@@ -1,4 +1,4 @@
-"""How group commit adapts to load: how fast new work drains, and the size and spacing of entries.
+"""How group commit adapts to load: how fast new work drains, and the size of entries.
 
 These are plain objects that are fed one measurement per entry and read no clock. Sizes are
 in *slots*: an operation takes one slot per numbered item, and at least one.
@@ -20,17 +20,6 @@ _COST_SMOOTHING: Final = 0.2
 
 _CATCH_UP_FACTOR: Final = 5
 """Bounds the extra slots, so that expensive items do not block the event loop for long."""
-
-_FULL_SHARE: Final = 0.75
-"""An entry above this share of its capacity counts as full; the next is likely to be full too."""
-_MIN_SPACING_SHARE: Final = 0.4
-"""The share of `spacing_s` that follows an almost empty or a full entry."""
-BUSY_ITEMS: Final = 30
-"""An entry with at least this many items is followed by the whole spacing."""
-_LONE_SPACING_SHARE: Final = 0.15
-"""The share of `spacing_s` that entries with a single item keep on average."""
-_LONE_BURST: Final = 8
-"""How many of them may follow each other with no pause."""
 
 
 class DrainRate:
@@ -120,23 +109,3 @@ class EntrySizer:
             self.slots = max(self._min_slots, int(self._target_s / self._slot_s))
         else:
             self.slots = self._max_slots
-
-
-class Spacing:
-    """Decides how long the next entry collects operations."""
-
-    def __init__(self, settings: CommitSettings) -> None:
-        self._spacing_s: Final = settings.spacing_s
-        self._lone_until = float("-inf")
-        """When the latest entries with a single item would have ended, had they been spaced."""
-
-    def after(self, items: int, capacity: int, pending: int, now: float) -> float:
-        """Record an entry that is written now. Return the earliest time of the next."""
-        lone_s = _LONE_SPACING_SHARE * self._spacing_s
-        if items == 1:
-            self._lone_until = max(self._lone_until, now) + lone_s
-            return self._lone_until - _LONE_BURST * lone_s
-        self._lone_until = now + _LONE_BURST * lone_s
-        is_full = pending > 0 or items > _FULL_SHARE * capacity
-        busy = 0.0 if is_full else min(1.0, items / BUSY_ITEMS)
-        return now + self._spacing_s * (_MIN_SPACING_SHARE + (1 - _MIN_SPACING_SHARE) * busy)

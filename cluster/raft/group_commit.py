@@ -1,14 +1,9 @@
 """Group commit: batches many operations into one log entry and returns a result for each.
 
 An idle node writes an entry at the end of the loop iteration in which an operation arrived. Under
-load, entries are spaced apart and few are in flight, so operations accumulate and entries grow. The
-spacing is shorter after a small entry (there is little to collect) and after a full one (the next
-is full too). An entry with a single item has none, so the steps of one job follow each other at
-once, unless such entries come so fast that they are load. A client that submits one job at a time
-gains nothing from spacing and skips it, as does an operation that blocks its proposer, if the load
-is light and no entry is in flight. Operations that are not urgent keep a longer spacing, so they
-usually join the entry of another. *Sources* are polled at the moment an entry is assembled, so that
-they match waiting claims to ready executions against the latest state.
+load, entries are spaced apart (see `pacing`) and few are in flight, so operations accumulate and
+entries grow. *Sources* are polled at the moment an entry is assembled, so that they match waiting
+claims to ready executions against the latest state.
 
 Proposals wait in two queues: new work (create, put, trigger, backfill) and operations on work in
 progress. Under load the second queue has priority, but a quarter of each entry is reserved for new
@@ -32,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
-from timeball.cluster.raft.backpressure import BUSY_ITEMS, DrainRate, EntrySizer, Spacing
+from timeball.cluster.raft.backpressure import DrainRate, EntrySizer
 from timeball.cluster.raft.config import MAX_ENTRY_WEIGHT, CommitSettings
 from timeball.cluster.raft.errors import (
     ConsensusError,
@@ -45,6 +40,7 @@ from timeball.cluster.raft.errors import (
 )
 from timeball.cluster.raft.interface import Proposer, Replica
 from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.raft.pacing import Pacing
 from timeball.cluster.raft.proposal_queue import Proposal, ProposalQueue, WrittenEntry
 from timeball.cluster.runtime.inline_future import reraise
 
@@ -60,13 +56,6 @@ _IN_PROGRESS_SHARE = 0.5
 Sources get the remainder, and each of the three may use what the others leave.
 """
 
-_LINGER_FACTOR = 4
-_MAX_LINGER_S = 0.03
-"""Operations that may wait keep this multiple of `spacing_s`, up to this time."""
-
-_LOAD_SHARE = 0.2
-"""Weight of the latest entry in the moving average `GroupCommit.load`."""
-_LIGHT_LOAD = 0.25
 _FEW_OPERATIONS = 2
 
 _FAULT_PAUSE_S = 0.05
@@ -150,7 +139,7 @@ class GroupCommit(Observer):
         """Slots of new work in the entries in flight."""
         self._sizer = EntrySizer(settings)
         self._drain_rate = DrainRate(settings)
-        self._spacing = Spacing(settings)
+        self._pacing = Pacing(settings.spacing_s)
         self._share_exceeded = False
         """Whether either queue exceeded its share in the latest entry."""
         self._in_progress_exceeded_share = False
@@ -162,16 +151,9 @@ class GroupCommit(Observer):
         self._leading: int | None = None
         self._woken = False
         self._flush_at: asyncio.Handle | None = None
-        self._not_before = float("-inf")
         self._urgent = False
         """Whether a source, or an operation that may not wait, needs the next entry."""
-        self._linger_until = float("-inf")
-        """The earliest time of the next entry unless it is urgent."""
-        self._single_submit = False
-        """Whether new work last came as a single item, and entries have been small since."""
         self._deadline_timer: asyncio.TimerHandle | None = None
-        self.load = 0.0
-        """How full recent entries were, from 0 to 1. Callers use it to batch more under load."""
         self.entries = 0
         self.operations = 0
         replica.add_observer(self)
@@ -180,6 +162,11 @@ class GroupCommit(Observer):
     def pending(self) -> int:
         """The number of operations waiting for an entry."""
         return len(self._new_work) + len(self._in_progress_work)
+
+    @property
+    def load(self) -> float:
+        """How full recent entries were, from 0 to 1. Callers use it to batch more under load."""
+        return self._pacing.load
 
     @property
     def congested(self) -> bool:
@@ -289,11 +276,14 @@ class GroupCommit(Observer):
                 if not ahead:
                     self._announce(op)
             if is_new_work:
-                if self._single_submit and self._new_work.slots + self._in_flight_slots == 1:
-                    self._single_submit = False
-                    self._skip_spacing()
-            elif not self._in_flight and self.load < _LIGHT_LOAD and self._blocks_proposer(op):
-                self._skip_spacing()
+                if self._pacing.new_work_arrived(self._new_work.slots, self._in_flight_slots):
+                    self._cancel_flush()
+            elif (
+                not self._in_flight
+                and self._blocks_proposer(op)
+                and self._pacing.proposer_blocked()
+            ):
+                self._cancel_flush()
             self._schedule()
 
     def forget_log_time(self) -> None:
@@ -307,11 +297,6 @@ class GroupCommit(Observer):
         return None if self._replica.role == "leader" else self._replica.leader
 
     # When to write.
-
-    def _skip_spacing(self) -> None:
-        """Write the next entry at once: its submitter sends nothing more until it has a result."""
-        self._not_before = float("-inf")
-        self._cancel_flush()
 
     def _hurry(self) -> None:
         """Make the next entry urgent, so that it keeps only the normal spacing."""
@@ -333,8 +318,7 @@ class GroupCommit(Observer):
         if len(self._in_flight) >= self._settings.max_in_flight:
             return  # `on_applied` schedules again
         loop = asyncio.get_running_loop()
-        at = self._not_before if self._urgent else max(self._not_before, self._linger_until)
-        wait = at - self._clock()
+        wait = self._pacing.next_entry_at(urgent=self._urgent) - self._clock()
         if wait <= 0:
             self._flush_at = loop.call_soon(self._flush)
         else:
@@ -345,7 +329,7 @@ class GroupCommit(Observer):
         if self._leading is None:
             return
         if self._clock_settling():
-            self._not_before = self._clock() + _CLOCK_PAUSE_S
+            self._pacing.pause(self._clock() + _CLOCK_PAUSE_S)
             self._schedule()
             return
         self._woken = False
@@ -356,7 +340,7 @@ class GroupCommit(Observer):
             if proposals:
                 self._write(proposals, waiting)
         except BaseException:
-            self._not_before = self._clock() + _FAULT_PAUSE_S  # do not spin on a persistent error
+            self._pacing.pause(self._clock() + _FAULT_PAUSE_S)  # do not spin on a persistent error
             raise
         finally:
             self._urgent = self._woken or self.pending > 0
@@ -477,7 +461,7 @@ class GroupCommit(Observer):
             self._fail(proposals, error)
             return
         except DiskFull as error:  # pause, so that sources are not polled in a busy loop
-            self._not_before = self._clock() + _FAULT_PAUSE_S
+            self._pacing.pause(self._clock() + _FAULT_PAUSE_S)
             self._fail(proposals, error)
             return
         except BaseException:
@@ -490,12 +474,7 @@ class GroupCommit(Observer):
         self._in_flight.append(written)
         self._in_flight_slots += slots
         now = self._clock()
-        self._not_before = self._spacing.after(written.weight, self._sizer.slots, self.pending, now)
-        linger_s = min(_LINGER_FACTOR * self._settings.spacing_s, _MAX_LINGER_S)
-        self._linger_until = now + linger_s
-        single = slots == 1 if slots else self._single_submit
-        self._single_submit = single and written.weight < BUSY_ITEMS
-        self.load += (min(1.0, written.weight / self._sizer.slots) - self.load) * _LOAD_SHARE
+        self._pacing.written(written.weight, self._sizer.slots, left_over=self.pending > 0, now=now)
         self.entries += 1
         self.operations += len(proposals)
         self._watch_deadlines()
@@ -524,7 +503,8 @@ class GroupCommit(Observer):
                 except Exception as error:  # noqa: BLE001 — a proposer is no part of consensus
                     self._proposer_failed(error)
         self._schedule()
-        if self._not_before <= self._clock() and written.weight == 1 and not self._in_flight:
+        is_lone = written.weight == 1 and not self._in_flight
+        if is_lone and self._pacing.next_entry_at(urgent=True) <= self._clock():
             self._replica.announce_commit()  # a client may be waiting at a follower
 
     def _measure(self, written: WrittenEntry) -> None:
@@ -536,7 +516,7 @@ class GroupCommit(Observer):
     def on_leadership(self, term: int | None) -> None:
         self._leading = term
         self.forget_log_time()
-        self.load = 0.0
+        self._pacing.load = 0.0
         if term is None:
             self._fail_all("the leadership was lost")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from itertools import pairwise
 from typing import Any
 
@@ -205,9 +206,70 @@ async def test_single_sequential_submitter_does_not_wait_for_the_entry_spacing(b
     assert await submit_in_a_loop(Bench(spacing_s=0.01), beside=beside) < 0.001
 
 
+def commit_after(bench: Bench, delay_s: float) -> None:
+    append = bench.replica.append
+
+    def append_and_commit(entry: bytes) -> int:
+        bench.loop.call_later(delay_s, bench.replica.commit)
+        return append(entry)
+
+    bench.replica.append = append_and_commit
+
+
+async def call_in_loops(bench: Bench, callers: int, rounds: int) -> None:
+    async def call(rng: random.Random) -> None:
+        for _ in range(rounds):
+            await bench.commit.propose("job", is_new_work=True)
+            bench.commit.propose("claim and report", weight=2)
+            await asyncio.sleep(rng.uniform(0.0001, 0.0005))
+
+    await asyncio.gather(*(call(random.Random(seed)) for seed in range(callers)))
+
+
 @virtual
-@pytest.mark.parametrize("load", [{"at_once": 2}, {"beside": 30}])
-async def test_entry_spacing_applies_with_several_submitters_or_a_busy_node(load):
+@pytest.mark.parametrize("before", [0, 1, 8, 64])
+@pytest.mark.parametrize("callers", [1, 2, 4, 16])
+async def test_entry_is_written_as_soon_as_every_caller_waits(before, callers):
+    bench = Bench()
+    commit_after(bench, 0.0005)
+    await call_in_loops(bench, before, rounds=10)
+    await call_in_loops(bench, callers, rounds=40)
+    settled = slice(-25, -5)
+    assert {entry.count("job") for entry in bench.entries()[settled]} == {callers}
+    assert max(b - a for a, b in pairwise(bench.replica.times[settled])) <= 0.001
+
+
+@virtual
+@pytest.mark.parametrize("callers", [1, 4])
+async def test_occasional_jobs_of_others_do_not_slow_callers_down(callers):
+    bench, rng = Bench(), random.Random(1)
+    commit_after(bench, 0.0005)
+    calls = asyncio.create_task(call_in_loops(bench, callers, rounds=500))
+    while not calls.done():
+        bench.commit.propose("another job", is_new_work=True)
+        await asyncio.sleep(rng.expovariate(100))
+    assert bench.loop.time() < 500 * 0.0015
+
+
+@virtual
+@pytest.mark.parametrize("commit_s", [0.0003, 0.002])
+@pytest.mark.parametrize("rate", [1_000, 3_000])
+async def test_independent_arrivals_keep_the_spacing(rate, commit_s):
+    async def count_entries(is_new_work: bool) -> int:
+        bench, rng = Bench(), random.Random(1)
+        commit_after(bench, commit_s)
+        for _ in range(2_000):
+            bench.commit.propose("job", is_new_work=is_new_work)
+            bench.commit.propose("claim and report", weight=2)
+            await asyncio.sleep(rng.expovariate(rate))
+        return len(bench.replica.log)
+
+    assert await count_entries(is_new_work=True) < 1.1 * await count_entries(is_new_work=False)
+
+
+@virtual
+@pytest.mark.parametrize("load", [{"at_once": 30}, {"beside": 30}])
+async def test_entry_spacing_applies_with_many_submitters_or_a_busy_node(load):
     bench = Bench(spacing_s=0.01)
     await submit_in_a_loop(bench, **load)
     assert min(b - a for a, b in pairwise(bench.replica.times)) >= 0.004 - 1e-6
