@@ -95,8 +95,14 @@ class Session:
         )
         self._shared = shared = Shared(client, options, queues, counts, keeper, self._fail)
         self._checkpoints = CheckpointWriter(
-            client, self._fail, keeper.is_held, keeper.lose_token, keeper.cancel_token
+            client,
+            self._fail,
+            keeper.is_held,
+            keeper.lose_token,
+            keeper.cancel_token,
+            keeper.leases,
         )
+        self._checkpoints.on_overdue_settled = self._changed.set
         self._store = StoreWatch(client, _store_users(queues, declarer), self._fail)
         transfers = Transfers(client, keeper, self._store)
         write = partial(transfers.write_checkpoint, self._checkpoints.write)
@@ -237,6 +243,8 @@ class Session:
     def _interrupted(self, lease: Lease) -> None:
         if lease.finished and lease.context.has_lapsed():
             self._reporter.on_overdue()
+        if lease.delivery.token not in self._keeper.leases:
+            self._checkpoints.take_over(lease.delivery.token)
         if lease.call is not None:
             if not lease.call.context.must_stop:
                 return
@@ -374,6 +382,7 @@ class Session:
     async def _finish_reports(self) -> None:
         """Wait until the cluster has all reports, and name the jobs whose outcomes it lacks."""
         reporter, timeouts = self._reporter, self.stopping_handlers.unsent
+        steps = self._checkpoints.overdue.values()
         report_by_ms = self._keeper.now_ms() + REPORT_GRACE_MS
 
         def unreported() -> list[Lease]:
@@ -382,10 +391,10 @@ class Session:
         def by_ms() -> int:
             if reporter.uploads:
                 return max(report_by_ms - RELEASE_GRACE_MS, self._stop_by_ms)
-            return max(report_by_ms, self._stop_by_ms) if unreported() else report_by_ms
+            return max(report_by_ms, self._stop_by_ms) if unreported() or steps else report_by_ms
 
         def is_done() -> bool:
-            return not (reporter.unacknowledged or timeouts)
+            return not (reporter.unacknowledged or timeouts or steps)
 
         if not await self._wait_until(is_done, by_ms) and reporter.uploads:
             reporter.release_uploads()
@@ -393,7 +402,10 @@ class Session:
             await self._wait_until(is_done, lambda: release_by_ms)
         for name in map(self._shared.describe, unreported()):
             log.error("%s has ended, but could not be reported, so it may run again", name)
-        if not is_done():
+        for step in steps:
+            text = "step %r of execution %s has ended, but could not be stored, so it may run again"
+            log.error(text, step.name, step.execution_id)
+        if reporter.unacknowledged or timeouts:
             log.warning("%d reports were not acknowledged", reporter.unacknowledged + len(timeouts))
 
     async def _wait_until(self, condition: Callable[[], bool], by_ms: Callable[[], int]) -> bool:

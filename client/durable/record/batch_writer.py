@@ -7,13 +7,16 @@ may be too large for a slow link, so the next is half its size. Each success all
 If one batch had the writes of all runs, the worker would idle while the cluster stores it, and the
 cluster while the runs go on. So a batch takes at most half of many writes, and the other half is
 sent before the runs that were answered go on. Of 200 busy runs, 100 compute while 100 wait.
+
+A lease that runs out here during an outage still holds when the nodes return. So the value of a
+finished step is sent until a node has accepted or refused it, and the next attempt replays it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -23,6 +26,7 @@ from timeball.client.compatibility.older_servers import NewerField
 from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, LeaseLost, TimeballError
 from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.messages import MAX_BATCH, CheckpointResult, CheckpointWrite
+from timeball.client.messages.internal_records import is_internal
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Parts
 
@@ -30,6 +34,8 @@ log = logging.getLogger("timeball.worker")
 
 _TIMEOUT_MS = 10_000
 """After this long without a response, writes whose handlers were interrupted are given up."""
+_GIVE_UP_S = 0.5
+"""A handler without a lease waits this long for a write. An async one is cancelled before that."""
 _MANY_WRITES = 64
 """Fewer writes take too little time to be worth a second round trip."""
 
@@ -43,7 +49,7 @@ class _Write(NamedTuple):
 class CheckpointWriter:
     """The checkpoint writes of one worker. `denied` gets the rejection of the API key.
 
-    `is_held`, `lose` and `cancel` take the token of a lease.
+    `is_held`, `lose` and `cancel` take the token of a lease. `tokens` has those that are kept.
     """
 
     def __init__(
@@ -53,7 +59,12 @@ class CheckpointWriter:
         is_held: Callable[[int], bool],
         lose: Callable[[int, str], None],
         cancel: Callable[[int, bool, bool], None],
+        tokens: Container[int],
     ) -> None:
+        self.overdue: dict[asyncio.Future[CheckpointResult], CheckpointWrite] = {}
+        """The finished steps that are not stored yet, and whose leases have run out here."""
+        self.on_overdue_settled: Callable[[], None] = lambda: None
+        self._tokens = tokens
         self._client = client
         self._is_held = is_held
         self._lose_lease = lose
@@ -63,7 +74,7 @@ class CheckpointWriter:
         self._queued: list[_Write] = []
         self._batch_size = MAX_BATCH
         self._sendable = asyncio.Event()
-        self._unsettled: set[asyncio.Future[CheckpointResult]] = set()
+        self._unsettled: dict[asyncio.Future[CheckpointResult], CheckpointWrite] = {}
         self._hashes = NewerField("call_hash", 10_000)
         self._closed = False
         self._repeated: set[asyncio.Future[CheckpointResult]] = set()
@@ -75,14 +86,26 @@ class CheckpointWriter:
         """
         if self._closed:
             raise ExecutionCancelled("the worker has stopped")
+        if item.token not in self._tokens and _is_step(item):
+            self._put_overdue(item)
+            raise LeaseLost(f"{item.execution_id}: the lease ended before the step did")
         result: asyncio.Future[CheckpointResult] = self._loop.create_future()
         self._put(_Write(item, result))
-        self._unsettled.add(result)
+        self._unsettled[result] = item
         try:
             return await result
         finally:
-            self._unsettled.discard(result)
+            del self._unsettled[result]
             self._repeated.discard(result)
+
+    def take_over(self, token: int) -> None:
+        """Go on with the steps of a lease that is no longer kept, and let its handler end."""
+        for result, item in self._unsettled.items():
+            if item.token == token:
+                error = ExecutionCancelled("the handler was interrupted")
+                self._loop.call_later(_GIVE_UP_S, _raise_in, result, error)
+                if _is_step(item):
+                    self._put_overdue(item)
 
     def is_in_order(self) -> bool:
         """Whether no write is being repeated. Its first try may be stored before later writes."""
@@ -111,6 +134,17 @@ class CheckpointWriter:
     def _put(self, write: _Write) -> None:
         self._queued.append(write)
         self._sendable.set()
+
+    def _put_overdue(self, item: CheckpointWrite) -> None:
+        result: asyncio.Future[CheckpointResult] = self._loop.create_future()
+        result.add_done_callback(self._overdue_settled)
+        self.overdue[result] = item
+        self._put(_Write(item, result))
+
+    def _overdue_settled(self, result: asyncio.Future[CheckpointResult]) -> None:
+        del self.overdue[result]
+        self._repeated.discard(result)
+        self.on_overdue_settled()
 
     async def _send(self, batch: Sequence[_Write], parts: Parts[_Write]) -> None:
         """Send a batch once. Halve a rejected batch to find the bad item."""
@@ -160,7 +194,7 @@ class CheckpointWriter:
 
     def _requeue(self, writes: Sequence[_Write]) -> None:
         for write in writes:
-            if not self._is_held(write.item.token):
+            if not (self._is_held(write.item.token) or write.result in self.overdue):
                 _raise_in(write.result, ExecutionCancelled("the handler was interrupted"))
             elif not write.result.done():
                 self._put(write._replace(failures=write.failures + 1))
@@ -168,6 +202,10 @@ class CheckpointWriter:
     def _lose(self, write: _Write, why: str) -> None:
         self._lose_lease(write.item.token, why)
         _raise_in(write.result, LeaseLost(f"{write.item.execution_id}: {why}"))
+
+
+def _is_step(item: CheckpointWrite) -> bool:
+    return item.kind == "value" and not is_internal(item.name)
 
 
 def _raise_in(result: asyncio.Future[CheckpointResult], error: Exception) -> None:

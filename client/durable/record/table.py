@@ -18,7 +18,7 @@ from itertools import count
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.durable.record.calls import DurableCall, Fields
+from timeball.client.durable.record.calls import DurableCall, Fields, ValueCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.streams import StreamWriter
 from timeball.client.durable.record.writers import RunWriter
@@ -158,11 +158,14 @@ class CheckpointTable:
     async def write(self, call: DurableCall, fields: Fields, blocking: bool) -> Checkpoint | None:
         """Return the stored checkpoint; None if there is no room for it yet."""
         context = self._context
-        context.raise_if_lost()
-        self.streams.discard_failed()
-        await self.streams.flush(blocking)
         head = context.execution_id, context.token, call.name, call.kind
         item = CheckpointWrite(*head, call_hash=call.call_hash, **fields)
+        if context.loss is not None:
+            if isinstance(call, ValueCall) and context.has_lapsed():
+                await self._write_overdue(item, blocking)
+            context.raise_if_lost()
+        self.streams.discard_failed()
+        await self.streams.flush(blocking)
         times = self.arrivals_ms.get(item.message) if item.message else None
         if times and item.until_ms is None and call.name not in self.stored:
             times.popleft()
@@ -204,6 +207,13 @@ class CheckpointTable:
         what = "create its child" if "job" in fields else f"store checkpoint {call.name!r}"
         self.note_refusal(what, refusal)
         return None
+
+    async def _write_overdue(self, item: CheckpointWrite, blocking: bool) -> None:
+        """Leave a step to the worker. Its function has not seen the loss, so it has finished."""
+        self.streams.discard_failed()
+        if self.streams.is_flushed:  # else a replay would lack the step's items
+            with suppress(Exception):  # the caller raises the loss
+                self._writer.blocking(item) if blocking else await self._writer.awaited(item)
 
     def note_refusal(self, what: str, refusal: Exception) -> None:
         """Record that the cluster has had no room for something."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+from itertools import product
 
 import pytest
 
@@ -17,6 +18,30 @@ def work(name):
     os.write(1, f"began {name}\\n".encode())
     while not os.path.exists(name):
         time.sleep(0.05)
+"""
+STEPS = """
+import sentry_sdk
+from timeball import current_execution
+from timeball.client.sentry import TimeballIntegration
+
+class Discard(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        pass
+
+sentry_sdk.init(
+    dsn="http://key@127.0.0.1/1",
+    transport=Discard(),
+    integrations=[TimeballIntegration()],
+    auto_enabling_integrations=False,
+)
+
+@task(queue="{queue}")
+def in_thread(name):
+    current_execution().sync.checkpoint("charge", work.function, name)
+
+@task(queue="{queue}", run_in="process")
+def in_process(name):
+    in_thread.function(name)
 """
 
 
@@ -63,3 +88,22 @@ async def test_a_job_runs_once_if_its_worker_and_the_node_get_sigterm_together(n
     assert (await worker.exit_code(), await node.wait("a")) == (0, 0)
     await node.restart("a")
     assert (await project.ended(job)).state == "succeeded"
+
+
+async def test_steps_that_finish_before_or_after_their_lease_in_an_outage_run_once(node, project):
+    project.write(TASKS + STEPS)
+    worker = await project.run("worker tasks --concurrency 6 --lease 4s")
+    calls = [*product(("work", "in_thread"), ("early", "late")), ("in_process", "early")]
+    jobs = [await project.call(*call, attempts=2) for call in calls]
+    await worker.expect("began", 5)
+    await node.kill("a")
+    (project.directory / "early").touch()
+    await worker.expect("lost its lease", 2)
+    (project.directory / "late").touch()
+    await worker.expect("lost its lease", 3)
+    await node.restart("a")
+    for job in jobs:
+        await project.result(job)
+    worker.process.terminate()
+    assert await worker.exit_code() == 0  # which reads the rest of its output
+    assert (worker.output.count("began early"), worker.output.count("began late")) == (3, 2)

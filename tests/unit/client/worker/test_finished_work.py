@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import threading
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -13,10 +14,13 @@ from timeball.client import (
     LeaseLost,
     NonRetryable,
     Retry,
+    Unavailable,
     Worker,
     current_execution,
 )
+from timeball.client.otel import trace_handler
 from timeball.client.testing import VirtualCluster
+from timeball.client.worker.hosting.django_requests import around_middleware
 
 SECOND = timedelta(seconds=1)
 AT_ONCE = Retry(max_attempts=3, backoff="list", delays_ms=(1,))
@@ -52,6 +56,35 @@ class Shop:
         await self.worker.stop()
         return await self.outcomes()
 
+    @contextlib.contextmanager
+    def nodes_down(self):
+        """Unlike in a partition, the cluster still has the leases afterwards."""
+        client, is_down = self.worker.client, True
+        heartbeat, write = client.heartbeat, client.write_checkpoints
+        holds = [lease.hold for lease in self.worker._session.running()]
+
+        async def keep_leases():
+            while await heartbeat(holds):  # noqa: ASYNC110
+                await asyncio.sleep(1)
+
+        async def retry(send, items, timeout_ms):
+            for _ in range(timeout_ms // 1_000):
+                await asyncio.sleep(1)
+                if not is_down:
+                    return await send(items)
+            raise Unavailable("no node responds")
+
+        keeping = asyncio.create_task(keep_leases())
+        client.heartbeat = partial(retry, heartbeat)
+        client.write_checkpoints = partial(retry, write)
+        yield
+        client.heartbeat, client.write_checkpoints, is_down = heartbeat, write, False
+        keeping.cancel()
+
+    async def results_from_another_worker(self):
+        async with Worker(self.cluster.client(), tasks=self.app):
+            return [await job.result() for job in self.jobs]
+
     async def outcomes(self):
         views = [await self.cluster.client().execution(job.id) for job in self.jobs]
         return [view.attempts[0].outcome for view in views]
@@ -68,7 +101,7 @@ async def pass_through(context, call_next):
 
 
 @pytest.mark.parametrize(("returns_s", "lasts_s"), [(2, 13), (2, 50), (12, 13), (12, 50), (40, 41)])
-@pytest.mark.parametrize("middleware", [[], [pass_through]])
+@pytest.mark.parametrize("middleware", [[], [around_middleware, trace_handler, pass_through]])
 async def test_task_that_returns_in_an_outage_runs_once(shop, returns_s, lasts_s, middleware):
     seen = []
 
@@ -235,3 +268,75 @@ async def test_stopping_worker_keeps_its_leases_on_an_older_server(shop):
     shop.worker.client.heartbeat = of_older_server
     await shop.worker.stop(30 * SECOND)
     assert (await shop.outcomes(), len(rejected)) == (["succeeded"], 1)
+
+
+async def test_task_with_a_hook_around_it_that_returns_within_its_lease_runs_once(shop):
+    @shop.app.task
+    def pay() -> None:
+        shop.work()
+
+    @pay.around_run
+    def in_flask(run):
+        yield
+
+    await shop.start(pay)
+    assert await shop.outage(returns_s=2) == ["succeeded"]
+
+
+@pytest.mark.parametrize(
+    ("is_partition", "grace_s", "times"), [(False, 3_600, 1), (False, 10, 2), (True, 3_600, 2)]
+)
+async def test_finished_steps_are_sent_until_a_node_responds_or_the_worker_must_stop(
+    shop, caplog, is_partition, grace_s, times
+):
+    charges, orders = [], list(range(13))
+
+    async def charge(order: int) -> int:
+        shop.began.set()
+        await asyncio.sleep(2 + order / 10)
+        charges.append(order)
+        return order
+
+    @shop.app.task
+    async def pay(order: int) -> int:
+        return await current_execution().checkpoint("charge", charge, order)
+
+    await shop.start(pay, [(order,) for order in orders], concurrency=13)
+    with shop.cluster.unreachable() if is_partition else shop.nodes_down():
+        await asyncio.sleep(20)
+        stopping = asyncio.create_task(shop.worker.stop(grace_s * SECOND))
+        await asyncio.sleep(30)
+    await asyncio.wait_for(stopping, 10)
+    assert await shop.results_from_another_worker() == orders
+    assert sorted(charges) == sorted(times * orders)
+    assert caplog.text.count("could not be stored") == 13 * (grace_s == 10)
+
+
+@pytest.mark.parametrize(
+    ("returns_s", "looks", "attempt"), [(2, True, 1), (12, False, 1), (12, True, 2)]
+)
+async def test_plain_step_is_kept_unless_it_has_seen_the_loss(shop, returns_s, looks, attempt):
+    went_on = []
+
+    def charge() -> int:
+        shop.work()
+        run = current_execution()
+        return 0 if looks and run.lost else run.attempt
+
+    @shop.app.task
+    def pay() -> int:
+        charged = current_execution().sync.checkpoint("charge", charge)
+        went_on.append(current_execution().attempt)
+        return charged
+
+    await shop.start(pay)
+    session = shop.worker._session
+    with shop.nodes_down():
+        await asyncio.sleep(returns_s)
+        shop.may_end.set()
+        while session.running() and not session._checkpoints._unsettled:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        await asyncio.sleep(40)
+    await shop.worker.stop()
+    assert await shop.results_from_another_worker() == [attempt]
+    assert went_on == [2]
