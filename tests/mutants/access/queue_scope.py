@@ -299,7 +299,7 @@ RULES = (
     Mutant(
         "declaration-shows-hidden-job",
         "A declaration reveals nothing about a job that the key may not see.",
-        f"{RECONCILE}.plan",
+        f"{RECONCILE}._plan",
         "if hidden or any(",
         "if any(",
         ["test_schedule_declaration_reveals_nothing_about_a_hidden_job_of_the_same_name"],
