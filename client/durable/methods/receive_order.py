@@ -9,6 +9,7 @@ Only its place identifies a receive (see `places`). `differences` judges two cas
   the code after the second receive, once the first is removed. An effect is a call, a change or the
   task's result. New stream items are held back instead, since their number may vary.
   It is refused with any code if the messages differ, and the first has lost a step of its question.
+  So is a new call that repeats a skipped one for another item, as "pay 2" does "pay 1".
   A loop that has only waited between those receives goes on: it may end when live data changes.
 
 Another branch may lag, so each is compared only with its own calls. While a handler has no other,
@@ -28,7 +29,11 @@ from contextvars import ContextVar
 from functools import cached_property
 from typing import NamedTuple
 
-from timeball.client.durable.methods.receive_questions import Questions, sequel_of
+from timeball.client.durable.methods.receive_questions import (
+    Questions,
+    is_for_another_item,
+    sequel_of,
+)
 from timeball.client.durable.methods.requests import takes_message
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
@@ -208,7 +213,7 @@ class ReceiveOrder:
     def check_new(self, call: DurableCall) -> None:
         """Report a call that is not stored, if it may act on the message of an earlier receive."""
         if self._taken and not is_internal(call.name):
-            self._report(self._left_behind(), f"the new call {call.name!r}")
+            self._report(self._left_behind(), f"the new call {call.name!r}", call.name)
 
     def check_change(self) -> None:
         """Like `check_new`, for a change that is not in the enqueue log."""
@@ -248,20 +253,22 @@ class ReceiveOrder:
         logs = (x for x, at in self._index.items() if at < index and x.startswith(ENQUEUED))
         return place.is_logged and (not place.has_changes or any(logs))
 
-    def _report(self, names: list[str], effect: str) -> None:
+    def _report(self, names: list[str], effect: str, new_call: str = "") -> None:
         for name in names:
             taken, last = self._latest[name], self._last[name].name
             where = "" if self._decision.user_line() else taken.line
             what = _describe(taken.name, f"now leads to {effect} before the stored {last!r}")
-            self._judge_for(taken.name)(f"{where}{where and ': '}{what}", _REMEDY)
+            self._judge_for(taken.name, new_call)(f"{where}{where and ': '}{what}", _REMEDY)
             self._taken.pop(name, None)
             self._streams.release_all()
 
-    def _judge_for(self, receive: str) -> Callable[[str, str], None]:
+    def _judge_for(self, receive: str, new_call: str) -> Callable[[str, str], None]:
         """Choose what happens to a replay that acts on a receive, and skips later ones."""
         differences, sequel = self._differences, sequel_of(self._table, receive)
         if not (sequel.has_effects or sequel.has_other_line):
             return differences.tolerate
+        if new_call and is_for_another_item(self._table, receive, new_call):
+            return differences.refuse
         if not sequel.has_other_answer:
             return differences.doubt
         skipped = (

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import threading
 from typing import NamedTuple
 
@@ -144,3 +145,14 @@ def sequel_of(table: CheckpointTable, receive: str) -> Sequel:
         else:
             has_effects |= each.kind in KINDS_WITH_EFFECTS
     return found
+
+
+def is_for_another_item(table: CheckpointTable, receive: str, new_call: str) -> bool:
+    """Return whether a skipped call after a receive has the same name, apart from an id."""
+    later = list(table.delivered)[table.positions[receive] + 1 :]
+    skipped = (name for name in later if name not in table.made and not is_internal(name))
+    return _words(new_call) in map(_words, skipped)
+
+
+def _words(name: str) -> list[str]:
+    return [x for x in re.split(r"[\W_]+", name) if len(x) > 1 and x.isalpha()]

@@ -54,3 +54,32 @@ def test_a_draft_for_a_new_ticket_needs_its_own_approval(jobs, model, framework,
         assert (jobs.send("approval", None), sent) == ("succeeded", [1, 2])
     else:
         assert isinstance(jobs.cluster.errors[0], CheckpointMismatch)
+
+
+def test_a_rejected_row_is_not_paid_although_no_step_asks(jobs):
+    async def body():
+        for row in unpaid.copy():
+            if await current_execution().receive("approval", bool):
+                await current_execution().checkpoint(f"pay {row}", unpaid.remove, row)
+
+    unpaid = [1041, 1042]
+    jobs.start(body)
+    jobs.send("approval", True)
+    assert (jobs.send("approval", False), unpaid) == ("retry", [1042])
+
+
+def test_a_loop_with_a_step_after_each_message_may_end_with_live_data(jobs):
+    async def body():
+        run = current_execution()
+        for number in range(9):
+            await run.receive("changed")
+            if is_paid:
+                break
+            await run.checkpoint(f"send reminder {number}", int)
+        await run.checkpoint("send receipt", int)
+
+    is_paid = False
+    jobs.start(body)
+    jobs.send("changed", "address")
+    is_paid = True
+    assert jobs.send("changed", "payment") == "succeeded"
