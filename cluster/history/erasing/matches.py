@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from heapq import nsmallest
 from typing import Final
 
 from timeball.cluster.archive import rebuild, rows
@@ -44,12 +45,14 @@ class Matches:
             lists += [self._archived, self._ended_schedules]
         elif any(one is not False for one in self._call.services.archiving_peers().values()):
             self.incomplete = "the leader keeps no archive, and another node may have one"
+        in_archive = range(in_memory, len(lists))
+        lists.append(self._schedule_records)
         number, after = position
         if number >= len(lists):
             raise invalid_cursor()
         for _ in range(_PAGES):
             next_after = await lists[number](after)
-            is_long = number >= in_memory and next_after is not None
+            is_long = number in in_archive and next_after is not None
             number, after = (number + 1, 0) if next_after is None else (number, next_after)
             if number == len(lists):
                 return None
@@ -132,6 +135,19 @@ class Matches:
             await self._schedule(rebuild.job_of(row), row.finished_ms)
         return found.next_after
 
+    async def _schedule_records(self, after: int) -> int | None:
+        """A record outlives its job's history. It has steps, tags and keys, but no times."""
+        if self._wanted.label is not None or self._selection.has_times:
+            return None
+        by_id = self._call.services.state.ended_schedules.by_id
+        copies = [by_id[one] for one in nsmallest(_PAGE, filter(after.__lt__, by_id))]
+        for copy in copies:
+            await self._call.services.time_slice.begin()
+            has_step = await self._has_step(_steps_of(copy), 0, 0)
+            if has_step or self._selection.matches_schedule(copy, 0):
+                self._plan.add_schedule(copy)
+        return copies[-1].id if len(copies) == _PAGE else None
+
     def _check_archive(self) -> None:
         status = history_status(self._call, from_ms=self._wanted.from_ms)
         if status.state == "incomplete" or self._call.services.archive.status().partial:
@@ -142,8 +158,7 @@ class Matches:
         await self._call.services.time_slice.begin()
         if self._wanted.label is not None:
             return
-        steps = () if job.options.workflow is None else decode_steps(job.options.workflow.steps)
-        has_step = await self._has_step(steps, job.created_ms, ended_ms)
+        has_step = await self._has_step(_steps_of(job), job.created_ms, ended_ms)
         before_ms = None
         while has_step and ended_ms:
             runs, before_ms = await required(with_archived(self._call, job, before_ms, _PAGE))
@@ -155,3 +170,7 @@ class Matches:
             self._plan.add_schedule(job)
         elif None in (matches, has_step):
             self._plan.add_uncertain(job)
+
+
+def _steps_of(job: Job) -> Iterable[StepDefinition]:
+    return () if job.options.workflow is None else decode_steps(job.options.workflow.steps)

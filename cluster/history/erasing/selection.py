@@ -17,6 +17,7 @@ from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.search.pending import content_of
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution, Job, Runs
+from timeball.cluster.state.queries import ALWAYS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.wire.ids import encode_workflow_id
@@ -34,6 +35,7 @@ class Selection:
         self._matcher = self.wanted.matcher()
         self._created, self._due = query.time_range("created"), query.time_range("due")
         self._needs_end = "finished_after" in query or "finished_before" in query
+        self.has_times = self._needs_end or (self._created, self._due) != (ALWAYS, ALWAYS)
 
     def matches(self, record: Record) -> bool | None:
         """Test an execution."""

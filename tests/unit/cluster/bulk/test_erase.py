@@ -4,6 +4,7 @@ import asyncio
 import logging
 import struct
 import zlib
+from datetime import timedelta
 
 import pytest
 from msgspec.msgpack import encode
@@ -13,7 +14,15 @@ from support import personal_data
 from support.archive.durable_runs import Run
 from support.personal_data import HOURLY, ONCE, call, contains
 from support.raft_harness import virtual
-from timeball.client import Conflict, Failure, InvalidRequest, NewJob, NotFound, PermissionDenied
+from timeball.client import (
+    Conflict,
+    Every,
+    Failure,
+    InvalidRequest,
+    NewJob,
+    NotFound,
+    PermissionDenied,
+)
 from timeball.client.messages import (
     STORED_KEY,
     STORED_MARK,
@@ -24,6 +33,7 @@ from timeball.client.messages import (
     Reaction,
     Success,
 )
+from timeball.client.testing import VirtualCluster
 from timeball.cluster.archive.commands import Export
 from timeball.cluster.archive.storage import value_index
 from timeball.cluster.history.erasing import matches
@@ -457,3 +467,22 @@ async def test_erase_is_refused_until_every_node_is_upgraded(history_nodes):
     nodes.levels["b"] = 17
     with pytest.raises(Conflict, match="18"):
         await (await nodes.ready()).erase_jobs(queue="mail")
+
+
+@pytest.mark.parametrize("by", [BY_NAME, {"tag": NAME}], ids=["step", "tag"])
+async def test_erase_finds_the_record_of_a_schedule_whose_history_has_expired(by):
+    async with VirtualCluster() as cluster:
+        client, state = cluster.client(), cluster._node.group.state
+        for place, name in enumerate([OTHER] * 4 + [NAME]):
+            steps = {"send": NewStep(queue="mail", payload=call(name))}
+            for until in (None, cluster.now + timedelta(days=300)):
+                schedule = Every(months=12, until=until)
+                await client.put_job(f"s{place}", schedule=schedule, steps=steps, tags=[name])
+        for _ in range(2):
+            await cluster.advance(days=100)
+            await client.create(queue="other")
+        before = cluster.now - timedelta(days=250)
+        assert (await client.erase_jobs(**by, created_before=before)).erased == []
+        done = await client.erase_jobs(**by)
+        assert not [record for record in state.records() if NAME.encode() in record]
+        assert (len(done.erased), done.uncertain, len(state.ended_schedules.by_id)) == (1, [], 4)
