@@ -59,7 +59,7 @@ NOT_LOG_TIMES = fields(
     Job="executions",
     Execution="nominal_ms due_ms",
     Recurrence="planned_ms passed_ms offset_ms live asked begun ran_early successes previous"
-    " resume_ms skipping_ms",
+    " resume_ms resumed_ms skipping_ms",
     OccurrenceOutcome="first_ms last_ms",
     Timetable="start_ms until_ms catch_up_window_ms jitter_ms",
     Every="anchor_ms",

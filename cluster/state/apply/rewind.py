@@ -19,7 +19,11 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.durable.tables import start_deadline
-from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
+from timeball.cluster.state.apply.rewind_timetables import (
+    forget_skipped,
+    restore_pause,
+    rewind_timetable,
+)
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
@@ -45,6 +49,7 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
         for execution in store.executions_of(job):
             _rewind_execution(store, execution, from_ms)
         job.rewind(now_ms)
+        restore_pause(store, job)
     forget_skipped(store, forgotten, reopened)
     for ended in store.finished:
         ended.finished_ms = min(ended.finished_ms, now_ms)

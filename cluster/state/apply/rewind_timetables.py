@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.executions import withdraw
+from timeball.cluster.state.apply.timetables import REQUESTED, pause_job
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.model.previous_success import recall_successes
 from timeball.cluster.state.model.records import (
@@ -32,7 +33,7 @@ from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.definitions import At, Cron, Every
-from timeball.cluster.state.schema.operations import OccurrenceOutcome
+from timeball.cluster.state.schema.operations import OccurrenceOutcome, PauseJob
 from timeball.cluster.state.store import EndedJob, Store
 
 _ANCHOR_SLACK_MS: Final = 10_000
@@ -71,6 +72,8 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     for outcome in recurrence.history:
         if outcome.last_ms > resume_ms and outcome.kind != OutcomeKind.FIRED:
             _uncount(recurrence, outcome)
+            if outcome.reason == REQUESTED:  # the entry may also cover skips of the past
+                recurrence.skips += outcome.count if outcome.first_ms > resume_ms else 1
     recurrence.history = [
         outcome
         for outcome in recurrence.history
@@ -85,6 +88,13 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     store.plan(job)
     store.touched.append(job)
     return reopened
+
+
+def restore_pause(store: Store, job: Job) -> None:
+    """Pause a rewound timetable again, if only the wrong time has ended its pause."""
+    recurrence = job.recurrence
+    if recurrence is not None and recurrence.resumed_ms > store.log_time_ms:
+        pause_job(store, PauseJob(job.id, "", recurrence.resumed_ms))
 
 
 def _went_ahead(recurrence: Recurrence, present_ms: int) -> bool:

@@ -320,6 +320,7 @@ def _adjust(store: Store, item: Adjustment) -> AdvanceResult:
         return AdvanceResult.STALE
     if 0 < recurrence.resume_ms <= store.log_time_ms:
         recurrence.skip_to_ms = recurrence.resume_ms - 1
+        recurrence.resumed_ms = recurrence.resume_ms
         _resume(store, job, recurrence)
     elif recurrence.moves and item.after_ms < item.to_ms <= bounds.MAX_TIME_MS:
         _move_planned(store, job, recurrence, item.to_ms)
@@ -370,7 +371,7 @@ def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str, until_ms
     reset_to_present(store, recurrence, recurrence.offset_ms)
     recurrence.paused_ms = recurrence.paused_ms or max(store.log_time_ms, 1)
     recurrence.pause_reason = reason or recurrence.pause_reason
-    recurrence.resume_ms = until_ms
+    recurrence.resume_ms, recurrence.resumed_ms = until_ms, 0
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_PAUSED, reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.model.records import Job, JobRecord
+from timeball.cluster.state.model.schedule_records import rewind_record
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.store import Store
 
@@ -16,6 +17,12 @@ def _load(store: Store, record: JobRecord) -> str | None:
     return None
 
 
+def _rewind(store: Store, _from_ms: int) -> None:
+    for copy in store.ended_schedules.by_id.values():
+        assert copy.recurrence is not None
+        rewind_record(copy.recurrence, store.log_time_ms)
+
+
 FEATURE: Feature = Feature(
     sections=(
         Section(
@@ -26,4 +33,5 @@ FEATURE: Feature = Feature(
             _load,
         ),
     ),
+    rewind=_rewind,
 )

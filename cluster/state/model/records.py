@@ -529,6 +529,7 @@ RecurrenceRecord: Any = layout(
     ("skips", "int", 0),
     ("skipping_ms", "int", 0),
     ("immediate_ms", "int", 0),
+    ("resumed_ms", "int", 0),
 )
 NO_IMMEDIATE_RUN: Final = -1
 RunDetails = tuple[Origin | None, Definition | None, int | None]
@@ -583,6 +584,8 @@ class Recurrence:
         """Nominal times up to this one fell within a pause that has ended."""
         self.resume_ms = 0
         """When its pause ends by itself (0: never)."""
+        self.resumed_ms = 0
+        """When its latest pause ended by itself, if it did. A time repair may undo that."""
         self.skips = 0
         """How many of its next times get no run. Each time that passes uses one up."""
         self.skipping_ms = 0
@@ -707,9 +710,10 @@ class Recurrence:
             or self.skips
             or self.skipping_ms
             or self.immediate_ms
+            or self.resumed_ms
         ):
             newer = (self.caught_up_ms, self.resume_ms, self.skips, self.skipping_ms)
-            return (*fields, self.deleted, *newer, self.immediate_ms)
+            return (*fields, self.deleted, *newer, self.immediate_ms, self.resumed_ms)
         if self.deleted:
             return (*fields, True)
         if successes or previous:
@@ -744,6 +748,7 @@ class Recurrence:
         recurrence.deleted = record.deleted
         recurrence.caught_up_ms = record.caught_up_ms
         recurrence.resume_ms = record.resume_ms
+        recurrence.resumed_ms = record.resumed_ms
         recurrence.skips = record.skips
         recurrence.skipping_ms = record.skipping_ms
         recurrence.immediate_ms = record.immediate_ms

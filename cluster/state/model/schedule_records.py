@@ -62,14 +62,24 @@ def takes_up(new: NewJob, finished: Job, now_ms: int, own_job: int) -> bool:
 
 def copy_record(source: Recurrence, target: Recurrence) -> None:
     """Copy what outlives a job. The source has no planned run, and owes no immediate one."""
-    target.planned_ms = target.passed_ms = source.planned_ms
+    target.planned_ms = source.planned_ms
     if source.after_end and source.planned_ms:  # the end of the last run, less the job's jitter
         target.planned_ms += source.offset_ms - target.offset_ms
+    target.passed_ms = target.planned_ms
+    if source.ran_early:
+        target.ran_early = list(source.ran_early)
     target.made = migration.runs_of(source)
     target.immediate_ms = NO_IMMEDIATE_RUN
     target.paused_ms, target.pause_reason = source.paused_ms, source.pause_reason
     target.resume_ms, target.skips = source.resume_ms, source.skips
     target.successes = source.successes[-1:]
+
+
+def rewind_record(record: Recurrence, now_ms: int) -> None:
+    """Bring a finished job's record back to the present. Its last success does not run again."""
+    record.planned_ms = record.passed_ms = min(record.planned_ms, now_ms)
+    if record.successes and (ran_ms := record.successes[-1]) > now_ms:
+        record.ran_early, record.successes = sorted([*record.ran_early, (ran_ms, ran_ms)]), []
 
 
 def go_on_from(record: Recurrence, now_ms: int, *, keeps_last_end: bool) -> None:

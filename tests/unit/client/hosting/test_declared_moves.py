@@ -155,3 +155,14 @@ async def test_regions_that_both_run_keep_their_schedules_through_a_prune(shop):
         await shop.work(other, 0.2)
         assert (await shop.doubled(other), await shop.prune(other)) == ([], ["unchanged"])
         assert list(await shop.schedules()) == ["a", "b"]
+
+
+@pytest.mark.parametrize("hours", [0.5, 2])
+async def test_interval_from_the_last_end_goes_on_whatever_jitter_the_new_job_gets(shop, hours):
+    schedule = Every(HOUR, after_end=True, jitter=HOUR / 4)
+    await shop.work(shop.release("a", schedule), hours)
+    for queue in "bcde":
+        task = shop.release(queue, schedule)
+        assert await shop.prune(task) == ["created", "removed"]
+        await shop.work(task, 1.5)
+        assert [one[0] for one in shop.ran[-1:]] == [queue]

@@ -11,6 +11,7 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Cron, Every, KeyRule, Options, Timetable
 from timeball.cluster.state.schema.operations import (
+    AdjustTimetables,
     AdvanceTimetables,
     CancelJobs,
     CancelOverdue,
@@ -24,6 +25,7 @@ from timeball.cluster.state.schema.operations import (
     RaiseLevel,
     ResumeJob,
     RewindLogTime,
+    SkipNext,
     TriggerJob,
     UpdateJob,
     encode_entry,
@@ -378,3 +380,58 @@ def test_time_repair_leaves_a_schedule_beyond_the_clock_jump_unchanged(log):
     repair(log)
     assert log.execution(hold) is planned
     assert planned.state is ExecutionState.SCHEDULED
+
+
+def test_time_repair_gives_back_a_skip_that_the_clock_jump_used(log):
+    log.apply(RaiseLevel(1, feature_levels.SKIP_NEXT))
+    schedule = Schedule(log, catch_up="none")
+    log.apply(SkipNext(schedule.job.id))
+    jump(log)
+    schedule.step()
+    repair(log)
+    schedule.run(3)
+    assert schedule.ran == [2, 3]
+
+
+@pytest.mark.parametrize(("by_hand", "ran"), [(False, [3, 4]), (True, [1, 2, 3, 4])])
+def test_time_repair_restores_a_pause_that_the_clock_jump_ended(log, by_hand, ran):
+    def end_pause():
+        if due := catchup.adjustment(schedule.job, max(log.now_ms, log.machine.log_time_ms)):
+            log.apply(AdjustTimetables([due]))
+
+    log.apply(RaiseLevel(1, feature_levels.TIMED_PAUSES))
+    schedule = Schedule(log, catch_up="none")
+    log.apply(PauseJob(schedule.job.id, "holiday", log.now_ms + 3 * MINUTE_MS))
+    jump(log)
+    end_pause()
+    schedule.step()
+    if by_hand:
+        log.apply(PauseJob(schedule.job.id), ResumeJob(schedule.job.id))
+    repair(log)
+    schedule.run(3)
+    end_pause()
+    schedule.work()
+    schedule.run(1)
+    assert schedule.ran == ran
+
+
+def test_time_repair_rewinds_the_record_of_a_job_that_has_left_memory(log):
+    def put(minutes):
+        until_ms = start_ms + minutes * MINUTE_MS
+        timetable = Timetable((Every(MINUTE_MS, start_ms),), until_ms=until_ms, catch_up="one")
+        options = Options(tags=("managed-by:file",))
+        new = NewJob("mail", b"", start_ms + MINUTE_MS, timetable=timetable, options=options)
+        schedule.job = log.machine.job(log.apply(PutJob("report", new))[0].job)
+
+    log.apply(RaiseLevel(1, feature_levels.SCHEDULE_RECORDS))
+    log.settings(keep_finished=0)
+    start_ms, schedule = log.now_ms, Schedule(log, name="report")
+    put(3)
+    jump(log)
+    schedule.work()
+    assert log.machine.job(schedule.job.id) is None
+    repair(log)
+    put(4)
+    assert not schedule.job.recurrence.successes
+    schedule.run(5)
+    assert schedule.ran == [3, 1, 2, 4]
