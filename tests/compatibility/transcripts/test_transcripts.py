@@ -1,6 +1,6 @@
 """Every `*.txt` beside this file is a conversation with a cluster, replayed on real nodes.
 
-So is the example in the protocol reference of durable tasks.
+So are the examples in the protocol references of workers and of durable tasks.
 
     > METHOD path          a request, then its headers, then its body as JSON
     < status               what must come back, then headers, then JSON to match
@@ -25,8 +25,9 @@ import pytest
 from support.api_keys import ADMIN
 from support.real_clusters import RealCluster
 
-_DOCUMENTED = Path(__file__).parents[3] / "docs/reference/protocol/durable-tasks.md"
-TRANSCRIPTS = [*sorted(Path(__file__).parent.glob("*.txt")), _DOCUMENTED]
+_PROTOCOL = Path(__file__).parents[3] / "docs/reference/protocol"
+_DOCUMENTED = [_PROTOCOL / "durable-tasks.md", _PROTOCOL / "workers.md"]
+TRANSCRIPTS = [*sorted(Path(__file__).parent.glob("*.txt")), *_DOCUMENTED]
 _runs = iter(range(10_000))
 
 
@@ -47,7 +48,7 @@ def read(path: Path) -> list[Exchange]:
         if (
             not line.strip()
             or line.startswith("#")
-            or (path == _DOCUMENTED and line[0] not in "><")
+            or (path in _DOCUMENTED and line[0] not in "><")
         ):
             continue
         mark, text = line[0], line[1:].strip()
