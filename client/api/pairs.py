@@ -72,8 +72,9 @@ class LoopPair(Pair):
             return self._background.get().perform(request)
         if current_loop() is self._loop:
             raise RuntimeError(
-                "a blocking call such as enqueue() would stop the event loop that runs the virtual "
-                "cluster: use `await task.aenqueue(...)`, or call it with asyncio.to_thread"
+                "a blocking call would stop the event loop that runs the virtual cluster: await "
+                "its async form, such as `aenqueue` for `enqueue` or `aresult` for an ending's "
+                "`result`, or call it with asyncio.to_thread"
             )
         return self._own.perform(request)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
+from timeball.client.cron.calendar_events import calendar_event_hint
 from timeball.client.cron.days import MONTHS, WEEKDAYS
 from timeball.client.cron.errors import TimetableError
 from timeball.client.cron.parser import NICKNAMES, parse_fields
@@ -210,11 +211,8 @@ def _dialect_hint(text: str) -> str:
         return f"{text!r} is systemd's spelling; use '@{text.lower()}'" + (
             " for Sundays, or '0 0 * * mon' for Mondays" if text.lower() == "weekly" else ""
         )
-    if len(fields) <= 4 and re.search(r"[0-9*]:[0-9]", text):
-        return (
-            "this looks like a systemd OnCalendar expression; write five fields (minute hour "
-            "day-of-month month day-of-week), such as '30 9 * * mon-fri'"
-        )
+    if hint := calendar_event_hint(text):
+        return hint
     if len(fields) > 5 and re.search(r"[A-Za-z]/[A-Za-z]|\.[A-Za-z]", " ".join(fields[5:])):
         return f"this looks like a crontab line; leave out the command: {' '.join(fields[:5])!r}"
     return ""

@@ -82,6 +82,7 @@ OPTIONS = START_OPTIONS | _by_name(
 )
 
 CONSTRUCTOR_KEYWORDS = {
+    "App": _by_name({"timezone tz utc": "use App(..., time_zone=...)"}),
     "Retry": OPTIONS
     | _by_name(
         {

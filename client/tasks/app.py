@@ -31,7 +31,12 @@ from timeball.client.messages import (
     is_version,
 )
 from timeball.client.messages.durations import with_ms_names
-from timeball.client.messages.hints import APP_ATTRIBUTES, explain_attributes
+from timeball.client.messages.hints import (
+    APP_ATTRIBUTES,
+    CONSTRUCTOR_KEYWORDS,
+    explain_attributes,
+    refuse_keywords,
+)
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.runtime.internals import internal
@@ -146,6 +151,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             )
         for setting in defaults.keys() & _CONNECTION:
             raise TypeError(f"app {name!r} has no {setting}: pass it to timeball.client.configure")
+        refuse_keywords(f"app {name!r}", defaults, CONSTRUCTOR_KEYWORDS["App"])
         if isinstance(include, str):
             raise TypeError(f"app {name!r}: include takes a list, such as [{include!r}]")
         if store:

@@ -28,7 +28,8 @@ _MIN_TIMEOUT_S = 5.0
 _BLOCKS_TASK_LOOP: ContextVar[bool] = ContextVar("timeball_blocks_task_loop", default=False)
 _WOULD_BLOCK = (
     "a blocking call would stop the event loop that runs the virtual cluster: await the async "
-    "form (aenqueue, Client), wrap the code in asyncio.to_thread, or use ImmediateCluster"
+    "form (aenqueue, an ending's aresult, Client), wrap the code in asyncio.to_thread, or use "
+    "ImmediateCluster"
 )
 
 

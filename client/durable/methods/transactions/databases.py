@@ -125,8 +125,15 @@ async def _begin_scoped(scoped: Any, is_async: bool, stack: AsyncExitStack) -> T
 
 
 async def _prepare_sqlalchemy(borrowed: Borrowed) -> None:
+    from sqlalchemy.exc import UnboundExecutionError
+
     try:
         dialect, _ = await borrowed.describe()
+    except UnboundExecutionError:
+        raise CheckpointTypeError(
+            "run.transaction commits to one database, but this session has no default engine. "
+            "`binds=` alone names none: use sessionmaker(bind=engine) for the one that it writes to"
+        ) from None
     except ValueError:
         raise CheckpointTypeError(f"{_EXPECTED}; this engine has another dialect") from None
     driver = await borrowed.driver()

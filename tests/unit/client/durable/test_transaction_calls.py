@@ -293,3 +293,19 @@ async def test_large_value_commits_if_there_is_an_object_store(connect):
         return len(await run.transaction("book", connect, book_with_receipt, 17_000_000))
 
     assert [await result_of(body)] == query(connect) == [17_000_000]
+
+
+@pytest.mark.slow
+def test_session_with_only_binds_is_refused_for_that_reason(connect):
+    from sqlalchemy import MetaData, NullPool, Table, create_engine
+    from sqlalchemy.orm import sessionmaker
+
+    engine = create_engine("sqlite://", creator=connect, poolclass=NullPool)
+    sessions = sessionmaker(binds={Table("ledger", MetaData()): engine})
+
+    @task
+    def main():
+        current_execution().sync.transaction("book", sessions, book)
+
+    with ImmediateCluster(), pytest.raises(CheckpointError, match="`binds=` alone"):
+        main.enqueue().result()

@@ -428,3 +428,10 @@ async def test_deploy_check_finds_jobs_and_reactions_whose_reacting_task_is_gone
         await job.cancel()
         assert await findings(client, shop.export, shop.ended) == ""
         assert "takes no Ending" in await findings(client, export, changed)
+
+
+async def test_blocking_result_in_the_loop_of_a_test_names_aresult(shop):
+    await shop.export.aenqueue(7)
+    await shop.cluster.run_until_idle()
+    with pytest.raises(RuntimeError, match="aresult"):
+        shop.endings[0].result()

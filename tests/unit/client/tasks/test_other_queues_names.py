@@ -46,6 +46,7 @@ HABITS = {
         ("enqueue", "queue", "with_options(queue="),
         ("enqueue", "priority", "with_options(priority="),
         ("Cron", "hour minute day_of_week", 'Cron("30 7 * * mon")'),
+        ("App", "timezone", "use App"),
         ("Cron App", "timezone", "time_zone="),
         ("RetryLater Snooze", "countdown", "timedelta(seconds="),
         ("result", "timeout", "wait=timedelta("),
