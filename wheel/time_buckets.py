@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterator
 from heapq import heappop, heappush
 from typing import Final, Generic, TypeVar
 
@@ -170,6 +170,23 @@ class TimeBuckets(Generic[T]):
         if from_ms is not None:
             starts = starts[bisect_left(starts, from_ms) :]
         return self._read(starts)
+
+    def before(self, time_ms: int) -> list[Collection[T]]:
+        """Return the items of the buckets before that of `time_ms`, in groups and in no order.
+
+        The groups are not copied, so read them before the next change.
+        """
+        end = time_ms // self._width_ms
+        found: list[Collection[T]] = []
+        for span_number in sorted(self._span_numbers_upto(end >> _SPAN_BITS)):
+            span = self._spans[span_number]
+            if span_number < end >> _SPAN_BITS:
+                found.append(span.singles.values())
+                found.extend(span.groups.values())
+            else:
+                found.append([item for number, item in span.singles.items() if number < end])
+                found.extend([group for number, group in span.groups.items() if number < end])
+        return found
 
     def _read(self, starts: list[int]) -> Iterator[tuple[int, list[T]]]:
         """Yield the buckets with these start times, reading each one lazily (see `upto`)."""

@@ -299,6 +299,13 @@ class StatisticsBucket(Answer, frozen=True, kw_only=True):
     """The most scheduled executions that were suspended."""
     backlog: int | None = None
     """The most scheduled executions that were not suspended."""
+    due: int | None = None
+    """The most scheduled executions whose time had come."""
+
+    @property
+    def waiting(self) -> int | None:
+        """`due`, or the nearest figure that an older node has recorded."""
+        return next((x for x in (self.due, self.backlog) if x is not None), self.scheduled)
 
 
 class StatisticsSeries(Answer, frozen=True, kw_only=True):

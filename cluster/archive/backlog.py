@@ -2,10 +2,44 @@
 
 from __future__ import annotations
 
-from timeball.cluster.archive.commands import MAX_SAMPLE_MS, Counts, Sample
+import heapq
+from collections import Counter
+from itertools import chain, islice
+from operator import attrgetter
 
+from timeball.cluster.archive.commands import MAX_SAMPLE_MS, Counts, Sample
+from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.state.queries import StateReader
+
+BACKLOG_QUEUES = 100
+"""The backlog is sampled for this many of the fullest queues, among at most `_QUEUES_SCANNED`."""
+_QUEUES_SCANNED = 2_000
+MAX_EXAMINED = 1_000
+"""How many due executions a sample attributes to their queues."""
 _MAX_UNWRITTEN = 60
 """While the storage is down, further samples are dropped."""
+
+
+def read_backlog(state: StateReader, now_ms: int) -> list[Counts]:
+    """Count executions. One counts as due from the second after its due time."""
+    queues = [q for q in islice(state.queues.values(), _QUEUES_SCANNED) if q.scheduled or q.leased]
+    if len(queues) > BACKLOG_QUEUES:
+        queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
+    buckets = state.pending.before(now_ms)
+    total = sum(map(len, buckets))
+    examined = islice(chain.from_iterable(buckets), MAX_EXAMINED)
+    by_queue = Counter(map(attrgetter("job.queue"), examined))
+
+    def due_in(queue: QueueCounts) -> int:
+        """Those that were not examined may all be this queue's, unless it has too few."""
+        planned = state.recurring.per_queue.get(queue.name, 0) - state.paused_count(queue.name)
+        possible, known = queue.scheduled - queue.suspended - planned, by_queue[queue.name]
+        return max(known, min(known + total - MAX_EXAMINED, possible))
+
+    return [
+        ("", len(state.pending), len(state.leased), state.durable.suspended, total),
+        *[(q.name, q.scheduled, q.leased, q.suspended, due_in(q)) for q in queues],
+    ]
 
 
 class BacklogSamples:

@@ -86,8 +86,8 @@ class Open(Message, frozen=True):
     """Delete the files first."""
 
 
-Counts = tuple[str, int, int, int]
-"""A queue ("" for all), and its scheduled, leased and suspended executions."""
+Counts = tuple[str, int, int, int, int]
+"""A queue ("" for all), and its scheduled, leased, suspended and due executions."""
 MAX_SAMPLE_MS = 3_600_000
 """The longest sample. An idle archive is written this often."""
 

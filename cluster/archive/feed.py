@@ -7,16 +7,14 @@ gap, like those that a snapshot skips.
 
 from __future__ import annotations
 
-import heapq
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 from timeball.cluster.archive.capture import Capture
-from timeball.cluster.archive.commands import Counts, Gap, RetentionByQueue, Write
+from timeball.cluster.archive.commands import Gap, RetentionByQueue, Write
 from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.derived.failures import StateObserver
@@ -31,9 +29,6 @@ WRITE_BYTES = 1024 * 1024
 """A write is due when this much is buffered, and ends with the chunk that reaches it."""
 MAX_SALVAGED = 50_000
 """Of the finished executions in memory, and of the dead ones."""
-BACKLOG_QUEUES = 100
-"""The backlog is sampled for this many of the fullest queues, among at most `_QUEUES_SCANNED`."""
-_QUEUES_SCANNED = 2_000
 _CHUNK_BYTES = 150
 _SALVAGE_STEP = 250
 _ERASED_PER_WRITE = 250
@@ -205,19 +200,6 @@ class Feed(StateObserver):
             return None
         self.queues_changed = False
         return dict(self._queues)
-
-    def backlog(self) -> list[Counts]:
-        """Sample the numbers of scheduled, leased and suspended executions."""
-        state = self._state
-        queues = [
-            q for q in islice(state.queues.values(), _QUEUES_SCANNED) if q.scheduled or q.leased
-        ]
-        if len(queues) > BACKLOG_QUEUES:
-            queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
-        return [
-            ("", len(state.pending), len(state.leased), state.durable.suspended),
-            *[(q.name, q.scheduled, q.leased, q.suspended) for q in queues],
-        ]
 
     # What memory still has of a gap that no peer can fill.
 

@@ -144,11 +144,12 @@ class Bucket(msgspec.Struct, frozen=True, omit_defaults=True):
     fire_lag_ms: Percentiles | None = None
     duration_ms: Percentiles | None = None
     scheduled: int | None = None
-    """The highest sample, like the next three; None without a sample, and for a task."""
+    """The highest sample, like the next four; None without a sample, and for a task."""
     leased: int | None = None
     suspended: int | None = None
     backlog: int | None = None
     """Scheduled executions that are not suspended."""
+    due: int | None = None
 
 
 class Series(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from timeball.cluster.archive import commands
-from timeball.cluster.archive.backlog import BacklogSamples
+from timeball.cluster.archive.backlog import BacklogSamples, read_backlog
 from timeball.cluster.archive.commands import Piece, RetentionPolicy, StatisticsPage, Write
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
 from timeball.cluster.archive.gaps import GapFiller
@@ -138,7 +138,7 @@ class ArchiveService(Archive):
     def _sample_backlog(self) -> None:
         if self._is_current():
             now_ms = max(self._wall_clock_ms(), self._state.log_time_ms)
-            self._backlog.add(now_ms, self.feed.backlog())
+            self._backlog.add(now_ms, read_backlog(self._state, now_ms))
 
     async def _write_forever(self) -> None:
         storage, pause_s = self.storage, SPACING_S

@@ -220,6 +220,10 @@ class StateReader:
         """How many timetables are paused."""
         return sum(map(len, self._store.paused.values()))
 
+    def paused_count(self, queue: str) -> int:
+        """Return how many recurring jobs of a queue are paused."""
+        return len(self._store.paused.get(queue, ()))
+
     def paused_schedules(self, queue: str) -> Iterator[Job]:
         """Iterate over the paused recurring jobs of a queue."""
         return iter(self._store.paused.get(queue, {}))

@@ -197,7 +197,7 @@ def _figures(bucket: StatisticsBucket) -> list[object]:
         *(bucket.succeeded, bucket.dead, bucket.cancelled, bucket.skipped, bucket.failed_attempts),
         *_median_and_tail(bucket.fire_lag_ms),
         *_median_and_tail(bucket.duration_ms),
-        bucket.scheduled if bucket.backlog is None else bucket.backlog,
+        bucket.waiting,
     ]
 
 

@@ -590,7 +590,7 @@ def _render_change(
     job = call.job(changed.job)
     if status is None:
         queue = body.queue if isinstance(body, messages.JobPut) else ""
-        raise change_error(changed, call.request, job, queue)
+        raise change_error(changed, call.request, job, queue, call.services.state)
     services = call.services
     fires = []
     if job is not None:

@@ -272,7 +272,7 @@ def _render(
             error = InvalidRequest.at("schedule", _SCHEDULE_REFUSALS.get(status, BEYOND_LIMITS))
         case Changed():
             queue = row.schedule.queue if row.schedule else ""
-            error = change_error(outcome, call.request, None, queue)
+            error = change_error(outcome, call.request, None, queue, call.services.state)
         case RowReceipt():
             created = Created(CreateStatus(outcome.status), outcome.id, outcome.nominal_ms)
             recurs, warnings = (parsed.recurs, parsed.warnings) if parsed else (False, None)

@@ -55,8 +55,9 @@ _SERIES = number_parameter("limit", range(1, 101), "Maximum number of series.", 
     execution's last attempt or resumption.
 
     `scheduled` and `leased` are the highest numbers of such executions, and `suspended` and
-    `backlog` those of the scheduled ones that are and are not suspended. They are null without a
-    sample, and for a task.
+    `backlog` those of the scheduled ones that are and are not suspended. `due` counts those whose
+    time had come. While over 1,000 are due, a queue's figure may include its delayed jobs. All are
+    null without a sample, and for a task.
     """,
     permission=permissions.READ,
     parameters=(

@@ -124,7 +124,7 @@ async def trigger_job(call: ApiCall) -> HandlerResult:
     triggered: Triggered = await call.propose(operation)
     status = _STATUSES.get(triggered.status)
     if status is None:
-        raise _trigger_error(triggered.status, request, call.job(job_id))
+        raise _trigger_error(triggered.status, call, call.job(job_id))
     execution = services.state.execution(job_id, triggered.nominal_ms)
     if status == "duplicate":
         with suppress(Unavailable):
@@ -138,7 +138,8 @@ async def trigger_job(call: ApiCall) -> HandlerResult:
     return HandlerResult(message, 201, {"Location": f"/v1/executions/{execution_id}"})
 
 
-def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> Exception:
+def _trigger_error(status: TriggerStatus, call: ApiCall, job: Job | None) -> Exception:
+    request, state = call.request, call.services.state
     match status:
         case TriggerStatus.UNKNOWN:
             return no_such_job(request)
@@ -149,7 +150,7 @@ def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> 
         case TriggerStatus.KEY_REUSED:
             return request_id_reused()
         case _:
-            return no_room(ChangeStatus[status.name], "" if job is None else job.queue)
+            return no_room(ChangeStatus[status.name], "" if job is None else job.queue, state)
 
 
 @endpoints.post(
@@ -198,7 +199,9 @@ async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
         filled = await write.run(lambda: _backfill(call, write, start_ms, until_ms))
     job_id = parse_job_id(request)
     if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
-        raise change_error(Changed(filled.status), request, call.job(job_id))
+        raise change_error(
+            Changed(filled.status), request, call.job(job_id), state=call.services.state
+        )
     return messages.JobBackfilled(
         job_id=str(job_id),
         created=_execution_ids(job_id, filled.created),

@@ -59,6 +59,8 @@ _NO_ROOM = {
         " other queues: let jobs finish, cancel some, or give the nodes more memory"
     ),
 }
+_MANY_SCHEDULES = 1_000
+"""Fewer are unlikely to be what fills the memory."""
 MAY_BE_GONE = "check it for typos, and note that finished work is kept for a limited time"
 _DRAINING = "this queue is draining: it accepts no new jobs until it is resumed"
 KEYS_FULL = (
@@ -93,11 +95,15 @@ def create_error(
         case CreateStatus.INVALID:
             return over or InvalidRequest.at(prefix.rstrip(".") or "body", BEYOND_LIMITS)
         case status:
-            return no_room(ChangeStatus[status.name], rejected.queue)
+            return no_room(ChangeStatus[status.name], rejected.queue, services.state)
 
 
 def change_error(
-    changed: Changed, request: Request, job: Job | None, queue: str = ""
+    changed: Changed,
+    request: Request,
+    job: Job | None,
+    queue: str = "",
+    state: StateMachine | None = None,
 ) -> TimeballError:
     """Return the error for a rejected change of `job`, or for a rejected put into `queue`."""
     match changed.status:
@@ -121,7 +127,7 @@ def change_error(
         case ChangeStatus.FIXED:
             return _immutable_fields(job)
         case status if status in NO_ROOM:
-            return no_room(status, queue if job is None else job.queue)
+            return no_room(status, queue if job is None else job.queue, state)
         case ChangeStatus.DRAINING:
             return QueueDraining.at("queue", _DRAINING)
         case ChangeStatus.TOO_MANY_REQUIREMENTS:
@@ -131,9 +137,34 @@ def change_error(
             return InvalidRequest.at("body", BEYOND_LIMITS)
 
 
-def no_room(status: ChangeStatus, queue: str = "") -> Overloaded:
+def no_room(status: ChangeStatus, queue: str = "", state: StateMachine | None = None) -> Overloaded:
     """Return the error for work in one queue that was refused with one of `NO_ROOM`."""
-    return cluster_full(_NO_ROOM[status].format(f"queue {queue!r}" if queue else "the queue"))
+    text = _NO_ROOM[status].format(f"queue {queue!r}" if queue else "the queue")
+    if state is not None and (cause := _schedules_as_cause(state, status, queue)):
+        text = f"{text.partition(': let ')[0]}: {cause}"
+    return cluster_full(text)
+
+
+def _schedules_as_cause(state: StateMachine, status: ChangeStatus, queue: str = "") -> str:
+    """Schedules never finish, so they need another remedy. Returns "" if they are not the cause."""
+    per_queue, counts = state.recurring.per_queue, state.queues.get(queue)
+    if status is ChangeStatus.FULL and state.backlog < state.settings.max_pending // 2:
+        return ""  # the limit of queues
+    if status in (ChangeStatus.FULL, ChangeStatus.NO_MEMORY) or counts is None:
+        # The caller's key may not see the other queues, so this gives no number.
+        schedules, what = sum(per_queue.values()), "most jobs are schedules"
+        paused, runs = state.paused_timetables, state.backlog + len(state.leased)
+    else:
+        schedules = per_queue.get(queue, 0)
+        what = f"it has {schedules:,} schedule{'' if schedules == 1 else 's'}"
+        paused, runs = state.paused_count(queue), counts.scheduled + counts.leased
+    if 2 * (schedules - paused) <= runs:
+        return ""
+    if status in (ChangeStatus.NO_MEMORY, ChangeStatus.OVER_MEMORY_SHARE):
+        remedy = f"{what}. Cancel schedules or other jobs, or give the nodes more memory"
+        return remedy if schedules >= _MANY_SCHEDULES else ""
+    limit = "the quota" if status is ChangeStatus.OVER_QUOTA else "`max_pending`"
+    return f"{what}, and each always has its next run pending. Cancel some, or raise {limit}"
 
 
 def no_room_among(state: StateMachine, status: ChangeStatus, queues: Iterable[str]) -> Overloaded:
@@ -143,7 +174,7 @@ def no_room_among(state: StateMachine, status: ChangeStatus, queues: Iterable[st
         settings = {name: one.settings for name in names if (one := state.configured.get(name))}
         names = [name for name, one in settings.items() if one.max_pending or one.max_bytes]
     if len(names) < 2:
-        return no_room(status, *names)
+        return no_room(status, names[0] if names else "", state)
     return cluster_full(_NO_ROOM[status].format(f"one of the queues {', '.join(map(repr, names))}"))
 
 
@@ -155,9 +186,10 @@ def no_capacity(state: StateMachine) -> Overloaded:
             f"the cluster has reached its limit of {queue_limit:,} queues that hold jobs: use an"
             " existing queue, with a `partition_key` for each tenant"
         )
+    cause = _schedules_as_cause(state, ChangeStatus.FULL)
+    remedy = cause or "let workers catch up, cancel jobs, or raise `max_pending`"
     return cluster_full(
-        f"the cluster has reached its limit of {max_pending:,} pending executions: let workers"
-        " catch up, cancel jobs, or raise `max_pending`"
+        f"the cluster has reached its limit of {max_pending:,} pending executions: {remedy}"
     )
 
 

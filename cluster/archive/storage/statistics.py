@@ -93,6 +93,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
     """The highest samples; -1 without one."""
     repeats: int = 0
     """For how many further buckets a steady cell holds."""
+    due: int = -1
 
     def add(self, other: Cell) -> None:
         """Add another cell."""
@@ -105,6 +106,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
         self.leased = max(self.leased, other.leased)
         self.suspended = max(self.suspended, other.suspended)
         self.backlog = max(self.backlog, other.backlog)
+        self.due = max(self.due, other.due)
         self.repeats = max(self.repeats, other.repeats)
 
     def bucket(self, start_ms: int) -> Bucket:
@@ -118,6 +120,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
             leased=None if self.leased < 0 else self.leased,
             suspended=None if self.suspended < 0 else self.suspended,
             backlog=None if self.backlog < 0 else self.backlog,
+            due=None if self.due < 0 else self.due,
         )
 
 
@@ -201,9 +204,9 @@ def _sampled(samples: Iterable[Sample], width: int) -> Iterator[tuple[CellKey, C
     for from_ms, through_ms, counts in samples:
         first, last = from_ms // width, through_ms // width
         buckets = {first: 0, last: 0} | ({first + 1: last - first - 2} if last > first + 1 else {})
-        for queue, scheduled, leased, suspended in counts:
+        for queue, scheduled, leased, suspended, due in counts:
             for bucket, repeats in buckets.items():
-                cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended)
+                cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended, due=due)
                 cell.backlog, cell.repeats = scheduled - suspended, repeats
                 of_all, of_queue = _STEADY if repeats else (TOTAL, BACKLOG)
                 yield (width, of_queue if queue else of_all, bucket * width, queue, ""), cell

@@ -87,7 +87,7 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
         store.durable.discard_paused(run)
     store.unplan(job)
     if not job.recurrence.ended:
-        store.recurring.count_home(job, -1)
+        store.recurring.count(job, -1)
     _count(store, source, job, -1)
 
     job.queue, job.partition_key = target.name, item.partition_key
@@ -95,7 +95,7 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
 
     _count(store, target, job, 1)
     if not job.recurrence.ended:
-        store.recurring.count_home(job, 1)
+        store.recurring.count(job, 1)
     store.plan(job)
     store.recharge_job(job)
     for run in live:

@@ -56,6 +56,8 @@ class RecurringJobs:
         """The lowest key that belongs in each chunk but the first."""
         self._homes: dict[str, dict[str, int]] = {}
         """Counts the schedules of tasks, by task and by `home_of`."""
+        self.per_queue: dict[str, int] = {}
+        """How many jobs each queue has."""
         self.defined: list[int] = []
         """Only within one entry: the ids of the tasks' schedules that it has created or changed."""
 
@@ -68,6 +70,11 @@ class RecurringJobs:
         """Return the queues with which the names of a task's schedules begin."""
         return self._homes.get(task, ())
 
+    def count(self, job: Job, one: int) -> None:
+        """Remove (-1) a job before its queue changes, and add (1) it afterwards."""
+        add_count(self.per_queue, job.queue, one)
+        self.count_home(job, one)
+
     def count_home(self, job: Job, one: int) -> None:
         """Remove (-1) a job before its options change, and add (1) it afterwards."""
         if home := home_of(job):
@@ -79,7 +86,7 @@ class RecurringJobs:
 
     def add(self, job: Job) -> None:
         """Add a job that is not there."""
-        self.count_home(job, 1)
+        self.count(job, 1)
         number = bisect_right(self._bounds, listing_key(job))
         chunk = self._chunks[number]
         insort(chunk, job, key=listing_key)
@@ -90,7 +97,7 @@ class RecurringJobs:
 
     def remove(self, job: Job) -> None:
         """Remove a job that is there."""
-        self.count_home(job, -1)
+        self.count(job, -1)
         key = listing_key(job)
         number = bisect_right(self._bounds, key)
         chunk = self._chunks[number]

@@ -156,7 +156,13 @@ class Reconciler:
         """Return the error for a planned put that the state machine rejected."""
         if changed.status in _RACES:
             return PreconditionFailed(schedule_rules.CHANGED_MEANWHILE)
-        return change_error(changed, self._call.request, self._call.job(changed.job), queue)
+        return change_error(
+            changed,
+            self._call.request,
+            self._call.job(changed.job),
+            queue,
+            self._call.services.state,
+        )
 
     async def _owned(self, prune: messages.Prune, declared: int) -> list[DeclarationResult]:
         """Return the owner's next jobs: enough for more than one page of removals, if it has."""
@@ -218,7 +224,7 @@ class Reconciler:
             add_usage(self._demand, new.queue, 1, size)
             if (refusal := state.refusal_of(self._demand)) is not None:
                 add_usage(self._demand, new.queue, -1, -size)
-                raise no_room(refusal, new.queue)
+                raise no_room(refusal, new.queue, state)
             self._created += 1
         requires = (new.options or NO_OPTIONS).requires
         if not counts.can_add_requirements(requires, state.level):

@@ -18,7 +18,7 @@ def record(db, rng):
     for _ in range(12):
         jobs, every = rng.randrange(3), rng.choice([1, 5])
         for _ in range(rng.choice([1, 2, 3, 40, 800])):
-            counts = [("", jobs, 0, 0), *[("mail", jobs, 0, 0)] * bool(jobs)]
+            counts = [("", jobs, 0, 0, 0), *[("mail", jobs, 0, 0, 0)] * bool(jobs)]
             samples.add(1_000 * second + 300, counts)
             counting.count([], samples.take(everything=rng.random() < 0.001))
             model |= dict.fromkeys(range(second, second + every), jobs)
