@@ -227,6 +227,7 @@ class SyncClient:
     explain_job = blocking(Client.explain_job)
     preview_schedule = blocking(Client.preview_schedule)
     schedules = iterating(Client.schedules)
+    forecast_schedules = blocking(Client.forecast_schedules)
     declare_schedules = blocking(Client.declare_schedules)
     apply_schedules = blocking(Client.apply_schedules)
     find_schedules = blocking(Client.find_schedules)

@@ -275,22 +275,52 @@ class TimetableCalls(JobCalls, QueueWarnings):
         state: messages.ScheduleState | None = None,
         search: str | None = None,
         health: messages.HealthFilter | None = None,
+        task: str | None = None,
+        due_after: Time | None = None,
+        due_before: Time | None = None,
+        order: messages.ScheduleOrder = "name",
         outcomes: int = 1,
         page_size: int = 100,
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> AsyncIterator[messages.ScheduleView]:
-        """Iterate, by name, over the recurring jobs that have not ended. Unnamed ones come last.
+        """Iterate over the recurring jobs that have not ended, by name or by their next run.
 
-        `search` is part of a name, in any letter case. Each job comes with a description, its
-        health, its next run and its latest `outcomes` (0 to 100).
+        `search` is part of a job's name, or of the name that `put_schedule` gave, in any letter
+        case. `due_after` and `due_before` select the jobs with a future run in that range. Each job
+        comes with a description, its health, its next run and its latest `outcomes` (0 to 100).
         """
         query: dict[str, Time | None] = {"queue": queue, "tag": tag, "state": state}
         query |= {"search": search, "health": health, "outcomes": outcomes, "limit": page_size}
+        query |= {"task": task, "due_after": due_after, "due_before": due_before}
+        query["order"] = None if order == "name" else order
         path = "/v1/schedules"
         async for page in self._pages(path, messages.ScheduleList, query, consistency, min_index):
             for schedule in page.schedules:
                 yield schedule
+
+    @facts.reads()
+    async def forecast_schedules(
+        self,
+        period: messages.ForecastPeriod = "day",
+        *,
+        queue: str | None = None,
+        task: str | None = None,
+        tag: str | None = None,
+        state: messages.ScheduleState | None = None,
+        search: str | None = None,
+        health: messages.HealthFilter | None = None,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> messages.ScheduleForecast:
+        """Count the runs that come due in each minute of the next hour, day or week.
+
+        The filters are those of `schedules`. Pauses, skips, exclusions, ends and jitter count.
+        """
+        query: dict[str, Any] = {"period": period, "queue": queue, "task": task, "tag": tag}
+        query |= {"state": state, "search": search, "health": health}
+        query |= self._freshness(consistency, min_index)
+        return await self._get("/v1/schedules/forecast", messages.ScheduleForecast, **query)
 
     @facts.reads()
     async def find_schedules(

@@ -13,12 +13,14 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext
 from timeball.client.cli.options import combined, option
-from timeball.client.errors import NotFound, TimeballError
+from timeball.client.errors import InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, JobView, LimitView, QueueDetails
 from timeball.client.messages.validation import suggestion
 from timeball.client.runtime.logs import printable
 
 _SIMILAR = 50
+TAKES_GIVEN_NAMES = "timeball.takes_given_names"
+"""Set in click's `meta` by a command that also takes the name that `put_schedule` gave."""
 
 job_selector = combined(
     click.argument("job_id", required=False),
@@ -50,7 +52,28 @@ def select_job(cli: CliContext, job_id: str | None, job_name: str | None, **para
 def job_named(cli: CliContext, name: str, /, **parameters: Any) -> JobView:
     """Return the job that --name selects. `parameters` are the command's."""
     read_options = _lookup_consistency(parameters)
-    return cli.call(lambda client: client.job_by_name(name, show_sensitive=False, **read_options))
+    takes_given_names = click.get_current_context().meta.get(TAKES_GIVEN_NAMES)
+
+    async def find(client: Client) -> JobView:
+        try:
+            return await client.job_by_name(name, show_sensitive=False, **read_options)
+        except (NotFound, InvalidRequest):
+            if takes_given_names and (job := await _job_put_as(client, name)):
+                return job
+            raise
+
+    return cli.call(find)
+
+
+async def _job_put_as(client: Client, name: str) -> JobView | None:
+    jobs: list[JobView] = []
+    with suppress(TimeballError):  # a key that may not read
+        found = client.schedules(search=name, outcomes=0, consistency="strong")
+        jobs = [each.job async for each in found if each.given_name == name]
+    if len(jobs) > 1:
+        ids = ", ".join(f"{job.job_id} in queue {job.queue}" for job in jobs)
+        raise click.ClickException(f"several schedules are named {name!r}. Use a job id: {ids}")
+    return next(iter(jobs), None)
 
 
 def _lookup_consistency(parameters: Mapping[str, object]) -> dict[str, Any]:

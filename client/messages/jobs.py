@@ -242,6 +242,8 @@ class TimetableView(Answer, frozen=True):
     """When its pause ends by itself."""
     skips: int = 0
     """How many of its next times are to be skipped."""
+    given_name: str | None = None
+    """The name that `put_schedule` gave it, such as `ann@example.com`."""
 
 
 class KeyView(Answer, frozen=True):

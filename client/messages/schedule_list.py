@@ -31,6 +31,8 @@ MAX_OWNER = MAX_TAG - len(OWNER_TAG)
 MAX_KEPT_NAMES = 10 * MAX_BATCH
 
 ScheduleState = Literal["active", "paused", "parked"]
+ScheduleOrder = Literal["name", "next_run"]
+ForecastPeriod = Literal["hour", "day", "week"]
 HealthFilter = Literal[HealthStatus, "unhealthy"]
 """A health status, or "unhealthy" for any of late, failing and blocked."""
 
@@ -56,13 +58,50 @@ class ScheduleView(Answer, frozen=True):
     job: JobView
     health: ScheduleHealth | None = None
     """None if the node does not report it."""
+    given_name: str | None = None
+    """The name that `put_schedule` gave it, such as `ann@example.com`."""
+    next_due_at: str | None = None
+    """When its next run comes due. Unlike `next_at`, it counts jitter and the end of a pause."""
+
+    @property
+    def shown_name(self) -> str | None:
+        """The job's name, or `given_name` if that had to be rewritten to make one."""
+        is_kept = (self.name or "").endswith(f".{self.given_name}")
+        return self.name if is_kept else self.given_name or self.name
 
 
 class ScheduleList(Answer, frozen=True):
-    """One page of recurring jobs, by name. `cursor` selects the next page; null on the last."""
+    """One page of recurring jobs. `cursor` selects the next page; null on the last."""
 
     schedules: list[ScheduleView]
     cursor: str | None
+    applied_index: int
+
+
+class BusiestMinute(Answer, frozen=True, kw_only=True):
+    """The first of the minutes in which the most runs come due."""
+
+    start_at: str
+    runs: int
+    tasks: dict[str, int]
+    """The runs of its 20 most frequent tasks. Jobs without a task count under ""."""
+
+
+class ScheduleForecast(Answer, frozen=True, kw_only=True):
+    """How many runs of recurring jobs come due from now until `end_at`."""
+
+    start_at: str
+    """The start of the current minute, with which `runs_per_minute` begins."""
+    end_at: str
+    runs: int
+    runs_per_minute: list[int]
+    busiest: BusiestMinute | None
+    schedules: int
+    """How many schedules match, with or without runs."""
+    estimated: int
+    """How many of them count from the end of each run. Their runs are assumed to take no time."""
+    omitted: int
+    """How many of them are not fully counted, because that would take too long."""
     applied_index: int
 
 

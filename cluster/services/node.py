@@ -22,6 +22,7 @@ from timeball.cluster.health.diagnosis import Diagnosis
 from timeball.cluster.health.expiries import Expiry
 from timeball.cluster.health.roster import Roster
 from timeball.cluster.health.schedule_health import Health, ScheduleJudge
+from timeball.cluster.health.unhealthy_schedules import UnhealthySchedules
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.maintenance.log_time import LogTime
 from timeball.cluster.maintenance.upgrade import level_error
@@ -147,6 +148,7 @@ class Services:
     """See `api.writes.declarations.rival_fleets`."""
     versions_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Orders the declarations of versions with drains and resumes."""
+    unhealthy_schedules: UnhealthySchedules = field(default_factory=UnhealthySchedules)
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""
     batch_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))

@@ -19,6 +19,7 @@ from timeball.client.cli.options import flag
 from timeball.client.messages import ArchiveView, ClusterView, NodeView, QueueDetails, QueueView
 from timeball.client.runtime.logs import printable
 
+_QUEUES_IN_STATUS = 1_000
 MAX_QUEUES = 100_000
 
 
@@ -195,7 +196,10 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     )
     nodes = _nodes_table(view.nodes)
     shown: list[QueueView | QueueDetails] = [counts.get(own.name, own) for own in view.queues]
-    return f"{head}\n\n{nodes}" + (f"\n\n{_queues_table(shown)}" if shown else "")
+    more = (
+        "\nThere may be more: see `timeball queue list`." if len(shown) >= _QUEUES_IN_STATUS else ""
+    )
+    return f"{head}\n\n{nodes}" + (f"\n\n{_queues_table(shown)}{more}" if shown else "")
 
 
 @output.table_of(optional=("level", "skew ms", "last contact ms", "log index"))

@@ -1,4 +1,4 @@
-"""`timeball schedule`: list, preview, pause and trigger recurring jobs."""
+"""`timeball schedule`: list, forecast, preview, pause and trigger recurring jobs."""
 
 from __future__ import annotations
 
@@ -13,13 +13,17 @@ from timeball.client.cli.commands.schedule_files import apply, export, import_cr
 from timeball.client.cli.commands.timetables import fires_table, pause, resume, skip, trigger
 from timeball.client.cli.context import CliContext, limit_option, with_client
 from timeball.client.cli.execution_views import masked
-from timeball.client.cli.options import option
+from timeball.client.cli.forecast import format_forecast
+from timeball.client.cli.lookups import TAKES_GIVEN_NAMES, warn_of_short_tasks
+from timeball.client.cli.options import combined, option
 from timeball.client.cli.options.schedule import describe, details, schedule_options
 from timeball.client.cli.options.types import TIMESTAMP
 from timeball.client.messages import (
     OWNER_TAG,
+    ForecastPeriod,
     HealthFilter,
     Schedule,
+    ScheduleOrder,
     SchedulePreviewed,
     ScheduleState,
     ScheduleView,
@@ -40,6 +44,7 @@ def _taking_a_name(command: click.Command) -> click.Command:
         assert command.callback is not None
         if job_name is None and job_id is not None and not job_id.isdigit():
             job_id, job_name = None, job_id
+        click.get_current_context().meta[TAKES_GIVEN_NAMES] = True
         command.callback(job_id=job_id, job_name=job_name, **options)
 
     text = f"As `timeball job {command.name}`. JOB_ID may also be the schedule's name."
@@ -60,35 +65,66 @@ schedule.add_command(
 )
 
 
-@schedule.command("list")
-@option("--queue, -q", "Only jobs of this queue.")
-@option("--owner", "Only the jobs that this file, crontab or code manages.")
-@option("--state", "Only jobs in this state.", ScheduleState)
-@option(
-    "--health", "Only jobs of this health; unhealthy means late, failing or blocked.", HealthFilter
+_filters = combined(
+    option("--queue, -q", "Only jobs of this queue."),
+    option("--task", "Only jobs of this task."),
+    option("--owner", "Only the jobs that this file, crontab or code manages."),
+    option("--state", "Only jobs in this state.", ScheduleState),
+    option(
+        "--health",
+        "Only jobs of this health; unhealthy means late, failing or blocked.",
+        HealthFilter,
+    ),
+    option("--search", "Only jobs whose name, or that given to put_schedule, contains this text."),
 )
-@option("--search", "Only jobs whose name contains this text.")
+
+
+@schedule.command()
+@option("--period", "How far to look ahead.", ForecastPeriod, default="day")
+@_filters
+@with_client
+def forecast(cli: CliContext, /, period: ForecastPeriod, **filters: Any) -> None:
+    """Show how many runs come due in the next hour, day or week, and the busiest minute."""
+    flags = [word for name, value in filters.items() if value for word in (f"--{name}", value)]
+    tag = OWNER_TAG + owner if (owner := filters.pop("owner")) else None
+    found = cli.run(
+        lambda client: client.forecast_schedules(period, tag=tag, **filters),
+        lambda response: format_forecast(response, period, flags),
+    )
+    if not found.schedules:
+        warn_of_short_tasks(cli, [filters["task"]])
+
+
+@schedule.command("list")
+@_filters
+@option("--due-after", "Only jobs with a run due from this time (ISO 8601 or epoch ms).", TIMESTAMP)
+@option("--due-before", "Only jobs with a future run due before this time.", TIMESTAMP)
+@option("--sort", "What to sort by.", ScheduleOrder, default="name", to="order")
 @limit_option(1_000, "rows", 1_000_000)
 @with_client
 def list_schedules(cli: CliContext, /, owner: str | None, limit: int, **filters: Any) -> None:
-    """List recurring jobs by name, each with its health, next run and last outcome."""
+    """List recurring jobs, each with its health, next run and last outcome."""
     tag = OWNER_TAG + owner if owner else None
     found = cli.collect_current(Client.schedules, limit + 1, tag=tag, **filters)
     views = [masked(one) for one in found]
     cli.show(views[:limit], _schedules_table)
     if len(views) > limit:
         output.note(f"There are more than {limit:,}: raise --limit or add a filter.")
+    elif not views:
+        warn_of_short_tasks(cli, [filters["task"]])
 
 
 @output.table_of(optional=("owner", "last outcome", "queue"))
 def _schedules_table(view: ScheduleView) -> output.Row:
     return {
-        "name": view.name,
+        "name": view.shown_name,
         "job": view.job_id,
         "queue": view.job.queue,
         "owner": view.owner,
         "health": view.health and view.health.status,
-        "next run": view.next_at if view.state == "active" else _stopped(view),
+        "next run": (view.next_due_at or view.next_at)
+        if view.state == "active"
+        else _stopped(view),
         "last outcome": _last_outcome(view),
         output.NOTES: [_summary(view), *_cause(view)],
     }

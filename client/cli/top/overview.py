@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
@@ -11,7 +12,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.cli.context import format_error, take
-from timeball.client.errors import NotFound, TimeballError
+from timeball.client.errors import InvalidRequest, NotFound, TimeballError
 
 T = TypeVar("T")
 
@@ -59,7 +60,7 @@ async def read_overview(client: Client) -> Overview:
         ),
         part("queues", take(client.queues(page_size=MAX_ROWS), MAX_ROWS)),
         part("workers", take(client.workers(page_size=MAX_ROWS), MAX_ROWS)),
-        part("schedules", take(client.schedules(page_size=MAX_ROWS, outcomes=3), MAX_ROWS)),
+        part("schedules", _soonest_schedules(client)),
         part("dead letters", client.dead_groups(died_after=now_ms - _HOUR_MS, limit=3)),
     )
     return Overview(
@@ -73,3 +74,12 @@ async def read_overview(client: Client) -> Overview:
         dead_last_hour=dead,
         errors=dict(sorted(errors.items())),
     )
+
+
+async def _soonest_schedules(client: Client) -> list[messages.ScheduleView]:
+    found = await take(client.schedules(page_size=MAX_ROWS, outcomes=3), MAX_ROWS)
+    if len(found) == MAX_ROWS:
+        with suppress(InvalidRequest):  # an older node lists only by name
+            soonest = client.schedules(page_size=MAX_ROWS, outcomes=3, order="next_run")
+            return await take(soonest, MAX_ROWS)
+    return found

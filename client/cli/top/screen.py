@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from timeball.client.cli import health, output
 from timeball.client.cli.columns import clip
-from timeball.client.cli.top.overview import RANGE_MS, STEP_MS, Overview
+from timeball.client.cli.top.overview import MAX_ROWS, RANGE_MS, STEP_MS, Overview
 from timeball.client.messages import Severity, StatisticsBucket
 
 _BARS = "▁▂▃▄▅▆▇█"
@@ -85,10 +85,7 @@ def _charts(overview: Overview, width: int) -> list[Line]:
         "succeeded": (lambda b: b.succeeded / step_s, "{:,.1f}/s".format),
         "failures": (lambda b: b.failed_attempts / step_s, "{:,.1f}/s".format),
         "p99 lag": (lambda b: b.fire_lag_ms.p99 if b.fire_lag_ms else 0, _length),
-        "waiting": (
-            lambda b: (b.scheduled if b.backlog is None else b.backlog) or 0,
-            "{:,.0f}".format,
-        ),
+        "waiting": (lambda b: b.waiting or 0, "{:,.0f}".format),
     }
     for name, (measure, show) in measures.items():
         values = [measure(bucket) for bucket in buckets][-max(width - _CHART_LEFT, 1) :] or [0]
@@ -127,7 +124,7 @@ def _schedules(overview: Overview, width: int) -> list[Line]:
             next_ms = datetime.fromisoformat(each.next_at).timestamp() * 1_000
             following = f"in {_length(max(next_ms - overview.time_ms, 0))}"
         last = (each.recent[0].state or each.recent[0].fate) if each.recent else None
-        rows.append((each.name or each.job_id, following, last, each.description))
+        rows.append((each.shown_name or each.job_id, following, last, each.description))
     return _table(("schedule", "next", "last", "runs"), rows, width)
 
 
@@ -136,7 +133,9 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[object]], width: int
         return []
     named = [(clip(str(name), max(width // 3, 8)), *rest) for name, *rest in rows]
     heading, *lines = output.table(headings, named, width=width).split("\n")
-    return [Line(heading, bold=True), *map(Line, lines)]
+    partial = f"Only {MAX_ROWS} {headings[0]}s were read; there may be more."
+    notes = [Line(partial, "yellow")] if len(rows) >= MAX_ROWS else []
+    return [*notes, Line(heading, bold=True), *map(Line, lines)]
 
 
 def _length(length_ms: float) -> str:

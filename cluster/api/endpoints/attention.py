@@ -1,7 +1,7 @@
 """The endpoint that lists what needs an operator's attention, for the web UI and `timeball top`.
 
-It shows a key only what that key can read from other endpoints, and costs no more than one page of
-each. `health.wait_causes` lists the ways in which jobs can be stuck.
+It shows a key only what that key can read from other endpoints.
+`health.wait_causes` lists the ways in which jobs can be stuck.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
-from timeball.cluster.api.endpoints.schedules import list_schedules
 from timeball.cluster.health.diagnosis import ABSENT_WORKER_CAUSES, Delay
+from timeball.cluster.health.unhealthy_schedules import Group
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.health.waiting_runs import filling_memory, filling_queues
 from timeball.cluster.history.children import handled_among
@@ -33,6 +33,7 @@ from timeball.cluster.services.named_limits import overridden_settings
 from timeball.cluster.services.queues import settings_of
 from timeball.cluster.services.versions import versions_of
 from timeball.cluster.services.wait_reasons import extent_and_remedy
+from timeball.cluster.state.model.task_schedules import shown_name
 from timeball.cluster.wire.query import Parameter, QueryString
 
 endpoints = Endpoints("cluster")
@@ -97,9 +98,6 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
         return await handler(ApiCall(services, call.request, as_text, None))
 
     now_ms = services.now_ms()
-    schedules = await read(
-        list_schedules, health="unhealthy", limit=MAX_FINDINGS, fires=0, outcomes=0
-    )
     dead = await read(group_dead, limit=MAX_FINDINGS, died_after=now_ms - _HOUR_MS)
     handled = await _count_handled(call, now_ms - _HOUR_MS)
     return [
@@ -108,7 +106,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
         *_check_waiting_runs(call),
         *_check_limits(call),
         *_check_declarations(call),
-        *check_schedules(schedules),
+        *await _check_schedules(call),
         *check_dead_letters(dead, handled),
         *check_notifications(await read(list_rules)),
     ]
@@ -152,6 +150,28 @@ def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:
     shows_limit = delay.limit and call.may_use_limit(delay.limit)
     subject = ("limits", delay.limit) if shows_limit else ("queues", queue)
     return Finding(delay.severity, f"Queue {queue} {state}", detail, *subject, delay.cause.label)
+
+
+async def _check_schedules(call: ApiCall) -> list[Finding]:
+    """Report the schedules that are late, failing or blocked; those with one cause together."""
+    services, groups = call.services, dict[tuple[str, str], Group]()
+    survey = await services.unhealthy_schedules.read(
+        services.state, services.schedule_health, is_leader=services.serving()
+    )
+    for (queues, status), causes in survey.groups.items():
+        for cause, group in causes.items() if all(map(call.may_use, queues)) else ():
+            first, size = groups.get((status, cause), (group.first, 0))
+            groups[status, cause] = Group(first, size + group.size)
+    found = []
+    for (status, cause), (first, size) in groups.items():
+        more = f"and {size - 1:,} more are" if size > 1 else "is"
+        title = f"Schedule {shown_name(first) or first.id} {more} {status}"
+        severity: Severity = "warning" if status == "late" else "critical"
+        found.append(Finding(severity, title, f"{cause.rstrip('.')}.", "schedules", str(first.id)))
+    if not survey.is_complete:
+        detail = "The next request continues the check."
+        found.append(Finding("info", "Not all schedules were checked", detail, "schedules"))
+    return found
 
 
 def _check_waiting_runs(call: ApiCall) -> Iterator[Finding]:
@@ -320,21 +340,6 @@ def check_versions(versions: list[messages.VersionView]) -> Iterator[Finding]:
     yield Finding(
         "info", f"Version {unserved[0].name} {more} no worker for {runs}", detail, "workers"
     )
-
-
-def check_schedules(unhealthy: messages.ScheduleList) -> Iterator[Finding]:
-    """Report the schedules that are late, failing or blocked; those with one cause together."""
-    groups: dict[tuple[str, str], list[messages.ScheduleView]] = {}
-    for schedule in unhealthy.schedules:
-        assert schedule.health is not None
-        groups.setdefault((schedule.health.status, schedule.health.cause), []).append(schedule)
-    for (status, cause), (first, *others) in groups.items():
-        more = f"and {len(others):,} more are" if others else "is"
-        title = f"Schedule {first.name or first.job_id} {more} {status}"
-        severity: Severity = "warning" if status == "late" else "critical"
-        yield Finding(severity, title, f"{cause.rstrip('.')}.", "schedules", first.job_id)
-    if unhealthy.cursor is not None:
-        yield Finding("info", "Not all schedules were checked", "", "schedules")
 
 
 def check_dead_letters(

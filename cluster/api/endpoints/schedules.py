@@ -1,8 +1,10 @@
-"""Endpoints that list recurring jobs, explain their runs, and preview a schedule."""
+"""Endpoints that list and forecast recurring jobs, explain their runs, and preview a schedule."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from bisect import insort
+from operator import itemgetter
 from typing import get_args
 
 import msgspec
@@ -14,6 +16,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall, parse_job_id
 from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.errors.rejections import no_such_job, not_recurring
+from timeball.cluster.api.parsing.schedule_filters import FILTERS, ScheduleFilter, state_of
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.views.jobs import job_size, job_state, job_view, timetable_view
 from timeball.cluster.api.views.schedules import (
@@ -26,32 +29,36 @@ from timeball.cluster.api.views.schedules import (
 )
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
 from timeball.cluster.archive.interface import ArchiveUnavailable
-from timeball.cluster.health.schedule_health import UNHEALTHY
+from timeball.cluster.health.schedule_scan import MAX_SCAN_S, ScheduleScan
 from timeball.cluster.history.lookups import find_job, history_status, not_found, with_archived
+from timeball.cluster.schedule.coming_runs import next_due_ms
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires, explain_from
+from timeball.cluster.schedule.forecast import MINUTE_MS, Forecast
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Execution, Job, JobState
+from timeball.cluster.state.model.task_schedules import home_of, name_given
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema.definitions import Timetable
 from timeball.cluster.wire.query import (
     CURSOR,
     LIMIT,
     MAX_PAGE_BYTES,
-    QUEUE,
-    TAG,
     Parameter,
+    encode_cursor,
     number_parameter,
 )
-from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
+from timeball.cluster.wire.timestamps import parse_timestamp, render_optional, render_timestamp
 
 endpoints = Endpoints("timetables")
 
 _COUNTS = range(101)
 """How many upcoming runs, or outcomes, one request may ask for."""
-_STATES = get_args(messages.ScheduleState)
 _CURSOR = r"[\w.~-]{1,64}"
-_SCANNED_AT_ONCE = 200
+_NEVER_MS = 1 << 62
+_PERIODS_MS = {"hour": 3_600_000, "day": 86_400_000, "week": 7 * 86_400_000}
+_TASKS_SHOWN = 20
+_VIEW_US = 100
 _ENTRY_BYTES = 100
 """About the size of an upcoming run or a recent outcome."""
 _FIRES = number_parameter("fires", _COUNTS, "Number of upcoming runs to return.", NEXT_FIRES)
@@ -117,7 +124,7 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
         history = history_status(call, str(error))
     now_ms = services.now_ms()
     executions = services.state.executions_of(job)
-    timetable, upcoming, health = timetable_view(recurrence, executions), [], None
+    timetable, upcoming, health = timetable_view(job, executions), [], None
     if job.state is JobState.ACTIVE:
         health = health_view(services.schedule_health(job))
         try:
@@ -207,19 +214,21 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
 
 @endpoints.get(
     "/v1/schedules",
-    summary="List the recurring jobs that have not ended, by name",
+    summary="List the recurring jobs that have not ended, by name or by next run",
     description="""
-    Unnamed jobs come last. The leader responds if there is one, because only it knows the workers
-    that `health` depends on.
+    Unnamed jobs come last. In the order `next_run`, jobs without one come last, and a job that runs
+    between two requests may be on both pages. With `health` or a range of due times, a page may be
+    short or empty and still have a `cursor`.
+
+    The leader responds if there is one, because only it knows the workers that `health` depends on.
     """,
     permission=permissions.READ,
     prefers_leader=True,
     parameters=(
-        QUEUE,
-        TAG,
-        Parameter("state", messages.ScheduleState, "Filter by state."),
-        Parameter("health", messages.HealthFilter, "`unhealthy` is late, failing or blocked."),
-        Parameter("search", str, "Only jobs whose name contains this text, in any letter case."),
+        *FILTERS,
+        Parameter("due_after", messages.Instant, "Only jobs with a future run due from this time."),
+        Parameter("due_before", messages.Instant, "Only jobs with such a run before this time."),
+        Parameter("order", messages.ScheduleOrder, "What to sort by.", default="name"),
         _LISTED_FIRES,
         _OUTCOMES,
         LIMIT,
@@ -228,60 +237,67 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
     replies={200: Reply(messages.ScheduleList, "One page of recurring jobs.")},
 )
 async def list_schedules(call: ApiCall) -> messages.ScheduleList:
-    services, query = call.services, call.query
-    limit, wanted = query.number(LIMIT), _parse_filter(call)
-    fires = query.number(_LISTED_FIRES)
-    outcomes = query.number(_OUTCOMES)
-    after = query.name_cursor(_CURSOR)
+    page, wanted = _Page(call), ScheduleFilter(call)
+    by_next_run = call.query.choice("order", get_args(messages.ScheduleOrder)) == "next_run"
     await call.wait_until_fresh()
-    applied_index, time_slice = services.applied_index, services.time_slice
-    views: list[messages.ScheduleView] = []
-    scanned = size = 0
-    await time_slice.begin()
-    # The state may change whenever this yields, so the scan then resumes from its key.
-    while jobs := services.state.recurring.after(after, _SCANNED_AT_ONCE):
-        for job in jobs:
-            if len(views) == limit or size > MAX_PAGE_BYTES:
-                return messages.ScheduleList(views, after, applied_index)
-            after, scanned = listing_key(job), scanned + 1
-            if not call.may_see(job):
-                continue
-            if wanted(job):
-                views.append(_schedule_view(call, job, fires, outcomes))
-                size += job_size(job) + _ENTRY_BYTES * (fires + len(views[-1].recent))
-            # A cursor is a name, so a page may end only at a job that the caller can see.
-            if scanned >= MAX_SCANNED:
-                return messages.ScheduleList(views, after, applied_index)
-            if time_slice.clock() >= time_slice.ends_s:
-                break
-        await time_slice.begin()
-    return messages.ScheduleList(views, None, applied_index)
+    applied_index = call.services.applied_index
+    cursor = await (_by_next_run if by_next_run else _by_name)(call, wanted, page)
+    return messages.ScheduleList(page.views, cursor, applied_index)
 
 
-def _parse_filter(call: ApiCall) -> Callable[[Job], bool]:
-    queue, tag = call.query.queue(), call.query.tag()
-    state = call.query.choice("state", _STATES)
-    search = call.query.get("search", "").lower()
-    health = call.query.choice("health", get_args(messages.HealthFilter))
-    statuses = UNHEALTHY if health == "unhealthy" else (health,)
-    call.require_access(queue)
+class _Page:
+    """The schedules of one response."""
 
-    def wanted(job: Job) -> bool:
-        assert job.recurrence is not None
-        return (
-            queue in (None, job.queue)
-            and (tag is None or tag in job.options.tags)
-            and state in (None, _state_of(job))
-            and search in job.recurrence.name.lower()
-            and (health is None or call.services.schedule_health(job).status in statuses)
-        )
+    def __init__(self, call: ApiCall) -> None:
+        self._call, self._size = call, 0
+        self._fires, self._outcomes = map(call.query.number, (_LISTED_FIRES, _OUTCOMES))
+        self.limit = call.query.number(LIMIT)
+        self.views: list[messages.ScheduleView] = []
 
-    return wanted
+    @property
+    def is_full(self) -> bool:
+        return len(self.views) == self.limit or self._size > MAX_PAGE_BYTES
+
+    def add(self, job: Job) -> None:
+        self.views.append(view := _schedule_view(self._call, job, self._fires, self._outcomes))
+        self._size += job_size(job) + _ENTRY_BYTES * (self._fires + len(view.recent))
 
 
-def _state_of(job: Job) -> messages.ScheduleState:
-    assert job.recurrence is not None
-    return "parked" if job.recurrence.parked else "paused" if job.recurrence.paused_ms else "active"
+async def _by_name(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> str | None:
+    """Fill a page, and return its cursor: the name of a job that the caller can see."""
+    after, examined = call.query.name_cursor(_CURSOR), 0
+    scan = ScheduleScan(call.services.state, after)
+    async for job in scan:
+        if wanted.matches_definition(job):
+            if page.is_full or examined == MAX_SCANNED:
+                return after
+            after, examined = listing_key(job), examined + 1
+            if wanted.matches_runs(job, scan):
+                page.add(job)
+                scan.spent_us += _VIEW_US
+    return None
+
+
+async def _by_next_run(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> str | None:
+    """Fill a page, and return its cursor. Each page reads all schedules."""
+    after, now_ms = call.query.cursor("next_run", 2) or (), call.services.now_ms()
+    scan, soonest = ScheduleScan(call.services.state), list[tuple[tuple[int, int], Job]]()
+    async for job in scan:
+        if wanted.matches_definition(job):
+            assert job.recurrence is not None
+            place = (next_due_ms(job.recurrence, now_ms) or _NEVER_MS, job.id)
+            fits = place > after and (len(soonest) <= page.limit or place < soonest[-1][0])
+            if fits and wanted.matches_runs(job, scan):
+                insort(soonest, (place, job), key=itemgetter(0))
+                del soonest[page.limit + 1 :]
+    for place, job in soonest[: page.limit]:
+        if page.is_full:
+            break
+        after = place
+        if not job.timetable_ended and wanted.matches_definition(job):  # it may have changed since
+            page.add(job)
+        await scan.run([_VIEW_US])
+    return encode_cursor("next_run", after) if soonest and after < soonest[-1][0] else None
 
 
 def _schedule_view(call: ApiCall, job: Job, fires: int, outcomes: int) -> messages.ScheduleView:
@@ -293,14 +309,67 @@ def _schedule_view(call: ApiCall, job: Job, fires: int, outcomes: int) -> messag
         call, job, executions, state.key_of(job), form, now_ms, fires=fires, listed=True
     )
     past = history_views(call, recurrence, executions, outcomes + 1, now_ms) if outcomes else []
+    due_ms = next_due_ms(recurrence, now_ms) or 0
     return messages.ScheduleView(
         job_id=view.job_id,
         name=recurrence.name or None,
-        state=_state_of(job),
+        state=state_of(job),
         owner=messages.owner_of(view.tags),
         description=describe_timetable(recurrence.timetable),
         next_at=view.next_fires[0] if view.next_fires else None,
         recent=[fate for fate in past if fate.fate != "planned"][:outcomes],
         job=view,
         health=health_view(call.services.schedule_health(job)),
+        given_name=name_given(job) if home_of(job) else None,
+        next_due_at=render_optional(min(due_ms, messages.MAX_INSTANT_MS)),
+    )
+
+
+@endpoints.get(
+    "/v1/schedules/forecast",
+    summary="Count the runs of recurring jobs that come due in the next hour, day or week",
+    description="""
+    Pauses, skips, exclusions, ends and jitter count. A run comes due even if its queue is paused,
+    or the overlap rule then skips it. Runs that are due already are left out. To list the jobs of a
+    minute, pass it as `due_after` and `due_before` to `GET /v1/schedules`.
+    """,
+    permission=permissions.READ,
+    prefers_leader=True,
+    parameters=(
+        *FILTERS,
+        Parameter("period", messages.ForecastPeriod, "How far to look ahead.", default="day"),
+    ),
+    replies={200: Reply(messages.ScheduleForecast, "The runs of each minute.")},
+)
+async def forecast_schedules(call: ApiCall) -> messages.ScheduleForecast:
+    wanted, period = ScheduleFilter(call), call.query.choice("period", _PERIODS_MS) or "day"
+    await call.wait_until_fresh()
+    now_ms, clock = call.services.now_ms(), asyncio.get_running_loop().time
+    end_ms, deadline_s = now_ms + _PERIODS_MS[period], clock() + MAX_SCAN_S
+    forecast, scan, matched = Forecast(now_ms, end_ms), ScheduleScan(call.services.state), 0
+    async for job in scan:
+        is_late = clock() >= deadline_s
+        if wanted.matches_definition(job) and (is_late or wanted.matches_runs(job, scan)):
+            assert job.recurrence is not None
+            matched += 1
+            if is_late:
+                forecast.omitted += 1
+            else:
+                await scan.run(forecast.add(job.recurrence, job.options.task))
+    await scan.run(forecast.finish())
+    busiest = messages.BusiestMinute(
+        start_at=render_timestamp(forecast.start_ms + forecast.busiest * MINUTE_MS),
+        runs=forecast.per_minute[forecast.busiest],
+        tasks=dict(forecast.busiest_tasks.most_common(_TASKS_SHOWN)),
+    )
+    return messages.ScheduleForecast(
+        start_at=render_timestamp(forecast.start_ms),
+        end_at=render_timestamp(end_ms),
+        runs=sum(forecast.per_minute),
+        runs_per_minute=forecast.per_minute,
+        busiest=busiest if busiest.runs else None,
+        schedules=matched,
+        estimated=forecast.estimated,
+        omitted=forecast.omitted,
+        applied_index=call.services.applied_index,
     )

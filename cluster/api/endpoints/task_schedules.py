@@ -18,13 +18,12 @@ from timeball.cluster.api.writes.task_schedules.lookups import (
     CallersTask,
     deployment_of,
     follows_queue,
-    name_given,
     require_reachable,
 )
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.schedule_records import needs_delete
-from timeball.cluster.state.model.task_schedules import can_follow
+from timeball.cluster.state.model.task_schedules import can_follow, name_given
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.wire.query import MAX_PAGE_BYTES

@@ -35,6 +35,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
+from timeball.cluster.state.model.task_schedules import home_of, name_given
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.definitions import (
     At,
@@ -110,7 +111,7 @@ def job_view(
         next_fires=render_next_fires(job, executions, now_ms, fires),
         execution_counts=counts,
         version=job.version,
-        timetable=None if job.recurrence is None else timetable_view(job.recurrence, executions),
+        timetable=None if job.recurrence is None else timetable_view(job, executions),
         idempotency=None if key is None else _key_view(key),
         expires_at=render_expiry(options.expires_ms),
         step_count=0 if options.workflow is None else options.workflow.step_count,
@@ -159,11 +160,10 @@ def _key_view(key: IdempotencyKey) -> messages.KeyView:
     )
 
 
-def timetable_view(
-    recurrence: Recurrence, executions: Sequence[Execution]
-) -> messages.TimetableView:
+def timetable_view(job: Job, executions: Sequence[Execution]) -> messages.TimetableView:
     """Render the status of a timetable."""
-    paused = None
+    recurrence, paused = job.recurrence, None
+    assert recurrence is not None
     if recurrence.paused_ms:
         since_at = render_timestamp(recurrence.paused_ms)
         paused = messages.Paused(since_at=since_at, reason=recurrence.pause_reason)
@@ -180,6 +180,7 @@ def timetable_view(
         runs=_runs(recurrence, executions),
         resumes_at=render_optional(recurrence.resume_ms),
         skips=recurrence.skips,
+        given_name=name_given(job) if home_of(job) else None,
     )
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import asdict, replace
 
 from timeball.client import messages
+from timeball.client.definitions.job_names import schedule_job_name
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.errors.rejections import conflict_at
 from timeball.cluster.api.parsing.job_changes import zone_warnings
@@ -94,6 +95,8 @@ class PutParser:
                 new = replace(new, options=replace(new.options or NO_OPTIONS, workflow=workflow))
             new = Following(services).for_put(call, name, new, body.of_task)
             warnings = [*(parsed.warnings or ()), *zone_warnings(job, new.timetable)]
+            if job is None:
+                warnings += _twin_warnings(call, name, new, body.of_task)
             return SchedulePut(new, warnings, parsed.over)
 
         if moved is not None:
@@ -114,6 +117,21 @@ class PutParser:
             if not has_records:
                 return _from_next_time(put, services.now_ms())
         return put._replace(own_job=own_job) if has_records else put
+
+
+def _twin_warnings(
+    call: ScopedCall, name: str, new: NewJob, of_task: messages.OfTask | None
+) -> list[str]:
+    """Warn if a task gets both a job named `bob` and the schedule of `put_schedule("bob")`."""
+    task, given = (new.options or NO_OPTIONS).task, name if of_task is None else of_task.name
+    homes = call.services.state.recurring.homes_of(task)
+    names = [given] if of_task else [schedule_job_name(home, given) for home in homes]
+    return [
+        f"task {task} already has a schedule {given!r} (job {twin.id}), and both will run: cancel"
+        " the one that put_schedule did not create"
+        for twin in map(call.named_job, names)
+        if twin is not None and (twin.options.task, twin.queue) == (task, new.queue)
+    ]
 
 
 def _as_repeat(new: NewJob, finished: Job, own_job: int) -> NewJob | None:

@@ -30,6 +30,20 @@ def home_of(job: Job) -> str:
     return job.queue if put is None else put.home
 
 
+def name_given(job: Job) -> str:
+    """Return the name that the put gave. If it is not stored, return one that finds the job too."""
+    assert job.recurrence is not None
+    put = job.options.put
+    return (put and put.name) or job.recurrence.name.removeprefix(f"{home_of(job)}.")
+
+
+def shown_name(job: Job) -> str:
+    """Return a recurring job's name, or the put's if that had to be rewritten; "" without one."""
+    assert job.recurrence is not None
+    name, given = job.recurrence.name, name_given(job)
+    return name if name.endswith(f".{given}") else given
+
+
 def can_follow(job: Job) -> bool:
     """Return whether a job is a task's schedule that has runs to come or to finish."""
     recurrence = job.recurrence

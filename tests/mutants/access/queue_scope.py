@@ -211,9 +211,9 @@ RULES = (
     Mutant(
         "schedule-list-shows-foreign-jobs",
         "The list of schedules has only the queues of the caller's key.",
-        "cluster/api/endpoints/schedules.py::list_schedules",
-        "not call.may_see(job)",
-        "False",
+        "cluster/api/parsing/schedule_filters.py::ScheduleFilter.matches_definition",
+        "self._call.may_see(job)",
+        "True",
         ["test_a_cursor_never_names_a_job_of_another_queue"],
     ),
     Mutant(

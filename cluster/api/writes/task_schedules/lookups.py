@@ -114,13 +114,6 @@ def follows_queue(state: StateMachine, job: Job) -> bool:
     return task is not None and job.queue == (task.queue if baseline is None else baseline[0])
 
 
-def name_given(job: Job) -> str:
-    """Return the name that the put gave. If it is not stored, return one that finds the job too."""
-    assert job.recurrence is not None
-    put = job.options.put
-    return (put and put.name) or job.recurrence.name.removeprefix(f"{home_of(job)}.")
-
-
 def require_reachable(call: ScopedCall, job: Job) -> None:
     """Raise PermissionDenied if the caller's schedule has left the caller's queues."""
     if not call.may_see(job):

@@ -118,6 +118,23 @@ export function get(target, query = {}) {
 }
 
 /**
+ * Reads `limit` items of a list. The node bounds each request's work, so with a filter it may return
+ * few or none although more match.
+ * @param {string} target
+ * @param {string} field The member of the response that has the items.
+ * @param {Query & {limit: number}} query
+ */
+export async function getFullPage(target, field, query) {
+  let page = await get(target, query);
+  const items = page[field];
+  while (page.cursor && items.length < query.limit) {
+    page = await get(target, { ...query, cursor: page.cursor, limit: query.limit - items.length });
+    items.push(...page[field]);
+  }
+  return { ...page, [field]: items };
+}
+
+/**
  * Yields the frames of server-sent events as they arrive. An EventSource could not send the key.
  * @param {string} target
  * @param {Query} query

@@ -34,9 +34,10 @@ export function refresh() {
  * @param {(previous: T | undefined) => Promise<T>} load
  * @param {unknown[]} inputs What `load` depends on. A change discards the data.
  * @param {number} [intervalMs]
+ * @param {number} [restFactor] For an expensive `load`: waits at least this many times its duration.
  * @returns {Polled<T>}
  */
-export function usePoll(load, inputs, intervalMs = 3_000) {
+export function usePoll(load, inputs, intervalMs = 3_000, restFactor = 0) {
   const key = JSON.stringify(inputs);
   const [state, setState] = useState(/** @type {Polled<T> & {key?: string}} */ ({}));
   useLayoutEffect(() => {
@@ -55,7 +56,9 @@ export function usePoll(load, inputs, intervalMs = 3_000) {
       let error;
       let waitMs = intervalMs;
       try {
+        const startMs = performance.now();
         data = await load(data);
+        waitMs = Math.max(waitMs, restFactor * (performance.now() - startMs));
       } catch (caught) {
         error = caught;
         if (caught instanceof ApiError && caught.transient) waitMs = Math.min(waitMs, RETRY_MS);

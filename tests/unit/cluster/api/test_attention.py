@@ -70,7 +70,7 @@ async def test_the_list_is_bounded(cluster):
     assert {one.severity for one in listed.findings} == {"critical"}
     await client.create_many([NewJob(schedule=Cron("0 3 1 1 *"))] * 150)
     await cluster.advance(seconds=31)
-    assert (await client.findings()).total == before + 120 + 2  # one cause, and that more are left
+    assert (await client.findings()).total == before + 120 + 1  # they have one cause
 
 
 @virtual

@@ -15,6 +15,8 @@ const UNFINISHED = ["scheduled", "retry", "suspended", "leased", "running"];
 const FINISHED = ["succeeded", "dead", "cancelled", "skipped"];
 const SHOWN_IF_ANY = ["leased", "skipped"];
 const SAMPLE = 100;
+/** The cluster's status lists no more queues than this. */
+const QUEUES_IN_STATUS = 1_000;
 const DAYS = 7;
 
 /**
@@ -50,6 +52,7 @@ async function countUnfinished(filter) {
     Object.assign(counts, await sample(filter, state));
   /** @type {Api.ClusterView} */
   const cluster = await get("v1/cluster");
+  if (cluster.queues.length >= QUEUES_IN_STATUS) return counts;
   const queues = cluster.queues.filter(({ name }) => name === (filter.queue ?? name));
   const sum = (/** @type {"scheduled" | "suspended"} */ field) =>
     queues.reduce((total, queue) => total + (queue[field] ?? 0), 0);

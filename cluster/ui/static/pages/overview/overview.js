@@ -12,7 +12,7 @@ import {
 import { table } from "../../components/table.js";
 import { codeBlock, tally, taskName } from "../../components/values.js";
 import { BASE_URL } from "../../lib/api.js";
-import { duration } from "../../lib/format.js";
+import { count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
@@ -59,15 +59,14 @@ function firstJob() {
 }
 
 /** @param {import("../queues/waiting.js").QueuePage} list */
-function busiestQueues({ queues }) {
+function busiestQueues({ queues, cursor }) {
   const depth = (/** @type {Api.QueueDetails} */ queue) =>
     queue.scheduled - (queue.suspended ?? 0) + queue.leased;
   const deepest = new Set(queues.toSorted((a, b) => depth(b) - depth(a)).slice(0, SHOWN_ROWS));
   // They stay in the order of their names, so that rows do not jump around.
-  return queueTable(
-    queues.filter((queue) => deepest.has(queue)),
-    false,
-  );
+  const shown = queues.filter((queue) => deepest.has(queue));
+  const partial = html`<p class="body muted">These are the busiest of the first ${count(queues.length)} queues.</p>`;
+  return [queueTable(shown, false), cursor && partial];
 }
 
 function Tasks() {

@@ -2,7 +2,7 @@
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
 import { choice, field } from "../../components/forms.js";
-import { path, send } from "../../lib/api.js";
+import { ApiError, messageOf, path, send } from "../../lib/api.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
@@ -19,9 +19,78 @@ export function isPutByTask(tags) {
   return Boolean(tags?.some((tag) => tag.startsWith(`${OWNER_TAG}task:`)));
 }
 
+/**
+ * Returns the job's name, or that of its `put_schedule` if that had to be rewritten to make one.
+ * @param {Api.JobView} job
+ */
+export function nameOf(job, unnamed = job.job_id) {
+  const { name, given_name: given } = job.timetable ?? {};
+  return (name?.endsWith(`.${given}`) ? name : (given ?? name)) ?? unnamed;
+}
+
+/** @param {Api.JobView[]} jobs */
+function namesOf(jobs, prefix = "") {
+  return jobs.length === 1 ? prefix + nameOf(jobs[0]) : plural(jobs.length, "schedule");
+}
+
+/**
+ * Returns a dialog's `submit`. After a failure, it goes on with the other schedules, and a second
+ * submit repeats only those that failed.
+ * @param {Api.JobView[]} jobs
+ * @param {string} done
+ * @param {(job: Api.JobView, values: Record<string, string>) => Promise<unknown>} change
+ */
+function changeEach(jobs, done, change) {
+  const left = new Set(jobs);
+  return async (/** @type {Record<string, string>} */ values) => {
+    const problems = [];
+    for (const job of left) {
+      try {
+        await change(job, values);
+        left.delete(job);
+      } catch (error) {
+        if (jobs.length === 1) throw error;
+        problems.push(`${nameOf(job)}: ${messageOf(error).replace(/\.?$/, ".")}`);
+        if (error instanceof ApiError && error.transient) break;
+      }
+    }
+    if (!left.size) return `${done} ${namesOf(jobs)}.`;
+    throw new Error(
+      `${done} ${jobs.length - left.size} of ${namesOf(jobs)}. ${problems.join(" ")}`,
+    );
+  };
+}
+
 /** @param {Api.JobView} job */
-export function nameOf(job) {
-  return job.timetable?.name ?? job.job_id;
+function isStopped({ timetable }) {
+  return Boolean(timetable?.paused || timetable?.parked);
+}
+
+/**
+ * Each button acts on the selected schedules that it applies to. A pause of one that is paused
+ * already would change when that pause ends.
+ * @param {Api.JobView[]} jobs
+ */
+export function selectionControls(jobs) {
+  /** @type {(text: string, some: Api.JobView[], dialog: typeof pauseDialog) => unknown} */
+  const button = (text, some, dialog) =>
+    some.length > 0 && dialogButton(text, "selected schedules", () => dialog(some));
+  const startable = jobs.filter((job) => can("submit", job.queue));
+  const active = jobs.filter((job) => !isStopped(job));
+  return [
+    button("Run now", startable, triggerDialog),
+    button("Pause", active, pauseDialog),
+    button("Resume", jobs.filter(isStopped), resumeDialog),
+  ];
+}
+
+/** @param {Api.JobView[]} jobs */
+function triggerDialog(jobs) {
+  const submit = changeEach(jobs, "Started a run of", trigger);
+  return formDialog(
+    { title: `Run ${namesOf(jobs, "schedule ")} now`, confirm: "Run now", submit },
+    html`<p>Each gets one extra run, even if it is paused. Its other runs stay as they are.</p>`,
+  );
 }
 
 /** @param {Api.JobView} job */
@@ -29,9 +98,9 @@ export function quickControls(job) {
   const subject = `schedule ${nameOf(job)}`;
   return [
     can("submit", job.queue) && actionButton("Run now", subject, () => trigger(job)),
-    job.timetable?.paused || job.timetable?.parked
-      ? dialogButton("Resume", subject, () => resumeDialog(job))
-      : dialogButton("Pause", subject, () => pauseDialog(job)),
+    isStopped(job)
+      ? dialogButton("Resume", subject, () => resumeDialog([job]))
+      : dialogButton("Pause", subject, () => pauseDialog([job])),
   ];
 }
 
@@ -44,18 +113,16 @@ export async function trigger(job) {
   return `Started a run of ${nameOf(job)}.`;
 }
 
-/** @param {Api.JobView} job */
-function pauseDialog(job) {
-  /** @param {Record<string, string>} values */
-  async function submit({ reason, until }) {
-    await send("POST", path`v1/jobs/${job.job_id}/pause`, {
+/** @param {Api.JobView[]} jobs */
+function pauseDialog(jobs) {
+  const submit = changeEach(jobs, "Paused", (job, { reason, until }) =>
+    send("POST", path`v1/jobs/${job.job_id}/pause`, {
       reason,
       until: until ? fromInput(until) : undefined,
-    });
-    return `Paused ${nameOf(job)}.`;
-  }
+    }),
+  );
   return formDialog(
-    { title: `Pause schedule ${nameOf(job)}`, confirm: "Pause", submit },
+    { title: `Pause ${namesOf(jobs, "schedule ")}`, confirm: "Pause", submit },
     html`${field("Reason", "reason", "", {
       maxlength: 500,
       hint: "Optional. Shown as the reason why it did not run.",
@@ -82,15 +149,13 @@ export function skipDialog(job) {
   );
 }
 
-/** @param {Api.JobView} job */
-function resumeDialog(job) {
-  /** @param {Record<string, string>} values */
-  async function submit({ missed }) {
-    await send("POST", path`v1/jobs/${job.job_id}/resume`, { missed });
-    return `Resumed ${nameOf(job)}.`;
-  }
+/** @param {Api.JobView[]} jobs */
+function resumeDialog(jobs) {
+  const submit = changeEach(jobs, "Resumed", (job, { missed }) =>
+    send("POST", path`v1/jobs/${job.job_id}/resume`, { missed }),
+  );
   return formDialog(
-    { title: `Resume schedule ${nameOf(job)}`, confirm: "Resume", submit },
+    { title: `Resume ${namesOf(jobs, "schedule ")}`, confirm: "Resume", submit },
     choice("Runs that fell within the pause", "missed", "skip", {
       skip: "Skip them",
       catch_up: "Apply the catch-up policy",

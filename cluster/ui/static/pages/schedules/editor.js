@@ -137,10 +137,14 @@ export function editDialog(job, schedule) {
     return status === "unchanged" ? "Nothing was changed." : `Saved schedule ${nameOf(job)}.`;
   }
   const owner = ownerOf(job);
-  const update = isPutByTask(job.tags) ? "put_schedule of its name" : "apply or deployment";
+  const update = isPutByTask(job.tags) ? "put_schedule of its name" : "apply or import of its file";
+  const outlook =
+    owner === "code"
+      ? "Your change stays until a deploy changes this schedule's code."
+      : `The next ${update} will undo your change.`;
   return formDialog(
     { title: `Edit schedule ${nameOf(job)}`, confirm: "Save", wide: true, submit },
-    html`${owner && notice("warning", `This schedule is managed by ${owner}. The next ${update} will undo your change.`)}
+    html`${owner && notice("warning", `This schedule is managed by ${owner}. ${outlook}`)}
       <${Editor} schedule=${schedule} />`,
   );
 }

@@ -1,33 +1,27 @@
-/** The list of schedules, and a timeline of what fires in the next 24 hours. */
+/** The list of schedules, with its filters. */
 
 import { dialogButton } from "../../components/actions.js";
+import { nameField } from "../../components/completion.js";
 import { choice, field, filterForm } from "../../components/forms.js";
-import { Card, empty, loaded, PageHeader } from "../../components/layout.js";
+import { empty, loaded, notice, PageHeader } from "../../components/layout.js";
+import { useSelectedRows } from "../../components/selection.js";
 import { pager, table } from "../../components/table.js";
-import { ago, badge, link } from "../../components/values.js";
-import { get } from "../../lib/api.js";
-import { plural } from "../../lib/format.js";
+import { ago, badge } from "../../components/values.js";
+import { getFullPage, queryString } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
+import { hrefWith } from "../../lib/router.js";
 import { canSomewhere, canSteer } from "../../lib/session.js";
-import {
-  clockTime,
-  DAY,
-  dateTime,
-  HOUR,
-  now,
-  toMs,
-  zoneName,
-  zoneOffsetMs,
-} from "../../lib/time.js";
-import { quickControls } from "./controls.js";
+import { dateTime, toInput } from "../../lib/time.js";
+import { nameOf, quickControls, selectionControls } from "./controls.js";
 import { createDialog } from "./create.js";
+import { Forecast } from "./forecast.js";
+import { NextDay, scheduleLink } from "./next-day.js";
 import { outcomeStrip, STRIP_LENGTH } from "./outcomes.js";
 
 /** @import {Polled} from "../../lib/polling.js" */
 
 const PAGE_SIZE = 50;
-const MAX_FIRES = 100;
 /** @type {Record<"" | Api.HealthFilter, string>} */
 const HEALTH = {
   "": "Any",
@@ -39,25 +33,62 @@ const HEALTH = {
   paused: "Paused",
 };
 
+const ORDERS = { "": "Name", next_run: "Next run" };
+
 /** @param {import("../../lib/router.js").Route} route */
-export function SchedulesPage({ query: { search, queue, state, health, cursor } }) {
-  const filter = { search, queue, state, health, cursor, limit: PAGE_SIZE };
+export function SchedulesPage({ query }) {
+  const { search, task, queue, state, health, due_after, due_before, order, cursor, period } =
+    query;
+  const filter = { search, task, queue, state, health };
+  const listed = { ...filter, due_after, due_before, order, cursor, limit: PAGE_SIZE };
+  const load = () =>
+    getFullPage("v1/schedules", "schedules", { ...listed, outcomes: STRIP_LENGTH });
   /** @type {Polled<Api.ScheduleList>} */
-  const polled = usePoll(
-    () => get("v1/schedules", { ...filter, outcomes: STRIP_LENGTH }),
-    [filter],
-    5_000,
-  );
+  const polled = usePoll(load, [listed], 5_000, 10);
+  const filtered = [...Object.values(filter), due_after, due_before, cursor].some(Boolean);
+  const isOnePage = Boolean(polled.data?.schedules.length) && !polled.data?.cursor && !cursor;
+  const fields = [
+    field("Name", "search", search),
+    nameField("Task", "task", task, "tasks"),
+    field("Queue", "queue", queue),
+    choice("Health", "health", health, HEALTH),
+    choice("Sort by", "order", order, ORDERS),
+  ];
   return html`
     <${PageHeader} title="Schedules">${canSomewhere("submit") && dialogButton("New schedule", "", createDialog)}<//>
-    ${filterForm([field("Name", "search", search), field("Queue", "queue", queue), choice("Health", "health", health, HEALTH)])}
-    <div class="card">${loaded(polled, (list) => [scheduleTable(list.schedules), pager(list.cursor)])}</div>
-    ${Boolean(polled.data?.schedules.length) && html`<${NextDay} filter=${filter} />`}`;
+    ${filterForm(fields, (values) => ({ ...values, search: values.search.trim(), period, due_after, due_before }))}
+    <${Forecast} filter=${filter} />
+    ${(due_after || due_before) && dueNotice(due_after, due_before)}
+    <div class="card">
+      ${loaded(polled, (list) => [
+        list.schedules.length
+          ? html`<${ScheduleTable} key=${queryString(listed)} schedules=${list.schedules} />`
+          : noSchedules(filtered),
+        pager(list.cursor),
+      ])}
+    </div>
+    ${isOnePage && html`<${NextDay} filter=${listed} />`}`;
 }
 
-/** @param {Api.ScheduleView} schedule */
-function scheduleLink({ job_id, name }) {
-  return link("schedules", job_id, name ?? `Job ${job_id}`);
+/**
+ * @param {string} after
+ * @param {string} before
+ */
+function dueNotice(after, before) {
+  const shown = (/** @type {string} */ at) => toInput(at).replace("T", " ") || at;
+  const all = hrefWith({ due_after: null, due_before: null, cursor: null });
+  const range = `from ${after ? shown(after) : "now"} ${before ? `until ${shown(before)}` : "on"}`;
+  return notice("info", html`Only schedules with a run ${range}. <a href=${all}>Show all</a>`);
+}
+
+/** @param {boolean} filtered */
+function noSchedules(filtered) {
+  return filtered
+    ? empty("No schedules match", "A part of a name is enough. A task or a queue must match whole.")
+    : empty(
+        "No schedules",
+        html`Create one with <code>timeball job create --cron "0 3 * * *"</code>.`,
+      );
 }
 
 /** @param {Api.ScheduleView} schedule */
@@ -69,20 +100,24 @@ function healthCell({ health, state }) {
     ${health.cause && html`<small>${health.cause}</small>`}`;
 }
 
-/** @param {Api.ScheduleView[]} schedules */
-function scheduleTable(schedules) {
-  if (!schedules.length) {
-    return empty(
-      "No schedules",
-      html`Create one with <code>timeball job create --cron "0 3 * * *"</code>, or change the filters.`,
-    );
-  }
-  return table("Schedules", schedules, (one) => one.job_id, [
+/** @param {{schedules: Api.ScheduleView[]}} props */
+function ScheduleTable({ schedules }) {
+  const { checkbox, bar } = useSelectedRows(schedules, {
+    idOf: (one) => one.job_id,
+    labelOf: (one) => nameOf(one.job),
+    allows: (one) => canSteer(one.job.queue),
+    controls: (chosen) => selectionControls(chosen.map((one) => one.job)),
+  });
+  const identity = (/** @type {Api.ScheduleView} */ one) =>
+    html`${scheduleLink(one)}<small title=${one.description}>${one.description}</small>`;
+  const rows = table("Schedules", schedules, (one) => one.job_id, [
     {
       title: "Schedule",
       kind: "fill name",
       cell: (one) =>
-        html`${scheduleLink(one)}<small title=${one.description}>${one.description}</small>`,
+        checkbox
+          ? html`<div class="selectable">${checkbox(one)}<div>${identity(one)}</div></div>`
+          : identity(one),
     },
     { title: "Health", kind: "wrap below health", cell: healthCell },
     {
@@ -94,8 +129,8 @@ function scheduleTable(schedules) {
     {
       title: "Next run",
       kind: "next",
-      cell: ({ next_at }) =>
-        html`${ago(next_at)}<small>${next_at && dateTime(next_at).slice(5)}</small>`,
+      cell: ({ next_at, next_due_at: at = next_at }) =>
+        html`${ago(at)}<small>${at && dateTime(at).slice(5)}</small>`,
     },
     (canSomewhere("submit") || canSomewhere("operate")) && {
       title: "Actions",
@@ -103,50 +138,5 @@ function scheduleTable(schedules) {
       cell: ({ job }) => canSteer(job.queue) && quickControls(job),
     },
   ]);
-}
-
-/** @param {{filter: import("../../lib/api.js").Query}} props */
-function NextDay({ filter }) {
-  /** @type {Polled<Api.ScheduleList>} */
-  const polled = usePoll(
-    () => get("v1/schedules", { ...filter, fires: MAX_FIRES, outcomes: 0 }),
-    [filter],
-    60_000,
-  );
-  return html`<${Card} title="Next 24 hours" aside=${html`<span class="muted">${zoneName()}</span>`}>
-    ${loaded(polled, ({ schedules }) => timeline(schedules))}
-  <//>`;
-}
-
-/** @param {Api.ScheduleView[]} schedules */
-function timeline(schedules) {
-  const startMs = now();
-  const left = (/** @type {number} */ ms) => `${(100 * Math.max(ms - startMs, 0)) / DAY}%`;
-  const rows = schedules
-    .map((schedule) => ({
-      schedule,
-      fires: schedule.job.next_fires.map(toMs).filter((ms) => ms < startMs + DAY),
-    }))
-    .filter(({ fires }) => fires.length);
-  if (!rows.length) return empty("Nothing fires in the next 24 hours");
-  const stepMs = 3 * HOUR;
-  const firstTickMs = startMs + stepMs - ((startMs + zoneOffsetMs(startMs)) % stepMs);
-  const ticks = Array.from({ length: 8 }, (_, place) => firstTickMs + place * stepMs);
-  const cutOff = rows.some(({ fires }) => fires.length === MAX_FIRES);
-  return html`<div class="body">
-    <div class="timeline">
-      ${rows.map(({ schedule, fires }) => {
-        const more = fires.length === MAX_FIRES;
-        const label = `${more ? "At least " : ""}${plural(fires.length, "run")}, the first at ${clockTime(fires[0])}`;
-        return html`<span class="name">${scheduleLink(schedule)}</span>
-          <div class="track busy" role="img" aria-label=${label}>
-            ${more && html`<i class="faint" style=${{ left: left(fires[MAX_FIRES - 1]), right: 0 }}></i>`}
-            ${fires.map((ms) => html`<i style=${{ left: left(ms) }} title=${dateTime(ms)}></i>`)}
-          </div>`;
-      })}
-      <span></span>
-      <div class="axis">${ticks.map((ms) => html`<span style=${{ left: left(ms) }}>${clockTime(ms)}</span>`)}</div>
-    </div>
-    ${cutOff && html`<small>A pale bar stands for the runs after a schedule's next ${MAX_FIRES}.</small>`}
-  </div>`;
+  return [bar, rows];
 }

@@ -4,7 +4,7 @@ import { notice } from "../../components/layout.js";
 import { badge } from "../../components/values.js";
 import { messageOf, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
-import { DAY, MINUTE, now, relative, toMs } from "../../lib/time.js";
+import { DAY, MINUTE, now, relative, toInput, toMs } from "../../lib/time.js";
 import { useEffect, useState } from "../../vendor/preact-hooks.js";
 
 /** @typedef {{title: string, fires: Api.FireView[]}} Section */
@@ -67,11 +67,15 @@ async function aroundClockChanges({ fires, ...view }) {
   );
 }
 
-/** @param {Api.FireView[]} fires */
-export function fireList(fires) {
+/**
+ * @param {Api.FireView[]} fires
+ * @param {boolean} [inChosenZone] Instead of the schedule's own zone, in which it is edited.
+ */
+export function fireList(fires, inChosenZone = false) {
   return html`<ol class="fires">
-    ${fires.map(({ local, due_at, excluded, why }) => {
-      const [, day, time, offset] = /^(.*)T([\d:]+)[.\d]*(.*)$/.exec(local) ?? [];
+    ${fires.map(({ local, nominal_at, due_at, excluded, why }) => {
+      const shown = inChosenZone ? toInput(nominal_at) : local;
+      const [, day, time, offset] = /^(.*)T([\d:]+)[.\d]*(.*)$/.exec(shown) ?? [];
       const weekday = new Date(day).toLocaleDateString("en", { weekday: "short", timeZone: "UTC" });
       return html`<li>
         <div>

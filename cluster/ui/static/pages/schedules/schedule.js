@@ -10,11 +10,11 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { can, canSteer } from "../../lib/session.js";
-import { dateTime } from "../../lib/time.js";
+import { dateTime, zoneName } from "../../lib/time.js";
 import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
 import { payloadDetails } from "../tasks/arguments.js";
-import { backfillDialog, quickControls, skipDialog } from "./controls.js";
+import { backfillDialog, nameOf, quickControls, skipDialog } from "./controls.js";
 import { CATCH_UP, editDialog, OVERLAP, ownerOf, scheduleOf } from "./editor.js";
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
 import { fireList } from "./preview.js";
@@ -37,7 +37,7 @@ export function SchedulePage({ id, query }) {
   const polled = usePoll(() => load(id), [id]);
   const { data } = polled;
   return html`
-    <${PageHeader} title=${data?.job.timetable?.name ?? `Job ${id}`} parent=${["schedules", "Schedules"]}
+    <${PageHeader} title=${data ? nameOf(data.job, `Job ${id}`) : `Job ${id}`} parent=${["schedules", "Schedules"]}
       status=${data && badge(data.explained.health?.status ?? scheduleState(data.job))} subtitle=${data?.explained.description}>
       ${
         data?.job.state === "active" &&
@@ -84,6 +84,7 @@ function details({ job, explained, schedule }, at) {
       ${facts([
         ["Queue", link("queues", job.queue)],
         ["Task", job.task],
+        ["Job name", job.timetable?.name !== nameOf(job) && job.timetable?.name],
         [
           "Workflow",
           job.step_count
@@ -105,8 +106,8 @@ function details({ job, explained, schedule }, at) {
       <${Card} title="Recent runs" aside=${[outcomeStrip(past), can("read") && all]}>${pastTable(past)}<//>
       <div class="stack">
         <${Why} job=${job} at=${at} />
-        <${Card} title="Next runs" aside=${html`<span class="muted">${explained.next[0]?.time_zone}</span>`}>
-          ${explained.next.length ? html`<div class="body">${fireList(explained.next)}</div>` : empty(waits ? "The next run is planned when the current one ends" : "No runs are planned")}
+        <${Card} title="Next runs" aside=${html`<span class="muted">${zoneName()}</span>`}>
+          ${explained.next.length ? html`<div class="body">${fireList(explained.next, true)}</div>` : empty(waits ? "The next run is planned when the current one ends" : "No runs are planned")}
         <//>
         ${!job.step_count && html`<${Card} title="Arguments"><div class="body">${payloadDetails(job.payload)}</div><//>`}
       </div>

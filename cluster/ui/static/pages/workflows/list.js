@@ -1,10 +1,10 @@
 /** The list of workflows. */
 
 import { choice, field, filterForm } from "../../components/forms.js";
-import { empty, loaded, PageHeader } from "../../components/layout.js";
+import { empty, historyNotice, loaded, PageHeader } from "../../components/layout.js";
 import { pager, table } from "../../components/table.js";
 import { ago, badge, link, tags, toneOf } from "../../components/values.js";
-import { get } from "../../lib/api.js";
+import { getFullPage } from "../../lib/api.js";
 import { count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
@@ -25,10 +25,16 @@ const ENDED = ["succeeded", "dead", "cancelled", "skipped"];
 export function WorkflowsPage({ query: { name, queue, state, job, cursor } }) {
   const filter = { name, queue, state, job, cursor, limit: 50 };
   /** @type {import("../../lib/polling.js").Polled<Api.WorkflowList>} */
-  const polled = usePoll(() => get("v1/workflows", filter), [filter]);
+  const polled = usePoll(
+    () => getFullPage("v1/workflows", "workflows", filter),
+    [filter],
+    3_000,
+    10,
+  );
   return html`
     <${PageHeader} title="Workflows" />
     ${filterForm([field("Name", "name", name), field("Queue", "queue", queue), choice("State", "state", state, STATES)])}
+    ${polled.data?.history?.state !== "off" && historyNotice(polled.data?.history)}
     <div class="card">${loaded(polled, (list) => [workflowTable(list.workflows), pager(list.cursor)])}</div>`;
 }
 

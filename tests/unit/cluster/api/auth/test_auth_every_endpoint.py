@@ -43,7 +43,7 @@ GRANTED = {
     "|findTaskSchedules|checkWaits"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|WaitReason|Delivery|Queue|QueueSlots|Worker|Node|Store)"
-    "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
+    "|searchExecutions|completeNames|getStatistics|groupDead|listFindings|forecastSchedules"
     "|getReply|readStream|(preview|list|get)Bulk|listNotificationRules|listMembers"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "backup": "(take|confirm)Backup|recordNodeAction|getIdentity",
@@ -60,6 +60,7 @@ HARMLESS |= {"releaseOutboxRows", "getStore", "findUnusedValues"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
+FILTERED |= {"forecastSchedules"}
 FILTERED |= {"listTasks", "listVersions", "listLimits", "listNotificationRules"}
 FILTERED |= {"listAudit"}
 SECRET = "classified"
@@ -194,7 +195,8 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
         assert reply.status in (200, 201, 202), reply
         text = await read_stream(reply) if reply.response.stream else reply.response.body
         assert b'"unknown"' not in text or endpoint.id == "getDescription"
-        assert SECRET.encode() in text or endpoint.id not in FILTERED - {"getStatistics"}
+        sign = b'"schedules":1' if endpoint.id == "forecastSchedules" else SECRET.encode()
+        assert sign in text or endpoint.id not in FILTERED - {"getStatistics"}
 
 
 NOT_AUDITED = (

@@ -1,0 +1,88 @@
+"""Finds all schedules that are late, failing or blocked, for the attention list.
+
+Every open web UI polls that list. Requests therefore share one survey, and that of many schedules
+is used again for a while. A survey that takes too long continues with the next request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from timeball.cluster.health import schedule_scan
+from timeball.cluster.health.schedule_health import UNHEALTHY, Health
+from timeball.cluster.state.indexes.listings import listing_key
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.queries import StateReader
+
+MAX_CAUSES: Final = 25
+"""For each queue and status. Further causes are counted together."""
+MANY = 10_000
+_REST_FACTOR: Final = 10
+"""A survey of `MANY` schedules stays in use this many times as long as its request took."""
+_ABANDONED_S: Final = 60
+
+
+class Group(NamedTuple):
+    """Schedules with the same queues, status and cause."""
+
+    first: Job
+    size: int
+
+
+@dataclass
+class Survey:
+    """One pass over the schedules."""
+
+    is_of_leader: bool = False
+    groups: dict[tuple[tuple[str, ...], str], dict[str, Group]] = field(default_factory=dict)
+    """By queues and status, and then by cause."""
+    checked: int = 0
+    after: str = ""
+    is_complete: bool = False
+    expires_s: float = float("-inf")
+
+    def add(self, job: Job, health: Health) -> None:
+        """Count the next schedule."""
+        self.after, self.checked = listing_key(job), self.checked + 1
+        if health.status in UNHEALTHY:
+            workflow, cause = job.options.workflow, health.cause
+            queues = (job.queue, *(workflow.queues if workflow else ()))
+            causes = self.groups.setdefault((queues, health.status), {})
+            if cause not in causes and len(causes) >= MAX_CAUSES:
+                cause = f"For the causes, see `timeball schedule list --health {health.status}`"
+            first, size = causes.get(cause, (job, 0))
+            causes[cause] = Group(first, size + 1)
+
+
+class UnhealthySchedules:
+    """A node's latest survey."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._survey = Survey()
+
+    async def read(
+        self, state: StateReader, health_of: Callable[[Job], Health], *, is_leader: bool
+    ) -> Survey:
+        """Return a recent survey, which is incomplete if the time has run out."""
+        clock = asyncio.get_running_loop().time
+        began_s = clock()
+        async with self._lock:
+            if self._survey.expires_s <= clock() or self._survey.is_of_leader != is_leader:
+                self._survey = Survey(is_leader)
+            if (survey := self._survey).is_complete:
+                return survey
+            scan = schedule_scan.ScheduleScan(state, survey.after)
+            async for job in scan:
+                survey.add(job, health_of(job))
+                scan.spent_us += schedule_scan.HEALTH_US
+                if survey.checked >= MANY and clock() - began_s >= schedule_scan.MAX_SCAN_S:
+                    survey.expires_s = clock() + _ABANDONED_S
+                    return survey
+            survey.is_complete = True
+            if survey.checked >= MANY:
+                survey.expires_s = clock() + _REST_FACTOR * (clock() - began_s)
+            return survey
