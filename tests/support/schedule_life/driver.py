@@ -78,10 +78,12 @@ class Driver:
         if self.kind == "file":
             named = messages.NamedJob(NAME, messages.JobPut(tags=("managed-by:file",), **job))
             return (await self.client.apply_schedules(messages.ScheduleApply((named,)))).results[0]
-        self._numbered += job != self._declared
-        self._declared = job
-        declared = messages.DeclaredJob(NAME, "shop", str(self._numbered), messages.JobPut(**job))
-        return (await self.client.declare_schedules(messages.ScheduleDeclaration((declared,))))[0]
+        number = self._numbered + (job != self._declared)
+        declared = messages.DeclaredJob(NAME, "shop", str(number), messages.JobPut(**job))
+        (result,) = await self.client.declare_schedules(messages.ScheduleDeclaration((declared,)))
+        if result.status not in ("ended", "refused"):  # the code in effect keeps its fingerprint
+            self._numbered, self._declared = number, job
+        return result
 
     async def _send_row(self, job):
         of_task = schedule_lookups.of_task(self._task, "ann")

@@ -29,7 +29,9 @@ class Definition:
 @dataclass(eq=False)
 class Run:
     time: datetime
-    is_catch_up: bool = False
+    keeps_place: bool = False
+    """Whether it is a catch-up run, or a scheduled run that one waits behind."""
+    is_triggered: bool = False
     began_with: tuple | None = None
     """Its time, its argument and its previous success."""
     is_running: bool = False
@@ -40,6 +42,8 @@ class Record:
     definition: Definition
     handled: datetime
     anchor: datetime | None = None
+    start_was_now: bool = False
+    """Rule 4: such a start has no run of its own."""
     runs: int = 0
     skips: int = 0
     is_paused: bool = False
@@ -58,7 +62,8 @@ class Record:
                 time = self.anchor + n * STEPS[plan]
             if until and time > until:
                 return
-            if time > self.handled and time >= (start or time):
+            has_begun = time > start if self.start_was_now else time >= (start or time)
+            if time > self.handled and has_begun:
                 yield time
 
     @property
@@ -87,21 +92,23 @@ class Record:
                 self.anchor = now - (now - start) % STEPS[new.plan]
         else:
             self.anchor = self.anchor or start or now
+        if is_now or start != self.definition.start:
+            self.start_was_now = bool(is_now)
         self.definition = new
-        if is_now and not self.is_paused:
-            self.handled = max(self.handled, start)  # rule 4
 
     def add(self, run):
         """Apply `overlap` to a run that is due."""
         overlap = self.definition.overlap
         if overlap == "cancel_running":  # an attempt that is asked to stop may still succeed
             self.line = [
-                x for x in self.line if x.is_running or (x.is_catch_up and not x.began_with)
+                x for x in self.line if x.is_running or (x.keeps_place and not x.began_with)
             ]
-        elif not run.is_catch_up:  # rule 5
-            is_buffer_full = any(not x.is_catch_up for x in self.line[1:])
+        elif not run.keeps_place:  # rule 5
+            is_buffer_full = any(not x.keeps_place for x in self.line[1:])
             if (overlap == "skip" and self.line) or (overlap == "buffer_one" and is_buffer_full):
                 return
+        for ahead in self.line if run.keeps_place else ():
+            ahead.keeps_place = not ahead.is_triggered
         self.line.append(run)
 
 
@@ -158,7 +165,7 @@ class Model:
         self.record = None
 
     def trigger(self):
-        self.record.add(Run(self.now))
+        self.record.add(Run(self.now, is_triggered=True))
 
     def skip_next(self):
         self.record.skips += 1
@@ -185,7 +192,7 @@ class Model:
         for time in times:
             if not record.is_used_up:
                 record.runs += 1
-                record.add(Run(time, is_outage))
+                record.add(Run(time, is_outage and record.definition.overlap != "allow"))
 
     def _take_times(self, end):
         record, times = self.record, []
