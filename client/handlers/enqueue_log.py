@@ -92,6 +92,8 @@ class Enqueues:
         self._execution_id = execution_id
         self._stored: defaultdict[int, deque[_Earlier]] = defaultdict(deque)
         self._unmatched: set[_Earlier] = set()
+        self.matched_record = ""
+        """The checkpoint that lists the change which this run has skipped last."""
         self._is_after_replay = False
         """Whether the run has had checkpoints to replay, and has made no new durable call."""
         self.started_reads = ReadLog(checkpoints) if checkpoints else None
@@ -313,6 +315,7 @@ class Enqueues:
                     "make it inside `with run.unchecked():`"
                 )
         self._unmatched.remove(stored)
+        self.matched_record = stored.record
         for key in {stored.whole.hash, stored.canonical.hash}:
             self._stored[key].remove(stored)
         if method == "create_api_key":

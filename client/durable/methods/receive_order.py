@@ -203,6 +203,20 @@ class ReceiveOrder:
             self._differences.refuse(what, _REMEDY)
         if lost:
             self._with_lost_step.add(call.name)
+        changes, at = self._context.started_work, self._index
+        if (
+            changes is not None
+            and at[call.name] < at.get(changes.matched_record, -1) < at[last]
+            and place_of(self._stored[call.name]).is_alone
+            and self._has_lost_change(call.name)
+            and sequel_of(self._table, call.name).has_other_answer
+        ):
+            what = _describe(call.name, "now follows the enqueue or message of a later one")
+            self._differences.refuse(what, _REMEDY)
+
+    def _has_lost_change(self, receive: str) -> bool:
+        skipped = self._context.enqueues().unmatched_records()
+        return any(self._index.get(x, math.inf) < self._index[receive] for x in skipped)
 
     @cached_property
     def _by_mark(self) -> dict[int, str]:
@@ -271,10 +285,7 @@ class ReceiveOrder:
             return differences.refuse
         if not sequel.has_other_answer:
             return differences.doubt
-        skipped = (
-            self._index.get(x, math.inf) for x in self._context.enqueues().unmatched_records()
-        )
-        has_lost = receive in self._with_lost_step or any(x < self._index[receive] for x in skipped)
+        has_lost = receive in self._with_lost_step or self._has_lost_change(receive)
         may_be_removed = sequel.has_other_line and not differences.has_same_code
         return differences.refuse if has_lost or may_be_removed else differences.doubt
 

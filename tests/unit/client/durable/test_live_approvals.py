@@ -90,6 +90,31 @@ def test_a_rejected_refund_is_not_paid(cluster, use_digest, trait, code):
     assert {type(each) for each in cluster.errors} == {CheckpointMismatch}
 
 
+def test_a_rejected_refund_is_not_paid_by_a_task_without_checkpoints(cluster):
+    @task
+    async def refunds():
+        for row in list(unpaid):
+            await mail.aenqueue(row)
+            if await current_execution().receive("approval"):
+                unpaid.remove(row)
+
+    unpaid = ["A", "B"]
+    send(cluster, job := refunds.enqueue(), "approval", True)
+    assert (send(cluster, job, "approval", False), unpaid) == ("retry", ["B"])
+
+
+def test_a_question_may_be_mailed_with_another_token_in_each_run(cluster):
+    @task
+    async def confirm():
+        for _ in range(2):
+            await mail.aenqueue(next(tokens))
+            await current_execution().receive("approval")
+
+    tokens = iter("abcdefgh")
+    send(cluster, job := confirm.enqueue(), "approval", True)
+    assert send(cluster, job, "approval", True) == "succeeded"
+
+
 @pytest.mark.parametrize("trait", ["", "silent", "notify", "beside"])
 def test_items_whose_messages_have_their_names_may_come_and_go(cluster, trait):
     refunds = Refunds(cluster, "AB", "shrinks", "named", trait)
