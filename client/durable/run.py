@@ -373,7 +373,7 @@ class DurableRun:
         self._table.streams.close()
         with suppress(Exception):  # `end` looks at what is left
             await self._table.streams.flush(False)
-        await self._table.store_changes(outcome, False)
+        await self._table.store_changes(outcome, self._call_runner.raised.has_open, False)
 
     def end(self, outcome: T | BaseException) -> T | BaseException:
         """Return the outcome to report, given the handler's. A suspension is a `Suspended`."""
@@ -383,7 +383,7 @@ class DurableRun:
             run_sync(self._return_messages(True))
         outcome = self._table.streams.end(outcome)
         if current_loop() is None:
-            run_sync(self._table.store_changes(outcome, True))
+            run_sync(self._table.store_changes(outcome, self._call_runner.raised.has_open, True))
         if isinstance(outcome, Snooze):
             self._decision.expect(outcome)
         elif not isinstance(outcome, BaseException) or is_cancellation(original_error(outcome)):

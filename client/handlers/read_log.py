@@ -7,11 +7,15 @@ task had asked by then. It is used only once the cluster no longer finds the job
     a read that the task had made before its wait     the latest answer
     a further read, and the job had ended by then     that answer too
     a change, such as a cancel or a message           what it gets from a job that has ended
+    a further lookup of a job that it was polling     `NotFound`, with which such a loop ends
     any other read                                    `JobExpired`, since the outcome is unknown
 
 A refusal that a wait has followed stands too, because the key or the job that caused it may expire.
+See `start_over` for the exceptions. The log answers nothing about an id that one run has both found
+and missed, because that task asks several clusters.
 
-    $learned-…    answers by key; a later record replaces those whose answers it takes over
+    $learned-…    answers by key; a later record replaces those whose answers it takes over,
+                  and an empty one closes the log
 
 A record is opaque text, so that the cluster does not take a copied reference for a stored value.
 """
@@ -46,6 +50,7 @@ from timeball.client.definitions.sensitive import names_in
 from timeball.client.errors import NotFound
 from timeball.client.handlers.durable_methods import INSIDE
 from timeball.client.messages import Checkpoint, Problem
+from timeball.client.messages.durable import INTERRUPTED
 from timeball.client.messages.internal_records import ENQUEUED, HANDLES_KEY, LEARNED, is_internal
 from timeball.client.runtime.running import calling_execution
 
@@ -54,9 +59,10 @@ KEEP_IT = (
     "give its queue a longer `archive_keep`"
 )
 MAX_ANSWER_BYTES, MAX_BYTES = 512 * 1024, 4 * 1024 * 1024
+_MAX_COUNTED = 100_000
 _SMALL_RECORD_BYTES = 4 * 1024
 _FINAL_STATES = ("succeeded", "cancelled", "skipped")  # a dead letter may be replayed
-_REFUSED = "refused "
+_REFUSED, _MISSED, _ELSEWHERE = "refused ", "missed ", " elsewhere"
 _AS_ENDED: Mapping[str, Callable[[str], object]] = {
     "cancel": lambda x: messages.JobCancelled(job_id_of(x), "finished"),
     "cancel_workflow": lambda x: messages.WorkflowChanged(x, "unchanged"),
@@ -94,14 +100,22 @@ class ReadLog:
         self._unstored: dict[str, _Answer] = {}
         self._growing: dict[str, tuple[int, _Items]] = {}
         """The iterators that have advanced since the last record."""
+        self._awaited: dict[str, str] = {}
+        """By execution, the final state that a stored wait has seen."""
+        self.is_closed = False
+        """Whether it stores no more, because the task's own checkpoints have needed the room."""
         self._lock = threading.Lock()
         has_waited = False
         for each in reversed(list(checkpoints)):
             has_waited |= each.kind != "value" and not is_internal(each.name)
-            if each.name.startswith(LEARNED):
+            if each.name.startswith(LEARNED) and each.value:
                 answers = _unpacked(each.value, has_waited)
                 self._records = {each.name: answers} | self._records
                 self._earlier = answers | self._earlier
+            elif each.name.startswith(LEARNED):
+                self.is_closed = True
+            elif each.child_id and (state := _state_seen_by(each)) in _FINAL_STATES:
+                self._awaited[each.child_id] = state
         self._latest = dict(self._earlier)
         self._bytes = _size(self._latest)
 
@@ -116,6 +130,8 @@ class ReadLog:
             return decode(self._recall(read, number, error), type=read.kind)
         if number is not None:
             self._add(read.key, number, value)
+            if _MISSED + read.key in self._asked:
+                self._add(read.id + _ELSEWHERE, 0, True)
         has_ended = isinstance(value, messages.ExecutionView) and value.state in _FINAL_STATES
         if has_ended and INSIDE.get() is None:  # any read of it tells the state of its handle
             self._add(Read(read.id, "state", str).key, 0, value.state)
@@ -124,6 +140,7 @@ class ReadLog:
     async def iterate(self, read: Read, items: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
         """Like `read`, for an iterator. Its reader may wait, or stop, after any item."""
         number, seen = self._number_of(read), _Items()
+        self._keep_items()
         while not seen.is_whole:
             try:
                 found = [await as_logged(items.__anext__)]
@@ -146,7 +163,8 @@ class ReadLog:
     def _number_of(self, read: Read) -> int | None:
         """A replay skips checkpoints, and a call that is part of another needs no own answer."""
         is_part = LOGGED.get() is calling_execution() and not read.is_constant
-        return None if is_part or INSIDE.get() else self._count(read.key)
+        is_full = len(self._asked) >= _MAX_COUNTED and read.key not in self._asked
+        return None if is_part or is_full or INSIDE.get() else self._count(read.key)
 
     def _count(self, key: str) -> int:
         with self._lock:
@@ -163,16 +181,35 @@ class ReadLog:
             self._keep(key, _Answer(number, is_reply or state in _FINAL_STATES, encode(value)))
 
     def _recall(self, read: Read, number: int | None, error: NotFound) -> bytes:
+        if read.id + _ELSEWHERE in self._earlier:
+            raise error
+        if read.what == "state" and read.id in self._awaited:
+            return encode(self._awaited[read.id])
         answer = self._earlier.get(read.key)
         if not answer and (row := self._earlier.get(f"{read.id} row")):  # its id in an outbox
             answer = self._earlier.get(f"{decode(row.value)} {read.what}")
-        if answer and (
-            answer.is_final or read.is_constant or (number is not None and number <= answer.asked)
-        ):
+        if answer and (answer.is_final or (number is not None and number <= answer.asked)):
             return answer.value
+        if answer and read.is_constant:
+            if read.kind is bool and self._was_polling(read.id):
+                raise NotFound(str(error)) from None  # `is_own` takes `JobExpired` for a yes
+            return answer.value
+        if number is not None and not answer:
+            self._count(_MISSED + read.key)
+            if read.key in self._latest:
+                self._add(read.id + _ELSEWHERE, 0, True)
         if self.knows(read.id) and not error.job_id:
             raise _expired(read.id, error) from None
         raise error
+
+    def _was_polling(self, given: str) -> bool:
+        state = self._earlier.get(Read(given, "state", str).key)
+        return state is not None and not (state.is_final or given in self._awaited)
+
+    def _keep_items(self) -> None:
+        for key in list(self._growing):
+            if growing := self._growing.pop(key, None):
+                self._add(key, growing[0], (growing[1].encoded, growing[1].is_whole))
 
     def _keep(self, key: str, answer: _Answer) -> None:
         with self._lock:
@@ -211,7 +248,7 @@ class ReadLog:
     def refusal_of(self, request: str) -> Problem | None:
         """Return why the cluster has refused a request before a wait; each refusal once."""
         answer = self._earlier.get(f"{_REFUSED}{request} {self._asked[request] + 1}")
-        if answer is None:
+        if answer is None or not answer.value:
             return None
         self._count(request)
         return decode(answer.value, type=Problem)
@@ -222,7 +259,7 @@ class ReadLog:
 
     def knows(self, given: str) -> bool:
         """Whether an earlier run has read, created, changed or awaited this job or workflow."""
-        if not (given and given.isascii()):
+        if not (given and given.isascii()) or given + _ELSEWHERE in self._earlier:
             return False
         return any(encode(each) in self._known_ids for each in (given, job_id_of(given)))
 
@@ -242,13 +279,29 @@ class ReadLog:
 
     # --- storing -----------------------------------------------------------------------------
 
+    def start_over(self, is_snooze: bool) -> bool:
+        """Let the next run repeat what was refused. After `Snooze`, its reads are further ones.
+
+        Call this when the task itself asks for another try. Return whether a record is outdated.
+        """
+        self._keep_items()
+        with self._lock:
+            changed = {}
+            for key, each in self._latest.items():
+                if key.startswith(_REFUSED) and each.value:
+                    changed[key] = _Answer(0, False, b"")
+                elif is_snooze and each.asked and not each.is_final:
+                    changed[key] = each._replace(asked=0)
+            self._latest |= changed
+            self._unstored |= changed
+            stored = (pair for record in self._records.values() for pair in record.items())
+            return any(changed.get(key, each) != each for key, each in stored)
+
     def take_unstored(self, new_name: Callable[[], str]) -> list[tuple[str, str, list[str]]]:
         """Return the name and the value of each record to store, and the records that it drops."""
-        for key in list(self._growing):
-            if growing := self._growing.pop(key, None):
-                self._add(key, growing[0], (growing[1].encoded, growing[1].is_whole))
+        self._keep_items()
         with self._lock:
-            if not self._unstored:
+            if self.is_closed or not self._unstored:
                 return []
             keys, self._unstored = dict.fromkeys(self._unstored), {}
             dropped = [
@@ -273,6 +326,12 @@ def _expired(given: str, error: NotFound) -> JobExpired:
         f"{error}. The task knew {given} before it waited, and a job that has ended expires from "
         f"the history. {KEEP_IT}"
     )
+
+
+def _state_seen_by(wait: Checkpoint) -> str:
+    if wait.error and wait.error.error_type != INTERRUPTED:
+        return wait.error.state
+    return "succeeded" if wait.status == "done" else ""
 
 
 def _size(answers: Mapping[str, _Answer]) -> int:

@@ -28,12 +28,14 @@ from timeball.client.errors import (
     LeaseLost,
     Overloaded,
     QueueDraining,
+    TooLarge,
     from_problem,
 )
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.enqueue_log import MAX_ENQUEUES
 from timeball.client.handlers.outcomes import RENEWED_NOTE
+from timeball.client.handlers.read_log import ReadLog
 from timeball.client.messages import (
     CONTINUED_CHECKPOINT,
     MAX_INSTANT_MS,
@@ -99,6 +101,8 @@ class CheckpointTable:
         self._due: dict[str, tuple[DurableCall, Fields]] = {}
         """The facts that are not stored yet."""
         self._numbers = count(1)
+        self._too_large: set[str] = set()
+        """The writes that fail if they do not fit, because no more room can be made."""
         self._storing: dict[object, asyncio.Event] = {}
         """By event loop, the end of the call that is writing the facts."""
 
@@ -224,9 +228,22 @@ class CheckpointTable:
         self, call: DurableCall, fields: Fields, blocking: bool, why: Exception
     ) -> Checkpoint | None:
         """A cluster below feature level 10 cannot drop, which these facts can do without."""
+        is_learned = call.name.startswith(LEARNED)
+        is_full = isinstance(why, TooLarge) and call.name not in self._too_large
+        if is_full and (is_learned or any(x.startswith(LEARNED) for x in list(self.stored))):
+            self._too_large.add(call.name)
+            closed = await self._close_read_log(blocking)
+            return await self.write(call, fields, blocking) if closed and not is_learned else closed
         if not (call.name.startswith((ORDER, LEARNED)) and fields.get("drop")):
             self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {why}")
         return await self.write(call, {**fields, "drop": None}, blocking)
+
+    async def _close_read_log(self, blocking: bool) -> Checkpoint | None:
+        """Give the room of what the task has read to its own checkpoints."""
+        self._context.enqueues().reads().is_closed = True
+        self._too_large.add(name := self._new_name(LEARNED))
+        drop = [each for each in list(self.stored) if each.startswith(LEARNED)] or [name]
+        return await self.write(_own_call(name, "value", 0), {"value": "", "drop": drop}, blocking)
 
     async def write_value(
         self, name: str, value: object, blocking: bool, call_hash: int = 0
@@ -278,8 +295,7 @@ class CheckpointTable:
         for value in enqueues.take_unstored():
             self.add_value_fact(self._new_name(ENQUEUED), value)
         if reads := enqueues.started_reads:
-            for name, text, dropped in reads.take_unstored(lambda: self._new_name(LEARNED)):
-                self.add_value_fact(name, text, dropped or [name])  # as in `RecordedOrder`
+            self._collect_reads(reads)
         if enqueues.is_incomplete:
             self._context.warn(
                 f"the task has enqueued over {MAX_ENQUEUES:,} jobs, messages and other changes, or "
@@ -299,23 +315,35 @@ class CheckpointTable:
             )
         return bool(self._due)
 
+    def _collect_reads(self, reads: ReadLog) -> None:
+        for name, text, dropped in reads.take_unstored(lambda: self._new_name(LEARNED)):
+            self.add_value_fact(name, text, dropped or [name])  # as in `RecordedOrder`
+
     def _new_name(self, prefix: str) -> str:
         return f"{prefix}{self._context.token}-{next(self._numbers)}"
 
-    async def store_changes(self, outcome: object, blocking: bool) -> None:
-        """Before a retry or a clean-up, store the changes made after the last durable call."""
-        enqueues = self._context.started_work
-        is_due = (enqueues and enqueues.unstored) or self.has_queued(REFUSED_CODE)
-        if not (is_due and has_progress(list(self.stored))) or isinstance(outcome, Snooze):
-            return
+    async def store_changes(self, outcome: object, is_of_step: bool, blocking: bool) -> None:
+        """Before a retry or a clean-up, store the changes made after the last durable call.
+
+        `is_of_step` says that a checkpoint has raised, so the retry only resumes the task there.
+        """
+        enqueues, is_snooze = self._context.started_work, isinstance(outcome, Snooze)
         has_failed = isinstance(outcome, Exception) and self._decision.suspension is None
-        if not (has_failed or self._context.may_finish):
+        starts_over = is_snooze or (has_failed and not is_of_step and self._decision.error is None)
+        reads = enqueues.started_reads if enqueues and starts_over else None
+        is_outdated = reads is not None and reads.start_over(is_snooze)
+        is_due = (enqueues and enqueues.unstored) or self.has_queued(REFUSED_CODE)
+        is_due = is_due and not is_snooze and (has_failed or self._context.may_finish)
+        if not ((is_due or is_outdated) and has_progress(list(self.stored))):
             return
         for name in list(self._due):
             if not name.startswith((PATCH, REFUSED_CODE)):  # the others matter only if it goes on
                 self.unqueue(name)
         with suppress(Exception):  # the task's own error matters more
-            self.collect_facts()
+            if is_due:
+                self.collect_facts()
+            elif reads:
+                self._collect_reads(reads)
             await self.store_facts(blocking)
 
     async def store_facts(self, blocking: bool) -> bool:

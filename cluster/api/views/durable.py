@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.messages.internal_records import (
     DEADLINE_MESSAGE,
+    LEARNED,
     PATCH,
     RESUME,
     in_words,
@@ -288,6 +289,8 @@ def hides_outcomes(caller: Caller, table: ExecutionTable) -> bool:
 
 
 def _as_shown(caller: Caller, table: ExecutionTable, checkpoint: Checkpoint) -> Checkpoint:
+    if checkpoint.name.startswith(LEARNED):  # it has copies from any queue of the worker's key
+        return replace(checkpoint, value=b"")
     if checkpoint.awaited is not None and not caller.may_see_awaited(checkpoint.awaited):
         return replace(checkpoint, awaited=None, value=b"", error=None)
     if checkpoint.child is None or caller.may_see_relative(table, checkpoint.child[0]):
