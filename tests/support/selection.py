@@ -67,6 +67,8 @@ TIERS = {
         *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),
         *_in("integration/deployment", "checklist"),
         "integration/deployment/test_growing.py::test_emptied_first_node_with_its_original_file",
+        "integration/directory/test_directory_commands.py::test_web_ui_opens_only",
+        "integration/directory/test_directory_node.py::test_only_a_directory_of_its_own",
         "integration/directory/test_directory_node.py::test_twenty_processes",
         "integration/directory/test_small_products.py::test_readme_example",
         *_in("integration/outbox", "outbox_adapters"),

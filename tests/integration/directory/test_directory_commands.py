@@ -1,5 +1,6 @@
 """The commands, the web UI and the guide's way to three nodes, with a `dir:` address."""
 
+import asyncio
 import os
 import re
 import shlex
@@ -18,6 +19,7 @@ from support.tasks.worker_programs import free_dev_port
 from timeball.bench.ui.browser import chromium
 from timeball.client import SyncClient
 from timeball.client.cli import main
+from timeball.client.cli.ui_proxy import serving
 
 READS = [
     *(f"{noun} list" for noun in ("job", "schedule", "queue", "task", "dead", "workers", "audit")),
@@ -60,6 +62,18 @@ def test_commands_work_on_a_directory(product):
 
 
 async def test_web_ui_opens_only_with_the_secret_of_its_link(product):
+    async with serving(product.url, 0) as link:
+        origin, secret, _, _ = link.rsplit("/", 3)
+        for prefix, status in {
+            "": 403,
+            "/": 403,
+            f"/{secret[:-1]}": 403,
+            f"/{secret}": 200,
+        }.items():
+            assert await asyncio.to_thread(status_of, f"{origin}{prefix}/v1/jobs") == status
+
+
+async def test_web_ui_works_in_a_browser_and_outlasts_its_node(product):
     with SyncClient(product.url) as client:
         client.create(queue="letters", payload=1)
     product.write("browser", '#!/bin/sh\necho "$1" > opened')
@@ -68,7 +82,6 @@ async def test_web_ui_opens_only_with_the_secret_of_its_link(product):
     (opened,) = until(lambda: product.lines("opened"))
     origin, secret = re.search(r"(http://127.0.0.1:\d+)/(.+)/ui/", ui.output()).groups()
     assert secret not in opened
-    assert {status_of(f"{origin}{x}/v1/jobs") for x in ("", "/", f"/{secret[:-1]}")} == {403}
 
     async with chromium() as browser:
         page = await browser.new_page()
