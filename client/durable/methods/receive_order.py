@@ -10,6 +10,7 @@ Only its place identifies a receive (see `places`). `differences` judges two cas
   task's result. New stream items are held back instead, since their number may vary.
   It is refused with any code if the messages differ, and the first has lost a step of its question.
   So is a new call that repeats a skipped one for another item, as "pay 2" does "pay 1".
+  So is an effect that replaces the action on the first message, as "pay bob" does "pay alice".
   A loop that has only waited between those receives goes on: it may end when live data changes.
 
 Another branch may lag, so each is compared only with its own calls. While a handler has no other,
@@ -31,6 +32,7 @@ from typing import NamedTuple
 
 from timeball.client.durable.methods.receive_questions import (
     Questions,
+    actions_on,
     is_for_another_item,
     sequel_of,
 )
@@ -49,6 +51,7 @@ from timeball.client.runtime.running import IN_POOL
 
 _PREVIOUS: ContextVar[tuple[object, str]] = ContextVar("timeball_seen", default=(None, ""))
 """The `_owner`, and the latest call whose outcome this branch has seen."""
+_NEW_CHANGE = "a new enqueue, message or other change"
 _REMEDY = (
     "Get live data, such as a loop's items, from a checkpoint. If the message still applies, make "
     "the changed call inside `with run.unchecked():`"
@@ -209,7 +212,6 @@ class ReceiveOrder:
             and at[call.name] < at.get(changes.matched_record, -1) < at[last]
             and place_of(self._stored[call.name]).is_alone
             and self._has_lost_change(call.name)
-            and sequel_of(self._table, call.name).has_other_answer
         ):
             what = _describe(call.name, "now follows the enqueue or message of a later one")
             self._differences.refuse(what, _REMEDY)
@@ -232,7 +234,7 @@ class ReceiveOrder:
     def check_change(self) -> None:
         """Like `check_new`, for a change that is not in the enqueue log."""
         names = filter(self._has_log_of, self._left_behind())
-        self._report(list(names), "a new enqueue, message or other change")
+        self._report(list(names), _NEW_CHANGE)
 
     def check_result(self) -> None:
         """Like `check_new`, for the end of the handler."""
@@ -272,17 +274,22 @@ class ReceiveOrder:
             taken, last = self._latest[name], self._last[name].name
             where = "" if self._decision.user_line() else taken.line
             what = _describe(taken.name, f"now leads to {effect} before the stored {last!r}")
-            self._judge_for(taken.name, new_call)(f"{where}{where and ': '}{what}", _REMEDY)
+            self._judge_for(taken.name, effect, new_call)(f"{where}{where and ': '}{what}", _REMEDY)
             self._taken.pop(name, None)
             self._streams.release_all()
 
-    def _judge_for(self, receive: str, new_call: str) -> Callable[[str, str], None]:
+    def _judge_for(self, receive: str, effect: str, new_call: str) -> Callable[[str, str], None]:
         """Choose what happens to a replay that acts on a receive, and skips later ones."""
         differences, sequel = self._differences, sequel_of(self._table, receive)
         if not (sequel.has_effects or sequel.has_other_line):
             return differences.tolerate
         if new_call and is_for_another_item(self._table, receive, new_call):
             return differences.refuse
+        # If the earlier changes differ too, they may only have a new token in each run.
+        if effect == _NEW_CHANGE and not self._has_lost_change(receive):
+            skipped = self._context.enqueues().unmatched_records()
+            if not skipped.isdisjoint(actions_on(self._table, receive)):
+                return differences.refuse
         if not sequel.has_other_answer:
             return differences.doubt
         has_lost = receive in self._with_lost_step or self._has_lost_change(receive)

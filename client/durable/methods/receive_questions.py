@@ -17,6 +17,7 @@ import asyncio
 import math
 import re
 import threading
+from itertools import takewhile
 from typing import NamedTuple
 
 from timeball.client.durable.observed.branches import lineage
@@ -148,10 +149,27 @@ def sequel_of(table: CheckpointTable, receive: str) -> Sequel:
 
 
 def is_for_another_item(table: CheckpointTable, receive: str, new_call: str) -> bool:
-    """Return whether a skipped call after a receive has the same name, apart from an id."""
-    later = list(table.delivered)[table.positions[receive] + 1 :]
+    """Return whether a skipped call after a receive has the same name, apart from an id.
+
+    For a call that has acted on this very message, the same first word and word count are enough.
+    """
+    actions = (x for x in actions_on(table, receive) if x not in table.made)
+    if _shape(new_call) in map(_shape, actions):
+        return True
+    later = list(table.delivered)[table.positions.get(receive, len(table.delivered)) + 1 :]
     skipped = (name for name in later if name not in table.made and not is_internal(name))
     return _words(new_call) in map(_words, skipped)
+
+
+def actions_on(table: CheckpointTable, receive: str) -> list[str]:
+    """Return the names of the records between a receive and the next one of its name."""
+    later = list(table.delivered)[table.positions.get(receive, len(table.delivered)) + 1 :]
+    return list(takewhile(lambda name: unnumbered(name) != unnumbered(receive), later))
+
+
+def _shape(name: str) -> tuple[str, int]:
+    words = re.split(r"[ :-]", name.rpartition("/")[2])
+    return words[0], len(words)
 
 
 def _words(name: str) -> list[str]:

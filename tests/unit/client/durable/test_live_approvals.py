@@ -103,6 +103,51 @@ def test_a_rejected_refund_is_not_paid_by_a_task_without_checkpoints(cluster):
     assert (send(cluster, job, "approval", False), unpaid) == ("retry", ["B"])
 
 
+@pytest.mark.parametrize("second", [False, True])
+@pytest.mark.parametrize("how", ["step", "enqueue", "mail and enqueue"])
+def test_the_action_on_an_answer_does_not_move_to_another_row(cluster, how, second):
+    @task
+    def pay(row: str) -> None:
+        unpaid.remove(row)
+
+    @task
+    def refunds():
+        run = current_execution().sync
+        for row in unpaid:
+            if "mail" in how:
+                mail.enqueue(row)
+            if not run.receive("approval"):
+                continue
+            if how == "step":
+                run.checkpoint(f"pay {row}", unpaid.remove, row)
+            else:
+                pay.enqueue(row)
+
+    unpaid = ["alice", "bob", "carol"]
+    send(cluster, job := refunds.enqueue(), "approval", True)
+    assert (send(cluster, job, "approval", second), unpaid) == ("retry", ["bob", "carol"])
+
+
+@pytest.mark.parametrize("how", ["step", "enqueue"])
+def test_a_loop_that_has_acted_on_its_event_may_end_with_live_data(cluster, how):
+    @task
+    def order():
+        def act(what):
+            return run.checkpoint(what, int) if how == "step" else mail.enqueue(what)
+
+        run = current_execution().sync
+        while True:
+            act(f"send receipt {run.receive('payment')}")
+            if paid == 30:
+                break
+        act("send parcel")
+
+    job = order.enqueue()
+    for paid in 10, 20, 30:
+        send(cluster, job, "payment", paid)
+    assert job.state() == "succeeded", cluster.errors
+
+
 def test_a_question_may_be_mailed_with_another_token_in_each_run(cluster):
     @task
     async def confirm():
