@@ -317,6 +317,8 @@ class StatisticsSeries(Answer, frozen=True, kw_only=True):
     """The whole range as one bucket."""
     buckets: list[StatisticsBucket]
     """One bucket per step, oldest first, including empty ones."""
+    backlog_is_partial: bool = False
+    """Whether this queue lacks samples from a time when only the fullest queues were sampled."""
 
 
 class Statistics(Answer, frozen=True, kw_only=True):

@@ -156,6 +156,7 @@ class NotificationExample(Answer, frozen=True, kw_only=True):
 
     `id` is that of the execution, the workflow or the schedule's job. `message` is the error
     message or the cause. All texts are plain and may contain anything that a job or user wrote.
+    `given_name` is the name that a schedule's put gave, if that had to be rewritten to make `name`.
     """
 
     name: str
@@ -168,6 +169,7 @@ class NotificationExample(Answer, frozen=True, kw_only=True):
     output: str = ""
     count: int = 1
     url: str = ""
+    given_name: str = ""
 
 
 class Notification(Answer, frozen=True, kw_only=True):

@@ -31,7 +31,7 @@ def plain_text(notification: Notification) -> str:
     """Render the body of a mail. A job's own lines are indented."""
     lines = [printable(notification.title), ""]
     for example in notification.examples:
-        lines.append(printable(example.name) + _similar(example))
+        lines.append(printable(_name(example)) + _similar(example))
         lines += [f"  {label}: {printable(value)}" for label, value in _details(example)]
         for block in filter(None, (_error(example), example.output)):
             lines += [f"    {line}" for line in _lines(block)]
@@ -48,7 +48,7 @@ def html(notification: Notification) -> str:
 
     parts = [f"<h3>{text(notification.title)}</h3>"]
     for example in notification.examples:
-        name = f'<a href="{escape(_link(example.url))}">{text(example.name)}</a>'
+        name = f'<a href="{escape(_link(example.url))}">{text(_name(example))}</a>'
         details = "".join(f"<br>{label}: {text(value)}" for label, value in _details(example))
         parts.append(f"<p><b>{name}</b>{_similar(example)}{details}</p>")
         for block in filter(None, (_error(example), example.output)):
@@ -73,7 +73,7 @@ def _slack_message(notification: Notification, shown: int, width: int) -> str:
     title = notification.title.partition(": ")[0] if notification.examples else notification.title
     lines = [f"*{_slack(title, width)}*"]
     for example in examples:
-        texts = (example.name, example.arguments, _error(example))
+        texts = (_name(example), example.arguments, _error(example))
         quoted = " ".join(f"`{_slack(each, width)}`" for each in texts if each)
         link = _slack_link(example.url, _slack(example.id, width) or "details")
         lines.append(f"• {quoted}{_similar(example)} {link}")
@@ -100,6 +100,10 @@ def _lines(block: str) -> Iterator[str]:
     return (printable(line.expandtabs()) for line in block.splitlines())
 
 
+def _name(example: NotificationExample) -> str:
+    return example.given_name or example.name
+
+
 def _similar(example: NotificationExample) -> str:
     return f" (and {example.count - 1:,} more like it)" if example.count > 1 else ""
 
@@ -109,9 +113,9 @@ def _error(example: NotificationExample) -> str:
 
 
 def _details(example: NotificationExample) -> list[tuple[str, str]]:
-    fields = ("id", "queue", "task", "arguments")
+    fields = ("name", "id", "queue", "task", "arguments")
     values = [(field, getattr(example, field)) for field in fields]
-    return [(field, value) for field, value in values if value and value != example.name]
+    return [(field, value) for field, value in values if value and value != _name(example)]
 
 
 def _remarks(notification: Notification, shown: int | None = None) -> Iterator[str]:

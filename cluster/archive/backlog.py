@@ -8,6 +8,7 @@ from itertools import chain, islice
 from operator import attrgetter
 
 from timeball.cluster.archive.commands import MAX_SAMPLE_MS, Counts, Sample
+from timeball.cluster.archive.queries import OTHER
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.queries import StateReader
 
@@ -21,9 +22,13 @@ _MAX_UNWRITTEN = 60
 
 
 def read_backlog(state: StateReader, now_ms: int) -> list[Counts]:
-    """Count executions. One counts as due from the second after its due time."""
+    """Count executions. One counts as due from the second after its due time.
+
+    An entry for `OTHER` records that queues were left out.
+    """
     queues = [q for q in islice(state.queues.values(), _QUEUES_SCANNED) if q.scheduled or q.leased]
-    if len(queues) > BACKLOG_QUEUES:
+    is_partial = len(queues) > BACKLOG_QUEUES or len(state.queues) > _QUEUES_SCANNED
+    if is_partial:
         queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
     buckets = state.pending.before(now_ms)
     total = sum(map(len, buckets))
@@ -39,6 +44,7 @@ def read_backlog(state: StateReader, now_ms: int) -> list[Counts]:
     return [
         ("", len(state.pending), len(state.leased), state.durable.suspended, total),
         *[(q.name, q.scheduled, q.leased, q.suspended, due_in(q)) for q in queues],
+        *([(OTHER, 0, 0, 0, 0)] if is_partial else []),
     ]
 
 

@@ -159,6 +159,7 @@ class Series(msgspec.Struct, frozen=True):
     total: Bucket
     buckets: list[Bucket]
     """One per step, oldest first, including empty ones."""
+    backlog_is_partial: bool = False
 
 
 class Statistics(msgspec.Struct, frozen=True, tag=True):

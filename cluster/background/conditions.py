@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 from timeball.client.messages import NotificationExample
-from timeball.cluster.background.notifications import has_sensitive
+from timeball.cluster.background.notifications import has_sensitive, rewritten_name
 from timeball.cluster.health.diagnosis import Delay
 from timeball.cluster.health.schedule_health import UNHEALTHY
 from timeball.cluster.health.wait_causes import NOTICEABLE_MS, STUCK_CAUSES
@@ -109,7 +109,8 @@ class ConditionObserver:
             if status != "paused" and age_ms >= condition.for_ms and is_confirmed:
                 queue, task = job.queue, job.options.task
                 yield rule, NotificationExample(
-                    name=name, id=str(job.id), queue=queue, task=task, message=text
+                    name=name, id=str(job.id), queue=queue, task=task, message=text,
+                    given_name=rewritten_name(job),
                 )  # fmt: skip
 
     async def _queues(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:

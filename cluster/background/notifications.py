@@ -22,7 +22,8 @@ from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.workflows import shown_error
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.model.task_schedules import shown_name
 from timeball.cluster.state.model.workflows import DEAD
 from timeball.cluster.state.schema import notifications
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -79,6 +80,13 @@ def latest_error(state: StateMachine, execution: Execution) -> tuple[str, str]:
     output = attempt.output[-_MAX_OUTPUT_BYTES:].decode("utf-8", "ignore")
     cut = "…" if len(attempt.output) > _MAX_OUTPUT_BYTES else ""
     return _shortened(attempt.error.message if attempt.error else ""), cut + output
+
+
+def rewritten_name(job: Job | None) -> str:
+    """Return the name that a schedule's put gave, if the job's name does not show it."""
+    if job is None or job.recurrence is None or shown_name(job) == job.recurrence.name:
+        return ""
+    return shown_name(job)
 
 
 def _arguments(state: StateMachine, execution: Execution) -> str:
@@ -147,7 +155,7 @@ class Composer:
         return self._payload("test", title, Incident(self._services.now_ms(), 0, 0))
 
     def _title(self, count: int, more: str, examples: Sequence[NotificationExample]) -> str:
-        names = list(dict.fromkeys(each.name for each in examples))
+        names = list(dict.fromkeys(each.given_name or each.name for each in examples))
         is_partial = len(names) > 3 or sum(each.count for each in examples) < count
         listed = f": {', '.join(names[:3])}{', …' * is_partial}" if names else ""
         words = _OVERDUE_WORDS if _missed_deadlines(examples) else _WORDS[self._kind]
@@ -162,6 +170,7 @@ class Composer:
             error_type=example.error_type,
             count=example.count,
             url=self._url("executions", execution_id),
+            given_name=rewritten_name(self._services.state.job(example.id)),
         )
         state = self._services.state
         execution = state.execution(example.id, example.nominal_ms)

@@ -1,7 +1,8 @@
 """Finds which of the `wait_causes` keep the jobs of a queue, or one job, from running.
 
 Only the leader can, because it knows the workers. Jobs are judged in groups that need the same of a
-worker or wait in one lane, so the work does not grow with a backlog.
+worker or wait in one lane, so the work does not grow with a backlog. Only the first entries of a
+long list are examined, and the result then says so.
 """
 
 from __future__ import annotations
@@ -10,17 +11,15 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from timeball.client.messages import Severity, clip, outage_warning, owner_of
-from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
+from timeball.client.messages import Severity, clip, outage_warning
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs
 from timeball.cluster.dispatch.claims.roster import Mismatch, Profile
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import undecided_occurrence
 from timeball.cluster.dispatch.worker_registry import Presence
 from timeball.cluster.health.wait_causes import NOTICEABLE_MS, Cause
-from timeball.cluster.state.apply.timetables import FAILURE
 from timeball.cluster.state.indexes import named_limits
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.indexes.named_limits import Obstacle
@@ -29,6 +28,8 @@ from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, PAUSED, QueueSettings
+
+T = TypeVar("T")
 
 STALLED_MS = 60_000
 """Workers that have started a job within this time are only busy."""
@@ -72,6 +73,8 @@ class Delay(NamedTuple):
     jobs: int = 1
     limit: str = ""
     """The named limit that stops them. `subject` is then one of its keys, or empty."""
+    is_partial: bool = False
+    """Whether its queue has jobs that were not examined."""
 
     @property
     def is_stuck(self) -> bool:
@@ -103,7 +106,8 @@ class Delay(NamedTuple):
         elif self.limit:
             subject = (f"Key {subject!r} of limit " if subject else "Limit ") + repr(self.limit)
         jobs = "1 job" if self.jobs == 1 else f"{self.jobs:,} jobs"
-        return self.cause.text.format(subject=subject, count=f"{self.jobs:,}", jobs=jobs)
+        text = self.cause.text.format(subject=subject, count=f"{self.jobs:,}", jobs=jobs)
+        return f"{text}; not all waiting jobs were checked" if self.is_partial else text
 
 
 class Diagnosis:
@@ -122,6 +126,8 @@ class Diagnosis:
         self._workers: dict[str, dict[Profile, list[Presence]]] = {}
         self.examined = 0
         """The groups so far, for callers that work in slices."""
+        self.partial_queues: set[str] = set()
+        """The queues so far that have jobs that were not examined."""
 
     def queues_without_jobs(self) -> list[str]:
         """Return the queues that have a fault although they are empty."""
@@ -141,7 +147,7 @@ class Diagnosis:
         for store, error, failed_ms in self._failing_stores.get(queue, ())[:1]:
             found.append(Delay(Cause.STORE_FAILING, failed_ms, f"{store} ({error})", 0))
         self.examined += len(found)
-        return _merge(found)
+        return [one._replace(is_partial=queue in self.partial_queues) for one in _merge(found)]
 
     def of_execution(self, execution: Execution) -> Delay | None:
         """Return None if it runs, has ended, or waits for a time, a message or another job."""
@@ -191,6 +197,13 @@ class Diagnosis:
             return None
         return self._of_mismatch(queue, mismatch, NOTICEABLE_MS)
 
+    def _first(self, queue: str, entries: Collection[T], lists: int = 1) -> list[T]:
+        """Return the entries to examine of one of several `lists` that share `MAX_EXAMINED`."""
+        first = list(islice(entries, max(MAX_EXAMINED // lists, 1)))
+        if len(first) < len(entries):
+            self.partial_queues.add(queue)
+        return first
+
     # Due executions.
 
     def _of_due(self, queue: str, ignored: Counter[str]) -> Iterator[Delay]:
@@ -203,14 +216,14 @@ class Diagnosis:
         sets, lanes = ready.sets_of(queue), ready.lanes.get(queue)
         by_limit = [] if lanes is None else list(filter(None, lanes.waiting.values()))
         for waiting in by_limit:
-            yield from filter(None, map(self._of_lane, islice(waiting, _share(by_limit))))
+            yield from filter(None, map(self._of_lane, self._first(queue, waiting, len(by_limit))))
         if sets is None:
             return
-        groups = sets.by_needs()[:MAX_EXAMINED]
+        groups = self._first(queue, sets.by_needs())
         for needs, count in groups:
             offers = {} if lanes is None else lanes.offers.get(needs, {})
             jobs = count - len(offers) - ignored[needs[1]]
-            for lane in islice(offers, _share(groups)):
+            for lane in self._first(queue, offers, len(groups)):
                 if delay := self._of_lane(lane):
                     yield delay
                 else:
@@ -218,9 +231,10 @@ class Diagnosis:
             due_ms = sets.oldest_due_of(*needs) or 0
             if jobs <= 0 or not (delay := self._of_ready(queue, needs, due_ms)):
                 continue
-            if delay.cause in _SCALED_TO_ZERO:  # only a claim moves jobs into the lane of their key
+            # Only a claim moves jobs into the lane of their key.
+            if delay.cause in _SCALED_TO_ZERO and self._settings(queue).max_concurrency_per_key:
                 keys = ready.keyed.get(queue, {}).get(needs, {})
-                for (key, right), of_key in islice(keys.items(), _share(groups)):
+                for (key, right), of_key in self._first(queue, keys.items(), len(groups)):
                     if at_key := self._at_key(queue, key, right, due_ms):
                         jobs -= of_key
                         yield at_key._replace(jobs=of_key)
@@ -386,17 +400,11 @@ class Diagnosis:
     # Executions that are in no ready queue.
 
     def _of_not_due(self, queue: str) -> Iterator[Delay]:
-        paused = islice(self._state.durable.paused.get(queue, {}), MAX_EXAMINED)
-        for execution in dict.fromkeys([*paused, *self._acquiring.get(queue, [])[:MAX_EXAMINED]]):
+        paused = self._first(queue, self._state.durable.paused.get(queue, {}))
+        for execution in dict.fromkeys(paused + self._first(queue, self._acquiring.get(queue, []))):
             yield from self._of_pause_or_tickets(execution)
-        # A program pauses the schedules of its users for as long as they like.
-        schedules = islice(self._state.paused_schedules(queue), 10 * MAX_EXAMINED)
-        listed = (
-            job for job in schedules if not owner_of(job.options.tags).startswith(TASK_OWNER_PREFIX)
-        )
-        for job in islice(listed, MAX_EXAMINED):
-            recurrence = job.recurrence
-            if recurrence and recurrence.pause_reason != FAILURE and not recurrence.resume_ms:
+        for job in self._first(queue, self._state.paused_by_hand(queue)):
+            if recurrence := job.recurrence:
                 yield Delay(Cause.SCHEDULE_PAUSED, self._now_ms - recurrence.paused_ms, str(job.id))
 
     @cached_property
@@ -475,11 +483,6 @@ def _of_limits(
 
 def _key_of(execution: Execution) -> tuple[str, str, KeyRight]:
     return execution.job.queue, execution.job.options.concurrency_key, key_right(execution)
-
-
-def _share(lists: Collection[object]) -> int:
-    """Return how many entries of each list are examined."""
-    return max(MAX_EXAMINED // len(lists), 1)
 
 
 def _merge(delays: Iterable[Delay]) -> list[Delay]:

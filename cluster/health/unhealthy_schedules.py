@@ -23,6 +23,7 @@ MANY = 10_000
 _REST_FACTOR: Final = 10
 """A survey of `MANY` schedules stays in use this many times as long as its request took."""
 _ABANDONED_S: Final = 60
+_OTHER_CAUSES: Final = "For the causes, see `timeball schedule list --health {}`"
 
 
 class Group(NamedTuple):
@@ -37,6 +38,8 @@ class Survey:
     """One pass over the schedules."""
 
     is_of_leader: bool = False
+    erase_index: int = 0
+    """The latest erase that is known to have deleted nothing that the survey quotes."""
     groups: dict[tuple[tuple[str, ...], str], dict[str, Group]] = field(default_factory=dict)
     """By queues and status, and then by cause."""
     checked: int = 0
@@ -52,9 +55,21 @@ class Survey:
             queues = (job.queue, *(workflow.queues if workflow else ()))
             causes = self.groups.setdefault((queues, health.status), {})
             if cause not in causes and len(causes) >= MAX_CAUSES:
-                cause = f"For the causes, see `timeball schedule list --health {health.status}`"
+                cause = _OTHER_CAUSES.format(health.status)
             first, size = causes.get(cause, (job, 0))
             causes[cause] = Group(first, size + 1)
+
+    def quotes_erased(self, state: StateReader, health_of: Callable[[Job], Health]) -> bool:
+        """Whether a name or an error in it may have been erased. Other erases cost no new pass."""
+        if self.erase_index == state.erasures.index:
+            return False
+        for (_, status), causes in self.groups.items():
+            for cause, (first, _) in causes.items():
+                has_error = status == "failing" and cause != _OTHER_CAUSES.format(status)
+                if first.timetable_ended or (has_error and health_of(first).cause != cause):
+                    return True
+        self.erase_index = state.erasures.index
+        return False
 
 
 class UnhealthySchedules:
@@ -71,8 +86,9 @@ class UnhealthySchedules:
         clock = asyncio.get_running_loop().time
         began_s = clock()
         async with self._lock:
-            if self._survey.expires_s <= clock() or self._survey.is_of_leader != is_leader:
-                self._survey = Survey(is_leader)
+            is_old = self._survey.expires_s <= clock() or self._survey.is_of_leader != is_leader
+            if is_old or self._survey.quotes_erased(state, health_of):
+                self._survey = Survey(is_leader, state.erasures.index)
             if (survey := self._survey).is_complete:
                 return survey
             scan = schedule_scan.ScheduleScan(state, survey.after)
@@ -81,8 +97,10 @@ class UnhealthySchedules:
                 scan.spent_us += schedule_scan.HEALTH_US
                 if survey.checked >= MANY and clock() - began_s >= schedule_scan.MAX_SCAN_S:
                     survey.expires_s = clock() + _ABANDONED_S
-                    return survey
-            survey.is_complete = True
-            if survey.checked >= MANY:
-                survey.expires_s = clock() + _REST_FACTOR * (clock() - began_s)
-            return survey
+                    break
+            else:
+                survey.is_complete = True
+                if survey.checked >= MANY:
+                    survey.expires_s = clock() + _REST_FACTOR * (clock() - began_s)
+            # An erase may also come between two slices of the scan.
+            return Survey() if survey.quotes_erased(state, health_of) else survey

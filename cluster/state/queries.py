@@ -224,9 +224,9 @@ class StateReader:
         """Return how many recurring jobs of a queue are paused."""
         return len(self._store.paused.get(queue, ()))
 
-    def paused_schedules(self, queue: str) -> Iterator[Job]:
-        """Iterate over the paused recurring jobs of a queue."""
-        return iter(self._store.paused.get(queue, {}))
+    def paused_by_hand(self, queue: str) -> dict[Job, None]:
+        """Return the recurring jobs of a queue that wait for an operator to resume them."""
+        return self._store.paused_by_hand.get(queue, {})
 
     @property
     def parked_timetables(self) -> int:

@@ -58,6 +58,7 @@ from timeball.cluster.state.model.sizes import (
     kept_bytes,
 )
 from timeball.cluster.state.model.start_window import WINDOW_BYTES
+from timeball.cluster.state.model.task_schedules import is_paused_by_hand
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
@@ -207,6 +208,8 @@ class Store:
         self.recurring = RecurringJobs()
         self.paused: dict[str, dict[Job, None]] = {}
         """The paused recurring jobs, by queue. No value is empty."""
+        self.paused_by_hand: dict[str, dict[Job, None]] = {}
+        """Those of `paused` that an operator may forget; see `is_paused_by_hand`."""
         self.parked = 0
         """The number of parked timetables. They may be paused too."""
         self.queues: dict[str, QueueCounts] = {}
@@ -295,6 +298,16 @@ class Store:
                 if not self.paused[job.queue]:
                     del self.paused[job.queue]
             self.parked += one if recurrence.parked else 0
+            self.index_pause(job)
+
+    def index_pause(self, job: Job) -> None:
+        """Update `paused_by_hand` after a change of a job's pause or owner."""
+        if job in self.paused.get(job.queue, ()) and is_paused_by_hand(job):
+            self.paused_by_hand.setdefault(job.queue, {})[job] = None
+        elif (listed := self.paused_by_hand.get(job.queue)) is not None:
+            listed.pop(job, None)
+            if not listed:
+                del self.paused_by_hand[job.queue]
 
     def end_timetable(self, job: Job) -> None:
         """End a job's timetable, so that it creates no further occurrence."""

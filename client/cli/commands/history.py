@@ -183,6 +183,8 @@ def _statistics_table(response: Statistics, by: str | None, *, by_step: bool) ->
     title = f"{response.start_at} to {response.end_at}"
     if by_step:
         title += f", in steps of {format_duration(response.step_ms)}"
+    if any(series.backlog_is_partial for series in response.series):
+        title += "\nCounts of waiting jobs have gaps, because only the fullest queues are sampled."
     rows = [
         [*([series.name] if by else []), *([bucket.start_at] if by_step else []), *_figures(bucket)]
         for series in response.series

@@ -134,6 +134,11 @@ async def _check_queues(call: ApiCall) -> list[Finding]:
         if delays and not _knows_workers(call):
             delays = [x for x in delays if x.cause not in ABSENT_WORKER_CAUSES]
         found += [_of_delay(call, name, delay) for delay in delays]
+        if diagnosis is not None and name in diagnosis.partial_queues and not delays:
+            due_ms = services.dispatcher.oldest_due_ms(name)
+            if due_ms is not None and services.now_ms() - due_ms >= LONG_WAIT_MS:
+                title = f"Not all waiting jobs of queue {name} were checked"
+                found.append(of_queue("info", title, ""))
         if settings.state == "paused" and Cause.QUEUE_PAUSED not in [x.cause for x in delays]:
             found.append(of_queue("info", f"Queue {name} is paused", ""))
     if len(page) > CHECKED_QUEUES:

@@ -57,7 +57,8 @@ _SERIES = number_parameter("limit", range(1, 101), "Maximum number of series.", 
     `scheduled` and `leased` are the highest numbers of such executions, and `suspended` and
     `backlog` those of the scheduled ones that are and are not suspended. `due` counts those whose
     time had come. While over 1,000 are due, a queue's figure may include its delayed jobs. All are
-    null without a sample, and for a task.
+    null without a sample, and for a task. Only the 100 fullest queues are sampled, and the series
+    of any other has `backlog_is_partial`.
     """,
     permission=permissions.READ,
     parameters=(
@@ -155,7 +156,9 @@ async def _series_view(call: ApiCall, series: queries.Series) -> messages.Statis
     await call.services.time_slice.begin()
     buckets = [_bucket_view(bucket) for bucket in series.buckets]
     total = _bucket_view(series.total)
-    return messages.StatisticsSeries(name=series.name, total=total, buckets=buckets)
+    return messages.StatisticsSeries(
+        name=series.name, total=total, buckets=buckets, backlog_is_partial=series.backlog_is_partial
+    )
 
 
 def _bucket_view(bucket: queries.Bucket) -> messages.StatisticsBucket:

@@ -312,11 +312,14 @@ def summarize(
     groups: dict[str | None, dict[int, Cell]] = {} if query.group_by else {None: defaultdict(Cell)}
     visible, truncated = in_scope(query.scope), False
     width = max(width for width in RESOLUTIONS if step % width == 0)
+    partial_steps: set[int] = set()  # in which not all queues were sampled
 
     def merge(start_ms: int, queue: str, task: str, cell: Cell) -> None:
         first_ms, end_ms = start_ms - start_ms % step, start_ms + cell.repeats * width + 1
         steps = range(max(first_ms, from_ms), min(end_ms, before_ms), step)
-        if steps and visible(queue):
+        if queue == OTHER and cell.scheduled >= 0:
+            partial_steps.update(steps)
+        elif steps and visible(queue) and query.queue in (None, queue):
             name = queue if query.group_by == "queue" else task if query.group_by else None
             cells = groups.setdefault(name, defaultdict(Cell))
             for at_ms in steps:
@@ -327,17 +330,18 @@ def summarize(
 
     for kind in _kinds_for(query):
         earliest_ms = from_ms - MAX_SAMPLE_MS * (kind in _STEADY)
+        also = query.queue if kind == SERIES else OTHER
         found = db.execute(
             "SELECT start_ms, queue, task, cell FROM statistics WHERE width_ms = ?1 AND kind = ?2"
-            " AND start_ms >= ?3 AND start_ms < ?4 AND coalesce(queue = ?5, 1)"
+            " AND start_ms >= ?3 AND start_ms < ?4 AND coalesce(queue IN (?5, ?8), 1)"
             " AND coalesce(task = ?6, 1) ORDER BY start_ms DESC LIMIT ?7",
-            (width, kind, earliest_ms, before_ms, query.queue, query.task, MAX_CELLS_READ),
+            (width, kind, earliest_ms, before_ms, query.queue, query.task, MAX_CELLS_READ, also),
         )
         for read, (start_ms, queue, task, stored) in enumerate(found, 1):
             truncated = truncated or read == MAX_CELLS_READ
             merge(start_ms, queue, task, _decode(stored))
         for (_, its_kind, start_ms, queue, task), cell in _sampled(unwritten, width):
-            if its_kind == kind and query.queue in (None, queue):
+            if its_kind == kind:
                 merge(start_ms, queue, task, cell)
     totals = {name: _sum(cells.values()) for name, cells in groups.items()}
     busiest = sorted(totals, key=lambda name: (-sum(totals[name].states.values()), name))
@@ -349,6 +353,7 @@ def summarize(
                 groups[name][start].bucket(start) if start in groups[name] else Bucket(start)
                 for start in range(from_ms, before_ms, step)
             ],
+            any(at not in groups[name] or groups[name][at].scheduled < 0 for at in partial_steps),
         )
         for name in busiest[: query.limit]
     ]

@@ -373,6 +373,7 @@ def _define(store: Store, job: Job, definition: Definition, options: Options) ->
     store.recurring.count_home(job, -1)
     former_ms, job.options = job.options.deadline_ms, options
     store.recurring.count_home(job, 1)
+    store.index_pause(job)
     if options.deadline_ms != former_ms:
         for execution in store.executions_of(job):
             store.will_change(execution)

@@ -42,6 +42,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
+from timeball.cluster.state.model.task_schedules import FAILURE
 from timeball.cluster.state.model.timetables import is_planned, record_outcome
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
@@ -73,8 +74,6 @@ REQUESTED: Final = "requested"
 QUEUE_FULL: Final = "queue_full"
 """Why an occurrence was skipped when earlier ones of its job were waiting in a full queue."""
 _WAITING_IN_FULL_QUEUE: Final = 100
-FAILURE: Final = "failure"
-"""The reason of a pause by `pause_on_failure`."""
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _MOVED: Final = AdvanceResult.MOVED
 _KINDS: Final = frozenset({OutcomeKind.COALESCED, OutcomeKind.SKIPPED, OutcomeKind.MISSED})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
@@ -12,6 +12,8 @@ from timeball.cluster.state.schema.definitions import NewJob, Options
 from timeball.cluster.state.schema.operations import Change
 from timeball.cluster.state.schema.task_schedules import OWNER_PREFIX
 
+FAILURE: Final = "failure"
+"""The reason of a pause by `pause_on_failure`."""
 _NOT_SETTINGS = ("task", "app", "put", "workflow", "debounce", "expires_ms")
 """The fields of `Options` that a schedule does not take from its task's options."""
 
@@ -20,6 +22,17 @@ def has_task_owner(options: Options) -> bool:
     """Return whether a named job with these options is a task's schedule."""
     is_tagged = any(tag.startswith(OWNER_PREFIX) for tag in options.tags)
     return is_tagged and bool(options.task) and options.workflow is None
+
+
+def is_paused_by_hand(job: Job) -> bool:
+    """Return whether a paused schedule waits for the operator who has paused it.
+
+    A program pauses the schedules of its users for as long as they like.
+    """
+    assert job.recurrence is not None
+    if job.recurrence.resume_ms or job.recurrence.pause_reason == FAILURE:
+        return False
+    return not any(tag.startswith(OWNER_PREFIX) for tag in job.options.tags)
 
 
 def home_of(job: Job) -> str:

@@ -1,5 +1,6 @@
 """Finding one schedule among many, and the counts and errors that many schedules affect."""
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -7,6 +8,7 @@ from timeball.client import App, Cron, Every, Failure, NewJob, Overloaded, Retry
 from timeball.client.cli import main
 from timeball.client.cli.top import overview
 from timeball.client.definitions.job_names import schedule_job_name
+from timeball.client.notifications import formats
 from timeball.cluster.api.endpoints import schedules
 from timeball.cluster.archive import backlog
 from timeball.cluster.health import schedule_scan, unhealthy_schedules
@@ -135,3 +137,37 @@ def test_job_with_the_name_of_a_tasks_schedule_gets_a_warning(cluster, remind, c
     assert not by_hand("ann")
     remind.put_schedule("ann", NINE)
     assert "already has a schedule 'ann'" in caplog.text
+
+
+def fail_a_run(cluster, remind):
+    remind.put_schedule("ann@example.com", Every(40_000))
+    cluster.advance(seconds=41)
+    [run] = cluster.client().claim(worker="w", tasks=["remind"]).executions
+    cluster.client().fail([Failure(run.execution_id, run.token, "Oops", "ill", non_retryable=True)])
+    return run
+
+
+@pytest.mark.parametrize(
+    "when", [{"kind": "job_died"}, {"kind": "schedule_overdue", "for_ms": 1_000}]
+)
+def test_notification_shows_the_given_name_and_keeps_the_jobs(cluster, remind, when):
+    client, condition = cluster.client(), messages.NotificationCondition(**when)
+    client.put_notification_rule("r", condition, messages.NotificationJob(), group_ms=1_000)
+    fail_a_run(cluster, remind)
+    cluster.advance(seconds=10)
+    [run] = client.claim(worker="w", queue="notifications").executions
+    sent = msgspec.convert(run.payload["notification"], messages.Notification)
+    assert sent.examples[0].name == schedule_job_name("default", "ann@example.com")
+    assert sent.title.endswith(": ann@example.com")
+    assert "\nann@example.com\n" in formats.plain_text(sent)
+    assert ">ann@example.com</a>" in formats.html(sent)
+    assert "`ann@\u200bexample.com`" in formats.slack_text(sent)
+
+
+def test_kept_findings_do_not_quote_an_erased_error(cluster, remind, monkeypatch):
+    monkeypatch.setattr(unhealthy_schedules, "MANY", 1)
+    monkeypatch.setattr(schedule_scan, "MAX_SCAN_S", 0)
+    client, run = cluster.client(), fail_a_run(cluster, remind)
+    assert "Oops: ill" in str(client.findings())
+    client.erase_jobs(run.execution_id)
+    assert "Oops: ill" not in str(client.findings())

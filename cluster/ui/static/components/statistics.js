@@ -7,7 +7,7 @@ import { usePoll } from "../lib/polling.js";
 import { hrefWith, route } from "../lib/router.js";
 import { DAY, HOUR, MINUTE, now, toMs } from "../lib/time.js";
 import { chart } from "./chart.js";
-import { historyNotice, loaded, segments } from "./layout.js";
+import { historyNotice, loaded, notice, segments } from "./layout.js";
 
 const ARCHIVE_DELAY_MS = 1_000;
 const MIN_BUCKETS = 15;
@@ -47,6 +47,8 @@ export function useStatistics(query, slowdown = 1) {
 export function StatisticsCharts({ queue }) {
   return loaded(useStatistics({ queue }), (statistics) => [
     historyNotice(statistics.history),
+    statistics.series[0]?.backlog_is_partial &&
+      notice("info", "The backlog chart has gaps, because only the fullest queues are sampled."),
     statistics.history.state !== "off" &&
       html`<div class="charts">${panels(statistics).map(panel)}</div>`,
   ]);
