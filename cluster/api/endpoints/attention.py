@@ -13,6 +13,8 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Literal, get_args
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.client.errors import Unavailable
 from timeball.client.messages import ClusterView, Finding, FindingList, Severity
@@ -102,8 +104,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     handled = await _count_handled(call, now_ms - _HOUR_MS)
     return [
         *check_versions(versions_of(services, call.may_use) if _knows_workers(call) else []),
-        *await _check_queues(call),
-        *_check_waiting_runs(call),
+        *_with_waiting_runs(call, await _check_queues(call)),
         *_check_limits(call),
         *_check_declarations(call),
         *await _check_schedules(call),
@@ -179,13 +180,22 @@ async def _check_schedules(call: ApiCall) -> list[Finding]:
     return found
 
 
-def _check_waiting_runs(call: ApiCall) -> Iterator[Finding]:
-    """Report the runs that fill their queue or the cluster while they wait for a message."""
+def _with_waiting_runs(call: ApiCall, found: list[Finding]) -> list[Finding]:
+    """Add the runs that fill their queue or the cluster while they wait for a message.
+
+    A queue that they have already stalled keeps one finding.
+    """
     state = call.services.state
+    stalled = {x.id: at for at, x in enumerate(found) if x.cause == Cause.FULL_QUEUE_STALLED.label}
     for runs in dict.fromkeys([filling_memory(state), *filling_queues(state)]):
-        if runs is not None and call.may_use(runs.queue):
+        if runs is None or not call.may_use(runs.queue):
+            continue
+        if (at := stalled.get(runs.queue)) is not None:
+            found[at] = replace(found[at], detail=f"{found[at].detail} {runs.describe()}.")
+        else:
             title = f"Waiting runs are filling queue {runs.queue}"
-            yield Finding("warning", title, f"{runs.describe()}.", "queues", runs.queue)
+            found.append(Finding("warning", title, f"{runs.describe()}.", "queues", runs.queue))
+    return found
 
 
 def _check_limits(call: ApiCall) -> Iterator[Finding]:

@@ -84,7 +84,7 @@ OPTIONS = {
 }
 """The values with which each option names the argument or repeats it."""
 IN_DECORATORS = "sensitive|per|args"
-NAMES_OF_CODE = "name|aliases|task|queue|requires|pin|on_end"
+NAMES_OF_CODE = "name|aliases|task|queue|requires|pin|on_end|revision"
 WITHOUT_TEXT = (
     "((soft_|cleanup_)?timeout|expires_after|deadline)(_ms)?|expires_at|delay|run_at|schedule|wait"
     "|wait_for_worker|size|priority|retry|retry_on|idempotency|hold_key|pinned|run_in|check_result"
