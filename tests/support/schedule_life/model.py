@@ -100,9 +100,10 @@ class Record:
         """Apply `overlap` to a run that is due."""
         overlap = self.definition.overlap
         if overlap == "cancel_running":  # an attempt that is asked to stop may still succeed
-            self.line = [
-                x for x in self.line if x.is_running or (x.keeps_place and not x.began_with)
+            spared = [
+                x for x in self.line if x.keeps_place and (run.keeps_place or not x.began_with)
             ]
+            self.line = [x for x in self.line if x.is_running or x in spared]
         elif not run.keeps_place:  # rule 5
             is_buffer_full = any(not x.keeps_place for x in self.line[1:])
             if (overlap == "skip" and self.line) or (overlap == "buffer_one" and is_buffer_full):
