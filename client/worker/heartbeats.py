@@ -240,7 +240,8 @@ class LeaseKeeper:
         """Say in the heartbeats that this worker cannot outwait a restart of the cluster."""
         self._is_stopping = True
         for lease in list(self.leases.values()):
-            self.beat_by(lease, self.now_ms() + _ANNOUNCE_STOP_MS)
+            if lease.beat_due_ms != NEVER_MS:  # or the key has been rejected
+                self.beat_by(lease, self.now_ms() + _ANNOUNCE_STOP_MS)
 
     def timeouts_refused(self) -> None:
         """Leave timeouts to the cluster for a while: it is too old to let a worker report them."""
