@@ -444,8 +444,8 @@ async def pause_job(call: ApiCall) -> HandlerResult:
 )
 async def skip_next(call: ApiCall) -> HandlerResult:
     reject_conditions(call.request)
-    call.services.require_level(feature_levels.SKIP_NEXT, "skipping a run")
     body, write = call.body(), Write(call, Changed)
+    call.services.require_level(feature_levels.SKIP_NEXT, "skipping a run")
 
     async def attempt() -> Changed:
         for _ in range(_SKIP_TRIES):

@@ -44,7 +44,7 @@ async def test_a_node_warns_if_it_listens_beyond_loopback_without_auth(
         member=lambda machine: SingleNodeConsensus("a", machine),
     )
     monkeypatch.setattr("timeball.cluster.server.node.configure_gc", lambda: None)
-    node.http = SimpleNamespace(bind=lambda: None, start=idle, stop=idle, open_requests=0)
+    node.http = SimpleNamespace(bind=lambda _: None, start=idle, stop=idle, open_requests=0)
     await node.start()
     try:
         assert ("no API key is required" in caplog.text) == exposed

@@ -80,7 +80,7 @@ async def test_sync_client_overwrites_a_backup_file_on_request(backup, tmp_path)
 
 
 async def test_backup_from_a_node_of_an_earlier_release_fails_with_an_explanation(tmp_path):
-    body = b'{"type":"/problems/not-found","title":"Not found","status":404,"detail":"no route"}'
+    body = b'{"type":"urn:timeball:problem:not-found","title":"","status":404,"detail":"no route"}'
     head = b"HTTP/1.1 404 Not Found\r\nContent-Type: application/problem+json\r\n"
     async with (
         node(head + b"Content-Length: %d\r\n\r\n" % len(body) + body) as url,

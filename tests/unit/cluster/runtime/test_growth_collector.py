@@ -58,7 +58,7 @@ async def test_node_collects_as_a_backlog_grows_is_loaded_and_comes_due(
         member=lambda machine: SingleNodeConsensus("a", machine),
     )
     monkeypatch.setattr("timeball.cluster.server.node.configure_gc", lambda: None)
-    node.http = SimpleNamespace(bind=lambda: None, start=idle, stop=idle, open_requests=0)
+    node.http = SimpleNamespace(bind=lambda _: None, start=idle, stop=idle, open_requests=0)
     await node.start()
     try:
         while not node.group.serving:  # noqa: ASYNC110
