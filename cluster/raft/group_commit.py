@@ -473,8 +473,13 @@ class GroupCommit(Observer):
         written = WrittenEntry(index, term, proposals, slots, len(self._new_work) > 0)
         self._in_flight.append(written)
         self._in_flight_slots += slots
-        now = self._clock()
-        self._pacing.written(written.weight, self._sizer.slots, left_over=self.pending > 0, now=now)
+        self._pacing.written(
+            written.weight,
+            self._sizer.slots,
+            left_over=self.pending > 0,
+            in_flight=self._in_flight_slots,
+            now=self._clock(),
+        )
         self.entries += 1
         self.operations += len(proposals)
         self._watch_deadlines()
@@ -504,7 +509,7 @@ class GroupCommit(Observer):
                     self._proposer_failed(error)
         self._schedule()
         is_lone = written.weight == 1 and not self._in_flight
-        if is_lone and self._pacing.next_entry_at(urgent=True) <= self._clock():
+        if is_lone and not self._pacing.is_spacing(self._clock()):
             self._replica.announce_commit()  # a client may be waiting at a follower
 
     def _measure(self, written: WrittenEntry) -> None:

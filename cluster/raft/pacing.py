@@ -8,10 +8,14 @@ for up to `spacing_s`. The recent entries predict whether there is anything to c
     small, or full             two fifths of the spacing: little is coming, or enough is here
     of `_BUSY_ITEMS` or more   the whole spacing
 
-The wait ends once every caller is waiting, because a blocked caller sends nothing more. Callers are
-recognised by their constant number: with four processes that enqueue in a loop, four new jobs are
-outstanding before most entries. With independent arrivals that number varies, so they keep the
-spacing.
+Callers that enqueue in a loop allow a better prediction. They are recognised by their constant
+number: with four processes, four new jobs are outstanding before most entries. With independent
+arrivals that number varies, so only the table applies.
+
+- The wait ends once every caller is waiting, because a blocked caller sends nothing more.
+- Until then it lasts up to the whole spacing, so that all callers and the workers' reports share
+  one entry. This needs callers that come back by themselves: a new job must have been in flight at
+  each recent entry. That is not so for a caller that waits for its job's result.
 """
 
 # Compiled with mypyc.
@@ -58,16 +62,27 @@ class Pacing:
         """The same for each of the entries before."""
         self._callers = 0
         """The number of queued new jobs that ends the wait; 0 if none does."""
+        self._unbroken = 0
+        """The number of entries in a row at which a new job was in flight."""
+        self._expect_callers_until = _NOW
         self.load = 0.0
         """How full recent entries were, from 0 to 1."""
 
     def next_entry_at(self, *, urgent: bool) -> float:
         """Return the earliest time of the next entry."""
-        return self._not_before if urgent else max(self._not_before, self._linger_until)
+        earliest = max(self._not_before, self._expect_callers_until)
+        return earliest if urgent else max(earliest, self._linger_until)
+
+    def is_spacing(self, now: float) -> bool:
+        """Whether the load keeps the next entry back."""
+        return now < self._not_before
 
     def new_work_arrived(self, queued: int, in_flight: int) -> bool:
-        """Record the numbers of new jobs. Return whether the wait has just ended."""
+        """Record the numbers of new jobs. Return whether the wait has just become shorter."""
         self._outstanding = max(self._outstanding, queued + in_flight)
+        if self._outstanding > self._callers and self._expect_callers_until != _NOW:
+            self._expect_callers_until = _NOW  # the prediction was wrong
+            return True
         return queued == self._callers and not in_flight and self._end_wait()
 
     def proposer_blocked(self) -> bool:
@@ -81,14 +96,24 @@ class Pacing:
         """Put the next entry off, because none can be written now."""
         self._not_before = until
 
-    def written(self, items: int, capacity: int, *, left_over: bool, now: float) -> None:
-        """Record an entry. `left_over` says that queued operations did not fit into it."""
+    def written(
+        self, items: int, capacity: int, *, left_over: bool, in_flight: int, now: float
+    ) -> None:
+        """Record an entry.
+
+        Args:
+            left_over: Whether queued operations did not fit into it.
+            in_flight: The number of new jobs in flight, including those of this entry.
+        """
         if self._outstanding:
             self._recent = [*self._recent[1 - _REMEMBERED_ENTRIES :], self._outstanding]
             self._outstanding = 0
         callers = _majority(self._recent)
         # Many callers fill an entry that is worth its wait, and so does other work beside a few.
         self._callers = callers if callers < _BUSY_ITEMS and items < _BUSY_ITEMS * callers else 0
+        self._unbroken = self._unbroken + 1 if in_flight else 0
+        expected = self._callers > 0 and self._unbroken >= _REMEMBERED_ENTRIES and not left_over
+        self._expect_callers_until = now + self._spacing_s if expected else _NOW
         self.load += (min(1.0, items / capacity) - self.load) * _LOAD_SHARE
         self._linger_until = now + min(_LINGER_FACTOR * self._spacing_s, _MAX_LINGER_S)
         lone_s = _LONE_SPACING_SHARE * self._spacing_s
@@ -103,7 +128,7 @@ class Pacing:
             self._not_before = now + self._spacing_s * share
 
     def _end_wait(self) -> bool:
-        self._not_before = _NOW
+        self._not_before = self._expect_callers_until = _NOW
         return True
 
 

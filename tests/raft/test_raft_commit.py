@@ -240,6 +240,68 @@ async def test_entry_is_written_as_soon_as_every_caller_waits(before, callers):
 
 
 @virtual
+@pytest.mark.parametrize("callers", [4, 8])
+async def test_callers_share_each_entry_although_a_commit_outlasts_the_short_spacing(callers):
+    bench = Bench()
+    commit_after(bench, 0.0045)
+    calls = []
+    for _ in range(callers):
+        calls.append(asyncio.create_task(call_in_loops(bench, 1, rounds=40)))
+        await asyncio.sleep(0.001)
+    await asyncio.gather(*calls)
+    assert {entry.count("job") for entry in bench.entries()[-25:-5]} == {callers}
+
+
+@virtual
+async def test_a_late_report_shares_the_entry_of_the_callers_next_job():
+    bench = Bench()
+    commit_after(bench, 0.002)
+    for _ in range(20):
+        await bench.commit.propose("job", is_new_work=True)
+        bench.loop.call_later(0.001, bench.commit.propose, "report")
+        await asyncio.sleep(0.0005)
+    assert bench.entries()[-10:] == [["report", "job"]] * 10
+    assert bench.loop.time() == pytest.approx(20 * 0.0025)
+    await asyncio.sleep(CommitSettings().spacing_s)
+    assert bench.entries()[-1] == ["report", "report"], "the caller has stopped"
+
+
+@virtual
+async def test_followers_learn_at_once_of_each_commit_of_a_single_caller():
+    bench = Bench()
+    commit_after(bench, 0.002)
+    for number in range(1, 20):
+        await bench.commit.propose("job", is_new_work=True)
+        assert bench.replica.announced == number
+
+
+@virtual
+@pytest.mark.parametrize("commit_s", [0.0005, 0.002])
+@pytest.mark.parametrize("callers", [1, 2, 3, 4, 8])
+@pytest.mark.parametrize(("awaits_result", "pause_s"), [(True, 0.001), (False, 0.005)])
+async def test_callers_that_wait_for_results_or_pause_are_not_held_up(
+    awaits_result, pause_s, callers, commit_s
+):
+    async def call(bench, rng, is_new_work):
+        for _ in range(200):
+            await bench.commit.propose("job", is_new_work=is_new_work)
+            await asyncio.sleep(rng.uniform(0.0003, 0.001))
+            report = bench.commit.propose("report")
+            if awaits_result:
+                await report
+            await asyncio.sleep(rng.expovariate(1 / pause_s))
+
+    async def duration(is_new_work):
+        bench = Bench()
+        commit_after(bench, commit_s)
+        began = bench.loop.time()
+        await asyncio.gather(*(call(bench, random.Random(n), is_new_work) for n in range(callers)))
+        return bench.loop.time() - began
+
+    assert await duration(is_new_work=True) < 1.1 * await duration(is_new_work=False)
+
+
+@virtual
 @pytest.mark.parametrize("callers", [1, 4])
 async def test_occasional_jobs_of_others_do_not_slow_callers_down(callers):
     bench, rng = Bench(), random.Random(1)
