@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic_ai import durable_exec, messages
 from pydantic_ai.exceptions import ModelConnectionError
-from pydantic_ai.models import Model, StreamedResponse
+from pydantic_ai.models import Model, ModelRequestParameters, StreamedResponse
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.wrapper import WrapperModel
 
@@ -29,8 +29,6 @@ def question_of(request: durable_exec.ModelRequestParams, model: str) -> Questio
     history, given = request.messages, request.model_request_parameters
     parts = [part for message in history for part in message.parts]
     system = [part for part in parts if isinstance(part, messages.SystemPromptPart)]
-    schemas = [tool.parameters_json_schema for tool in given.output_tools]
-    schemas += [given.output_object.json_schema] if given.output_object and not schemas else []
     return Question(
         instructions=[x.content for x in system]
         + [x.content for x in given.instruction_parts or ()],
@@ -39,12 +37,18 @@ def question_of(request: durable_exec.ModelRequestParams, model: str) -> Questio
         prompt=[y for x in parts if isinstance(x, messages.UserPromptPart) for y in _texts_of(x)],
         replies=[x.content for x in parts if isinstance(x, messages.TextPart)]
         + [tool_call(x.tool_name, x.args) for x in parts if isinstance(x, messages.ToolCallPart)],
-        output=[signature("", schema) for schema in schemas],
+        output=_output_signatures(given),
         tools={x.name: signature(x.name, x.parameters_json_schema) for x in given.function_tools},
         model=model,
         called={part.tool_name for part in parts if isinstance(part, messages.ToolCallPart)},
         is_correction=any(getattr(x, "retry", None) for each in history[-1:] for x in each.parts),
     )
+
+
+def _output_signatures(given: ModelRequestParameters) -> list[str]:
+    schemas = [tool.parameters_json_schema for tool in given.output_tools]
+    schemas += [given.output_object.json_schema] if given.output_object and not schemas else []
+    return [signature("", schema) for schema in schemas]
 
 
 def _sources_of(request: durable_exec.ModelRequestParams, system: list[str]) -> list[object]:

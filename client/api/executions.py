@@ -254,12 +254,8 @@ class ExecutionCalls(StoreCalls):
                 call = read_call(path, response_type, {**query, "seen_index": self.seen_index})
                 with polls.reserve() if has_own_poll else nullcontext(False) as may_wait:
                     began_ms = now_ms()
-                    call = self._held_for(call, until_ms - began_ms if may_wait else 0)
-                    # A wait that was rounded up must not extend the deadline.
-                    response_ms = min(self.timeout_ms, _MIN_RESPONSE_MS)
-                    call_deadline.limit(max(by_ms + self.timeout_ms, began_ms + response_ms))
-                    spare_ms = max(0, by_ms - began_ms - call.wait_ms)
-                    view = await self._call(call._replace(lane=Lane.WAITS, spare_ms=spare_ms))
+                    call = self._prepare_poll(call, began_ms, until_ms, by_ms, may_wait)
+                    view = await self._call(call)
             if has_ended(view) or now_ms() >= by_ms:
                 return view
             early_returns = 0 if 0 < call.wait_ms <= now_ms() - began_ms else early_returns + 1
@@ -268,6 +264,16 @@ class ExecutionCalls(StoreCalls):
                     pause_ms = max(0, min(pause_ms, by_ms - now_ms()))
                     await call_deadline.hidden_from(self._pause(pause_ms))
             call_deadline.renew()  # the process may have been stopped beyond it
+
+    def _prepare_poll(
+        self, call: HttpCall[T], now_ms: int, until_ms: int, by_ms: int, may_wait: bool
+    ) -> HttpCall[T]:
+        """Return a poll up to `until_ms`, and set its deadline. The whole wait ends at `by_ms`."""
+        call = self._held_for(call, until_ms - now_ms if may_wait else 0)
+        # A wait that was rounded up must not extend the deadline.
+        response_ms = min(self.timeout_ms, _MIN_RESPONSE_MS)
+        call_deadline.limit(max(by_ms + self.timeout_ms, now_ms + response_ms))
+        return call._replace(lane=Lane.WAITS, spare_ms=max(0, by_ms - now_ms - call.wait_ms))
 
     def _held_for(self, call: HttpCall[T], wait_ms: int) -> HttpCall[T]:
         """Make a read a long poll of up to about `wait_ms`."""

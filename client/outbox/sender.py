@@ -127,23 +127,32 @@ class Sender:
             parts.send_next([row for row in rows if row.queue not in self._held])
             return None
         except (errors.InvalidRequest, errors.PermissionDenied) as error:
-            if isinstance(error, errors.PermissionDenied):
-                self.lacks_permission = True
-                if len(queues := dict.fromkeys(row.queue for row in rows)) > 1:
-                    parts.send_next(*([row for row in rows if row.queue == q] for q in queues))
-                    return None
-            elif older := _without_of_task(rows, error):
-                parts.send_next(older)
-                return None
-            elif parts.halve(rows):
-                return None
-            return [RowResult("refused", problem=error.problem())] * len(rows)
+            return self._split_or_refuse(rows, error, parts)
         self._seen_index = sent.applied_index
         self._slowness = 1 if large else self._slowness
         log_warnings([text for result in sent.results for text in result.warnings])
         if any(result.needs_delete for result in sent.results):
             warn_of_repeated_put()
         return sent.results
+
+    def _split_or_refuse(
+        self,
+        rows: Sequence[NewRow],
+        error: errors.InvalidRequest | errors.PermissionDenied,
+        parts: Parts[NewRow],
+    ) -> Sequence[RowResult] | None:
+        """Return the rows' refusals, or None if they get another try in further `parts`."""
+        if isinstance(error, errors.PermissionDenied):
+            self.lacks_permission = True
+            if len(queues := dict.fromkeys(row.queue for row in rows)) > 1:
+                parts.send_next(*([row for row in rows if row.queue == q] for q in queues))
+                return None
+        elif older := _without_of_task(rows, error):
+            parts.send_next(older)
+            return None
+        elif parts.halve(rows):
+            return None
+        return [RowResult("refused", problem=error.problem())] * len(rows)
 
     def _wait_for_store(self, queues: set[str], error: StoreUnavailable, upload_ms: int) -> None:
         """Pause the queues that have a large row, so that the others get most of the time."""

@@ -155,9 +155,7 @@ class BatchTask(Task[[T], R]):
                     outcomes[job.token] = error
             results = await self._results(call, live, items, blocking) if live else []
         except BaseException as error:
-            is_theirs = not call.must_stop and (len(live) == 1 or is_about_each(error, call))
-            if is_theirs and isinstance(error, Exception):
-                outcomes |= {job.token: snooze_if_told_to_wait(error, job) for job in live}
+            outcomes |= _outcomes_of_error(error, call, live)
             if not isinstance(error, GeneratorExit):  # the event loop has been closed
                 await hooks.after(outcomes, error)
             raise
@@ -241,6 +239,16 @@ class BatchTask(Task[[T], R]):
             return encode_result(self._result_type.encode(result))
         except ResultNotStored as error:
             return error
+
+
+def _outcomes_of_error(
+    error: BaseException, call: ExecutionContext, jobs: list[ExecutionContext]
+) -> Outcomes:
+    """Return a call's error as the outcome of each job, if it is known to concern them all."""
+    is_theirs = not call.must_stop and (len(jobs) == 1 or is_about_each(error, call))
+    if is_theirs and isinstance(error, Exception):
+        return {job.token: snooze_if_told_to_wait(error, job) for job in jobs}
+    return {}
 
 
 class _JobHooks:

@@ -69,24 +69,12 @@ class PeriodicTasks:
         self._names_script = names_script
         self.skipped: list[str] = []
         """Why tasks that have a schedule are not declared."""
-        entries: dict[str, _Entry] = {}
-        for entry in (entry for task in tasks for entry in self._entries_of(task)):
-            first = entries.setdefault(entry.forms[0].name, entry)
-            if (first.task.name, first.label) != (entry.task.name, entry.label):
-                detail = f"task {first.task.name!r} has a schedule of the same name"
-                raise InvalidSchedule(entry.task, detail, entry.label)
+        entries = self._entries_by_name(tasks)
         self._entries = list(entries.values())
         self._decoders = {name: entry.task.arguments for name, entry in entries.items()}
 
-        declaring = {each.module for task in tasks for each in task.declared_schedules}
-        # Every script is `__main__`, so that name identifies no program.
-        found = {*modules, *declaring, *(task.__module__ for task in tasks)}
-        found |= {"__main__"} if names_script else set()
-        names = sorted(set(map(self._module_name, found)) - {"__main__"})
+        names, defined = self._own_modules(tasks, modules)
         apps = {task.app for task in tasks if task.app is not None}
-        defined = [
-            task for name in found if self._module_name(name) in names for task in _tasks_in(name)
-        ]
         defined += [task for app in apps for task in app.tasks.values()]
         self._apps = sorted({app.name for app in apps})
         names += [app_module(app, name) for app in self._apps for name in names]
@@ -105,6 +93,29 @@ class PeriodicTasks:
 
     def _module_name(self, module: str) -> str:
         return (self._names_script and importable_name(module)) or module
+
+    def _own_modules(
+        self, tasks: Sequence[Task[..., Any]], modules: Sequence[str]
+    ) -> tuple[list[str], list[Task[..., Any]]]:
+        """Return the modules that the declaration covers, and all tasks in them."""
+        declaring = {each.module for task in tasks for each in task.declared_schedules}
+        # Every script is `__main__`, so that name identifies no program.
+        found = {*modules, *declaring, *(task.__module__ for task in tasks)}
+        found |= {"__main__"} if self._names_script else set()
+        names = sorted(set(map(self._module_name, found)) - {"__main__"})
+        defined = [
+            task for name in found if self._module_name(name) in names for task in _tasks_in(name)
+        ]
+        return names, defined
+
+    def _entries_by_name(self, tasks: Sequence[Task[..., Any]]) -> dict[str, _Entry]:
+        entries: dict[str, _Entry] = {}
+        for entry in (entry for task in tasks for entry in self._entries_of(task)):
+            first = entries.setdefault(entry.forms[0].name, entry)
+            if (first.task.name, first.label) != (entry.task.name, entry.label):
+                detail = f"task {first.task.name!r} has a schedule of the same name"
+                raise InvalidSchedule(entry.task, detail, entry.label)
+        return entries
 
     def _entries_of(self, task: Task[..., Any]) -> Iterator[_Entry]:
         if task.queue != _queue_of(task):

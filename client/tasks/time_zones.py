@@ -44,7 +44,6 @@ def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
 
 def in_zone_of(app: Any, schedule: S, task: str) -> S:
     """Return a schedule as an app's task has it. Any other value is returned as it is."""
-    rules: list[Any] = list(schedule.schedules) if isinstance(schedule, Union) else [schedule]
     if isinstance(schedule, Interval) and schedule.months and not schedule.time_zone and app:
         return cast("S", replace(schedule, time_zone=app.time_zone))
     if isinstance(schedule, Every) and not time_zone_of(schedule):
@@ -56,6 +55,12 @@ def in_zone_of(app: Any, schedule: S, task: str) -> S:
             for x in schedule.exclude
         ]
         return cast("S", replace(schedule, exclude=exclude))
+    return _with_cron_zones(app, schedule, task)
+
+
+def _with_cron_zones(app: Any, schedule: S, task: str) -> S:
+    """Give the app's time zone to each cron rule that states none."""
+    rules: list[Any] = list(schedule.schedules) if isinstance(schedule, Union) else [schedule]
     unstated = [x for x in rules if isinstance(x, Cron | CronRule) and x.time_zone is UNSTATED_ZONE]
     if not unstated:
         return schedule

@@ -361,12 +361,9 @@ class _Retries:
         failures.outage.record(attempts.url, failure)
         failures.record(reply, failure, error, is_late=now_ms >= attempts.deadline_ms - 1)
 
-        may_be_strong = bool(call.strong_path) and not self._is_strong
-        if may_be_strong and failure is FailureKind.BEHIND and now_ms < attempts.deadline_ms:
-            self._is_strong = True
+        self._choose_consistency(failure)
+        if self._is_strong and failure is FailureKind.BEHIND:
             return 0
-        # The attempt may have ended before the node could say that it is behind.
-        self._is_strong = may_be_strong and failure is FailureKind.TIMED_OUT
 
         following = attempts.after(
             failure, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
@@ -386,6 +383,13 @@ class _Retries:
             hung_ms = now_ms - sent_ms if call.writes else 0
             self._breaker.gave_up(error.detail, cause, self._timeout_ms, now_ms, hung_ms)
         raise _exhausted_error(error, attempts, call)
+
+    def _choose_consistency(self, failure: FailureKind) -> None:
+        """Make the next attempt a strong read if this one was not, and its node may be behind."""
+        may_be_strong = bool(self._call.strong_path) and not self._is_strong
+        is_behind = failure is FailureKind.BEHIND and self.now_ms < self.attempts.deadline_ms
+        # The attempt may have ended before the node could say that it is behind.
+        self._is_strong = may_be_strong and (is_behind or failure is FailureKind.TIMED_OUT)
 
 
 class _Failures:

@@ -105,14 +105,7 @@ class BatchCalls:
         outcomes = end_call(context, ended) if BATCH_NOTE in context.notes else {}
         decided, call.held = call.held, {}
         jobs, call.jobs = [job for job in call.jobs if not job.finished], []
-        is_stopping = context.must_stop and bool(context.stopping)
-        if is_stopping or (isinstance(ended, BaseException) and is_caused_by_signal(ended)):
-            jobs += call.search.take_all()
-            for job in jobs:
-                job.context.stop()
-        if context.is_void() or any(x.context.must_stop and x.context.is_void() for x in jobs):
-            for job in jobs:  # the function may have left any of them undone
-                job.context.forfeit()
+        self._pass_on_interruption(call, ended, jobs)
         undecided = []
         for job in jobs:
             if job.delivery.timeout_ms:
@@ -133,6 +126,18 @@ class BatchCalls:
         stakes = stakes_of([job.context for job in undecided])
         following = call.search.next_call(undecided, diagnose(context, ended), stakes)
         self._continue(call, following, decided)
+
+    def _pass_on_interruption(self, call: BatchCall, ended: object, jobs: list[Lease]) -> None:
+        """Stop or forfeit `jobs` with their call. A stop adds the jobs that await a later call."""
+        context = call.context
+        is_stopping = context.must_stop and bool(context.stopping)
+        if is_stopping or (isinstance(ended, BaseException) and is_caused_by_signal(ended)):
+            jobs += call.search.take_all()
+            for job in jobs:
+                job.context.stop()
+        if context.is_void() or any(x.context.must_stop and x.context.is_void() for x in jobs):
+            for job in jobs:  # the function may have left any of them undone
+                job.context.forfeit()
 
     def _continue(self, call: BatchCall, jobs: list[Lease], decided: dict[Lease, Outcome]) -> None:
         """Report or hold the outcomes so far, and pass the slot to a call for `jobs`."""

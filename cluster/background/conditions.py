@@ -97,9 +97,7 @@ class ConditionObserver:
         if status in UNHEALTHY:
             unhealthy_since[job.id] = self._unhealthy_since.get(job.id, now_ms)
         age_ms, name = now_ms - (succeeded_ms or job.created_ms), schedule_name(job) or str(job.id)
-        if status == "failing" and has_sensitive(self._services.state, job.queue, job.payload):
-            cause = cause.partition(": ")[0]
-        text = f"No success for {format_duration(age_ms)}. {cause}".strip()
+        text = self._describe_overdue(job, status, cause, age_ms)
         for rule in rules:
             condition = rule.definition.condition
             unhealthy_ms = now_ms - unhealthy_since.get(job.id, now_ms)
@@ -112,6 +110,11 @@ class ConditionObserver:
                     name=name, id=str(job.id), queue=queue, task=task, message=text,
                     given_name=rewritten_name(job),
                 )  # fmt: skip
+
+    def _describe_overdue(self, job: Job, status: str, cause: str, age_ms: int) -> str:
+        if status == "failing" and has_sensitive(self._services.state, job.queue, job.payload):
+            cause = cause.partition(": ")[0]
+        return f"No success for {format_duration(age_ms)}. {cause}".strip()
 
     async def _queues(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:
         """Jobs may be older than their fault, as when the only worker of a backlog restarts."""

@@ -157,6 +157,9 @@ class Matcher:
         needles, payload = self._needles[term], content.payload.lower()
         if needles is not None and not any(needle in payload for needle in needles):
             return False
+        return self._is_in_arguments(term, content, in_doubt)
+
+    def _is_in_arguments(self, term: Term, content: Content, in_doubt: bool) -> bool:
         path = term.path if term.place == "argument" else None
         packed = marked(self._sensitive, content.queue, content.payload)
         arguments = arguments_of(packed, reveals=self._reveals)

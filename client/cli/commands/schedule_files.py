@@ -131,16 +131,19 @@ def import_crontab(
     mail = MailRules(how.owner, queue, mail_via, [entry.command.env for entry in entries])
     _run(cli, crontab_jobs.declare(how, entries, existing), options, notes, mail)
     if entries and not cli.as_json:
-        users = sorted({entry.command.user for entry in entries} - {""})
-        run_as = "".join(f" --run-as {user}" for user in users)
-        click.echo(f"These jobs need: timeball worker --queue {queue} --allow-commands{run_as}")
-        if job := next(iter(mail.jobs.values()), None):
-            click.echo(f"Mail about their failures needs: {worker_command(job)}")
+        _print_needed_workers(queue, {entry.command.user for entry in entries}, mail)
     if dropped:
         lines = f"line{'s' * (len(dropped) > 1)} {', '.join(map(str, dropped))}"
         raise click.ClickException(
             f"{crontab}: no job is made from {lines}: remove or rewrite that"
         )
+
+
+def _print_needed_workers(queue: str, users: set[str], mail: MailRules) -> None:
+    run_as = "".join(f" --run-as {user}" for user in sorted(users - {""}))
+    click.echo(f"These jobs need: timeball worker --queue {queue} --allow-commands{run_as}")
+    if job := next(iter(mail.jobs.values()), None):
+        click.echo(f"Mail about their failures needs: {worker_command(job)}")
 
 
 @click.command()

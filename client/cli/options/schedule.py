@@ -160,6 +160,14 @@ def _interval_options(
     if options and not (has_one_every or "months" in options):
         raise click.UsageError(f"{_names(options, 'and')} can only be used with one --every")
     is_days = has_one_every and when["every"][0] % DAY_MS == 0 and "after_end" not in options
+    _set_interval_zone(options, given, zone, is_days)
+    return options
+
+
+def _set_interval_zone(
+    options: dict[str, Any], given: dict[str, Any], zone: str | None, is_days: bool
+) -> None:
+    """Turn --calendar and --time-zone into the `time_zone` of an interval's `options`."""
     if options.pop("calendar", False) or "months" in options:
         options["time_zone"] = zone or (None if "months" in options else "UTC")
     elif zone and not {"exclude_dates", "exclude_windows"} & {*given}:
@@ -167,7 +175,6 @@ def _interval_options(
             options["time_zone"] = zone
     elif zone and is_days:
         output.warn("--time-zone applies only to the exclusions: for --every too, add --calendar")
-    return options
 
 
 def _with_exclusions(common: dict[str, Any], zone: str | None) -> dict[str, Any]:

@@ -294,20 +294,26 @@ def _interval(table: Table, own: Table) -> Table:
         raise _InvalidKey("calendar" if "calendar" in own else "time_zone", detail)
     if calendar or "months" in own:
         options["time_zone"] = table.get("time_zone", None if "months" in own else "UTC")
-    elif is_days and "time_zone" in own and not own.keys() & {"calendar", "after_end"}:
+    elif is_days and not own.keys() & {"calendar", "after_end"}:
+        _warn_of_elapsed_days(table, own)
+    is_plain = all(value is False for value in options.values())
+    return rule if is_plain else rule | options | {"type": "interval"}
+
+
+def _warn_of_elapsed_days(table: Table, own: Table) -> None:
+    """Warn if an interval of whole days seems to follow a time zone, but does not."""
+    if "time_zone" in own:
         output.warn(
             f"every = {own['every']!r}: `time_zone` applies only to the exclusions; to keep the "
             "local time of day, add calendar = true, and otherwise calendar = false"
         )
-    elif is_days and not own.keys() & {"calendar", "after_end"}:
-        every = messages.Every(DAY_MS, table.get("anchor"), start=table.get("start"))
-        if slip := slipping_time(every, table.get("time_zone")):
-            output.warn(
-                f"every = {own['every']!r} {slip}; to follow the default `time_zone`, add "
-                "calendar = true, and otherwise calendar = false"
-            )
-    is_plain = all(value is False for value in options.values())
-    return rule if is_plain else rule | options | {"type": "interval"}
+        return
+    every = messages.Every(DAY_MS, table.get("anchor"), start=table.get("start"))
+    if slip := slipping_time(every, table.get("time_zone")):
+        output.warn(
+            f"every = {own['every']!r} {slip}; to follow the default `time_zone`, add "
+            "calendar = true, and otherwise calendar = false"
+        )
 
 
 def _rule(table: Table, kind: str, prefix: str, zone: object) -> Table:

@@ -265,13 +265,7 @@ class CallRunner:
         self._decision.raise_if_stopped(blocking)
         table, interruptions = self._table, self._interruptions
         task = None if blocking else asyncio.current_task()
-        for call in calls:
-            self._check_kind(call)
-            if task is not None:
-                interruptions.unfinished[call.name] = task
-                interruptions.unreached.discard(call.name)
-        if task is not None and len(interruptions.unfinished) > len(calls):
-            self._waits.sequencer.note_overlap(task)
+        self._enter(calls, task)
         is_cancelled = False
         try:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
@@ -315,10 +309,18 @@ class CallRunner:
             for call in calls:
                 interruptions.unfinished.pop(call.name, None)
 
-    def _check_kind(self, call: DurableCall) -> None:
-        stored = self._table.stored.get(call.name)
-        if stored is not None and stored.kind != call.kind and not _is_error(stored):
-            self._decision.fail(call.mismatch(f"it is a {stored.kind!r}, not a {call.kind!r}"))
+    def _enter(self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None) -> None:
+        """Check each call against its stored kind, and record that `task` waits for it."""
+        interruptions = self._interruptions
+        for call in calls:
+            stored = self._table.stored.get(call.name)
+            if stored is not None and stored.kind != call.kind and not _is_error(stored):
+                self._decision.fail(call.mismatch(f"it is a {stored.kind!r}, not a {call.kind!r}"))
+            if task is not None:
+                interruptions.unfinished[call.name] = task
+                interruptions.unreached.discard(call.name)
+        if task is not None and len(interruptions.unfinished) > len(calls):
+            self._waits.sequencer.note_overlap(task)
 
     def _note_unfinished(
         self, call: DurableCall, error: BaseException, task: asyncio.Task[Any] | None

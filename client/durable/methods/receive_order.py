@@ -180,7 +180,11 @@ class ReceiveOrder:
                 self._doubt(
                     call.name, f"followed {skipped!r}, but now follows {self._furthest[1]!r}"
                 )
-        was, now = place_of(stored), place_of(call)
+        self._check_previous(call, place_of(stored), index)
+
+    def _check_previous(self, call: DurableCall, was: Place, index: int) -> None:
+        """Compare the call that a stored receive directly follows with the one that it followed."""
+        now = place_of(call)
         if was.previous in (0, mark_of(previous := self._previous())):
             return
         skipped = self._by_mark.get(was.previous, "")

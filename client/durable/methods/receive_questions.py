@@ -17,6 +17,7 @@ import asyncio
 import math
 import re
 import threading
+from collections.abc import Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -27,6 +28,7 @@ from timeball.client.durable.record.places import mark_of, place_of
 from timeball.client.durable.record.raised import KINDS_WITH_EFFECTS
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.threads import running_branch
+from timeball.client.messages import Checkpoint
 from timeball.client.messages.internal_records import ENQUEUED, ORDER, is_internal
 
 
@@ -42,6 +44,10 @@ class _Seen(NamedTuple):
     kind: str
     position: float
     branch: object
+
+
+def _latest_with_effect(steps: Sequence[Checkpoint | _Seen]) -> str:
+    return next((x.name for x in reversed(steps) if x.kind in KINDS_WITH_EFFECTS), "")
 
 
 class Questions:
@@ -80,28 +86,32 @@ class Questions:
         stored, positions = self._table.delivered, self._table.positions
         position, was = positions[call.name], place_of(stored[call.name])
         start, first_seen = self._starts.get(call.scoped_name, (-1, 0))
-        branch, is_alone = running_branch(), is_alone and (was.is_alone or not was.previous)
+        is_alone = is_alone and (was.is_alone or not was.previous)
         shares_line = was.shares_line or place_of(call).shares_line
         if shares_line and not is_alone and last == call.scoped_name:
             return Change()  # branches may take other items from a pool
         if not (lost := [stored[x] for x in self._unmade(position) if positions[x] > start]):
             return Change()
-        gained = [
-            each
-            for each in (self._seen[first_seen:] if self._furthest > position else ())
-            if each.position > position
-            and (is_alone or each.name == previous or _is_part(each.branch, branch))
-        ]
+        gained = self._gained(first_seen, position, previous, is_alone)
         has_moved = "receive" in {x.kind for x in lost} | {x.kind for x in gained}
         if has_moved and (shares_line or was.previous == mark_of(previous)):
             return Change()
         is_in_order = is_alone or (gained and ORDER in stored)  # see `sequencer`
         if not (is_in_order or any(each.position < positions[last] for each in gained)):
             lost = [x for x in lost if mark_of(x.name) == was.previous]  # other branches may lag
-        return Change(
-            next((x.name for x in reversed(lost) if x.kind in KINDS_WITH_EFFECTS), ""),
-            next((x.name for x in reversed(gained) if x.kind in KINDS_WITH_EFFECTS), ""),
-        )
+        return Change(_latest_with_effect(lost), _latest_with_effect(gained))
+
+    def _gained(
+        self, first_seen: int, position: float, previous: str, is_alone: bool
+    ) -> list[_Seen]:
+        """Return the steps of a question that are new, or stored after its receive's `position`."""
+        branch = running_branch()
+        return [
+            each
+            for each in (self._seen[first_seen:] if self._furthest > position else ())
+            if each.position > position
+            and (is_alone or each.name == previous or _is_part(each.branch, branch))
+        ]
 
     def _unmade(self, before: int) -> list[str]:
         positions = self._table.positions

@@ -182,12 +182,7 @@ class CodeChanges:
             if len(self._exact) <= _PROMPT_EXACT or len(self._unstored_exact) >= _EXACT_PER_VALUE:
                 self.queue_facts()
         if call.series:
-            stored = table.get(call.name)
-            own = stored and (stored.call_hash if differs else call.call_hash)
-            what = f"checkpoint {call.name!r} was stored for other arguments"
-            self._differences.compare(call.call_hash, own, _call_hash, what)
-            if stored is not None and stored.call_hash and all(map(_is_id, inputs[1:])):
-                self._compare_item(call, differs)
+            self._compare_in_series(call, inputs, differs)
         if differs and call.name in table:
             self._report(call, "was stored for", "the stored outcome is used")
             self._different[call.series or call.scoped_name] = call
@@ -195,6 +190,14 @@ class CodeChanges:
             self._note_repeat(call)
             if differs:
                 self._report(call, "was tried with", "it gets the same checkpoint_key")
+
+    def _compare_in_series(self, call: DurableCall, inputs: Sequence[Any], differs: bool) -> None:
+        stored = self._table.stored.get(call.name)
+        own = stored and (stored.call_hash if differs else call.call_hash)
+        what = f"checkpoint {call.name!r} was stored for other arguments"
+        self._differences.compare(call.call_hash, own, _call_hash, what)
+        if stored is not None and stored.call_hash and all(map(_is_id, inputs[1:])):
+            self._compare_item(call, differs)
 
     def _compare_item(self, call: DurableCall, differs: bool) -> None:
         """Refuse a loop over ids in which one is replaced. A trace id would differ in each call."""

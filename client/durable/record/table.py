@@ -43,6 +43,7 @@ from timeball.client.messages import (
     RESTART_CHECKPOINT,
     Checkpoint,
     CheckpointKind,
+    CheckpointResult,
     CheckpointWrite,
 )
 from timeball.client.messages.internal_records import (
@@ -185,22 +186,29 @@ class CheckpointTable:
             return await self._refused(call, fields, blocking, error)
         if result.cancel_requested and not context.must_stop:  # a process learns it later
             context.cancel(result.cleans_up, result.overdue)
-        if (stored := result.checkpoint) is not None:
-            if result.verdict == "accepted" and call.kind == "value":
-                stored = replace(stored, value=item.value)
-            if result.renewed:
-                context.notes[RENEWED_NOTE] = True
-            for name in item.drop or ():
-                self.stored.pop(name, None)
-            self.stored[call.name] = stored
-            if stored.remaining_ms and call.name.startswith(DEADLINE):
-                self.deadlines_s[call.name] = self._writer.clock() + stored.remaining_ms / 1_000
-            if blocking or result.verdict != "accepted" or not self._writer.is_in_order():
-                self.unordered.add(call.name)
-            if result.verdict == "accepted":
-                self.streams.keep()
-                self.is_short = result.suspend and not result.paused  # a pause may end at any time
-            return stored
+        if (stored := result.checkpoint) is None:
+            return await self._not_stored(call, fields, blocking, result)
+        if result.verdict == "accepted" and call.kind == "value":
+            stored = replace(stored, value=item.value)
+        if result.renewed:
+            context.notes[RENEWED_NOTE] = True
+        for name in item.drop or ():
+            self.stored.pop(name, None)
+        self.stored[call.name] = stored
+        if stored.remaining_ms and call.name.startswith(DEADLINE):
+            self.deadlines_s[call.name] = self._writer.clock() + stored.remaining_ms / 1_000
+        if blocking or result.verdict != "accepted" or not self._writer.is_in_order():
+            self.unordered.add(call.name)
+        if result.verdict == "accepted":
+            self.streams.keep()
+            self.is_short = result.suspend and not result.paused  # a pause may end at any time
+        return stored
+
+    async def _not_stored(
+        self, call: DurableCall, fields: Fields, blocking: bool, result: CheckpointResult
+    ) -> Checkpoint | None:
+        """Handle a result without a checkpoint: a lost lease, a refusal or a lack of room."""
+        context = self._context
         if result.problem is None or result.verdict != "refused":
             context.lose(f"writing checkpoint {call.name!r} returned {result.verdict!r}")
             assert context.error is not None

@@ -432,8 +432,11 @@ class Waits:
             return
         if self.sequencer.waiting:
             self.sequencer.set_alarm(loop, self._timers())
-        if is_busy and not self._held:
-            return
+        if self._held or not is_busy:
+            self._check_branches(loop, checks, bool(is_busy))
+
+    def _check_branches(self, loop: asyncio.AbstractEventLoop, checks: int, is_busy: bool) -> None:
+        """Act if the branches have been quiet for long enough, and schedule the next check."""
         self._branches = {task for task in self._branches if not task.done()}
         roots = branches.roots_of([*self._branches, *self._tasks_of_blocked()])
         is_enqueuing = (started := self._context.started_work) is not None and started.in_flight

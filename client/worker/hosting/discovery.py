@@ -146,14 +146,7 @@ def discover(
         elif isinstance(source, str) and ":" in source:
             found.apps.append(_import_app(source))
         elif isinstance(source, str):
-            module = _import_in_project(source)
-            has_tasks = _collect(module, found) or _collect_tasks_module(module, found)
-            has_tasks = has_tasks or _collect_imported(module, found)
-            if not (has_tasks or allow_empty or alias or _has_hooks(module)):
-                raise WorkerStartError(
-                    f"module {module.__name__!r} ({getattr(module, '__file__', None) or 'no file'})"
-                    " has no tasks: decorate a function with @task, or name the module that does"
-                )
+            _collect_named(source, found, allow_empty=allow_empty or bool(alias))
         else:
             raise TypeError(f"expected a task, an app or the name of a module, got {source!r}")
     _add_apps(found)
@@ -176,6 +169,18 @@ def discover(
             + hint * bool(found.django_tasks)
         )
     return found
+
+
+def _collect_named(name: str, found: Discovered, *, allow_empty: bool) -> None:
+    """Import a module that the user has named, and add its tasks and hooks."""
+    module = _import_in_project(name)
+    has_tasks = _collect(module, found) or _collect_tasks_module(module, found)
+    has_tasks = has_tasks or _collect_imported(module, found)
+    if not (has_tasks or allow_empty or _has_hooks(module)):
+        raise WorkerStartError(
+            f"module {module.__name__!r} ({getattr(module, '__file__', None) or 'no file'})"
+            " has no tasks: decorate a function with @task, or name the module that does"
+        )
 
 
 def _is_wrapped(task: Task[..., Any]) -> bool:

@@ -26,7 +26,7 @@ from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
-from timeball.cluster.health.diagnosis import ABSENT_WORKER_CAUSES, Delay
+from timeball.cluster.health.diagnosis import ABSENT_WORKER_CAUSES, Delay, Diagnosis
 from timeball.cluster.health.unhealthy_schedules import Group
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.health.waiting_runs import filling_memory, filling_queues
@@ -124,28 +124,39 @@ async def _check_queues(call: ApiCall) -> list[Finding]:
         found.append(unchecked("backlog of the queues", "Only the leader knows it."))
     for name in names:
         await services.time_slice.wait_for_time()
-        settings, declared = settings_of(services, name)[0], state.declarations.queues.get(name)
-        of_queue = partial(Finding, subject="queues", id=name)
-        if declared is not None and (overridden := declared.overridden_in(settings)):
-            detail = _describe_override(overridden, f"queue clear-limits {name}")
-            found.append(of_queue("warning", f"The limits of queue {name} are overridden", detail))
-        delays = [] if diagnosis is None else diagnosis.of_queue(name)
-        # A fault that has no count of jobs is not ordinary queueing, however short it is.
-        delays = [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
-        if delays and not _knows_workers(call):
-            delays = [x for x in delays if x.cause not in ABSENT_WORKER_CAUSES]
-        found += [_of_delay(call, name, delay) for delay in delays]
-        if diagnosis is not None and name in diagnosis.partial_queues and not delays:
-            due_ms = services.dispatcher.oldest_due_ms(name)
-            if due_ms is not None and services.now_ms() - due_ms >= LONG_WAIT_MS:
-                title = f"Not all waiting jobs of queue {name} were checked"
-                found.append(of_queue("info", title, ""))
-        if settings.state == "paused" and Cause.QUEUE_PAUSED not in [x.cause for x in delays]:
-            found.append(of_queue("info", f"Queue {name} is paused", ""))
+        found += _check_queue(call, name, diagnosis)
     if len(page) > CHECKED_QUEUES:
         title = f"Only the first {CHECKED_QUEUES:,} queues were checked"
         found.append(Finding("info", title, "", "queues"))
     return found
+
+
+def _check_queue(call: ApiCall, name: str, diagnosis: Diagnosis | None) -> list[Finding]:
+    services, state, found = call.services, call.services.state, list[Finding]()
+    settings, declared = settings_of(services, name)[0], state.declarations.queues.get(name)
+    of_queue = partial(Finding, subject="queues", id=name)
+    if declared is not None and (overridden := declared.overridden_in(settings)):
+        detail = _describe_override(overridden, f"queue clear-limits {name}")
+        found.append(of_queue("warning", f"The limits of queue {name} are overridden", detail))
+    delays = [] if diagnosis is None else _notable_delays(call, name, diagnosis)
+    found += [_of_delay(call, name, delay) for delay in delays]
+    if diagnosis is not None and name in diagnosis.partial_queues and not delays:
+        due_ms = services.dispatcher.oldest_due_ms(name)
+        if due_ms is not None and services.now_ms() - due_ms >= LONG_WAIT_MS:
+            title = f"Not all waiting jobs of queue {name} were checked"
+            found.append(of_queue("info", title, ""))
+    if settings.state == "paused" and Cause.QUEUE_PAUSED not in [x.cause for x in delays]:
+        found.append(of_queue("info", f"Queue {name} is paused", ""))
+    return found
+
+
+def _notable_delays(call: ApiCall, queue: str, diagnosis: Diagnosis) -> list[Delay]:
+    delays = diagnosis.of_queue(queue)
+    # A fault that has no count of jobs is not ordinary queueing, however short it is.
+    delays = [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
+    if delays and not _knows_workers(call):
+        delays = [x for x in delays if x.cause not in ABSENT_WORKER_CAUSES]
+    return delays
 
 
 def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:
@@ -243,15 +254,7 @@ def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
     leaders = [view for view in views.values() if view.role == "leader"]
     best = max(leaders, key=lambda view: view.term, default=views[statuses.node])
     if not any(view.leader for view in views.values()):
-        voters = [node for node in best.nodes if node.votes]
-        reached = f"{sum(node.connected for node in voters)} of {len(voters)} nodes"
-        detail = (
-            f"No jobs are accepted or delivered. Node {best.node} reaches {reached},"
-            f" and an election needs {len(voters) // 2 + 1}."
-        )
-        if 2 * sum(node.name not in views and not node.connected for node in voters) > len(voters):
-            detail += " If it is only cut off, the other nodes carry on: ask one of them."
-        yield _of_cluster("critical", NO_LEADER_TITLE, detail)
+        yield _no_leader(views, best)
     problems = {each.name: each.problem or "" for each in statuses.nodes if each.view is None}
     for node in best.nodes:
         if not node.votes:  # the cluster does not depend on it
@@ -260,17 +263,33 @@ def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
             yield _of_cluster("critical", f"Node {node.name} is unreachable", problems[node.name])
         else:
             yield from _check_replication(node, best)
-    # Several nodes may give the same warning about the whole cluster.
-    new = {node.name for node in best.nodes if not node.votes}
-    checked = [view for name, view in views.items() if name not in new]
-    found = [_of_problem(problem) for view in views.values() for problem in view.problems]
-    found += [each for view in checked for each in _check_node(view)]
-    yield from {each.title: each for each in found}.values()
+    yield from _check_nodes(views, best)
     yield from best.expiries
     for warning in best.membership_warnings:
         yield _of_cluster("warning", "Check the cluster's members", warning)
     if len(versions := sorted({view.version for view in views.values()})) > 1:
         yield _of_cluster("info", "The nodes run different versions", ", ".join(versions))
+
+
+def _no_leader(views: Mapping[str, ClusterView], best: ClusterView) -> Finding:
+    voters = [node for node in best.nodes if node.votes]
+    reached = f"{sum(node.connected for node in voters)} of {len(voters)} nodes"
+    detail = (
+        f"No jobs are accepted or delivered. Node {best.node} reaches {reached},"
+        f" and an election needs {len(voters) // 2 + 1}."
+    )
+    if 2 * sum(node.name not in views and not node.connected for node in voters) > len(voters):
+        detail += " If it is only cut off, the other nodes carry on: ask one of them."
+    return _of_cluster("critical", NO_LEADER_TITLE, detail)
+
+
+def _check_nodes(views: Mapping[str, ClusterView], best: ClusterView) -> Iterator[Finding]:
+    """Yield each finding once: several nodes may give the same warning about the whole cluster."""
+    new = {node.name for node in best.nodes if not node.votes}
+    checked = [view for name, view in views.items() if name not in new]
+    found = [_of_problem(problem) for view in views.values() for problem in view.problems]
+    found += [each for view in checked for each in _check_node(view)]
+    yield from {each.title: each for each in found}.values()
 
 
 def _of_problem(problem: messages.NodeProblem) -> Finding:

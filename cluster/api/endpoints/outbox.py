@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -44,7 +44,7 @@ from timeball.cluster.history.lookups import may_see_workflow
 from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.debounce import LineName, line_name
-from timeball.cluster.state.model.records import JobState
+from timeball.cluster.state.model.records import Job, JobState
 from timeball.cluster.state.model.schedule_records import needs_delete
 from timeball.cluster.state.model.workflows import WorkflowState
 from timeball.cluster.state.schema import feature_levels, operations
@@ -63,6 +63,16 @@ _ParsedChange = tuple[NamedChange, SchedulePut | None]
 class _ParsedMessage:
     send: operations.SendOrStart
     parsed: ParsedJob
+
+
+class _Proposals(NamedTuple):
+    """What has become of a request's rows, by their places."""
+
+    outcomes: list[object]
+    proposed: dict[int, InlineFuture[Any]]
+    """The operations in flight. Each result replaces its row's outcome."""
+    jobs: dict[int, ParsedJob]
+    changes: dict[int, _ParsedChange]
 
 
 _ROW_ERRORS = (Conflict, InvalidRequest, NotFound, Overloaded, PermissionDenied)
@@ -87,62 +97,75 @@ _SCHEDULE_REFUSALS = {
 )
 async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     services = call.services
-    enqueue = call.proposer if call.is_person else services.propose  # not audited for API keys
-    outcomes: list[object] = []
-    jobs: dict[int, ParsedJob] = {}
-    proposed: dict[int, InlineFuture[Any]] = {}
-    latest: dict[LineName | str, str] = {}
-    changes: dict[int, _ParsedChange] = {}
-    changed_at: dict[str, int] = {}
     await services.admit_batch()
     try:
         await services.time_slice.begin()
         body: messages.OutboxRows = call.body()
         services.require_level(feature_levels.OUTBOX, "the outbox")
         _require_scope(call, body.rows)
-        for place, row in enumerate(body.rows):
-            outcome: object
-            if row.schedule is not None and not services.state.row_receipts.find(row.key):
-                # An edit depends on what the schedule's previous row has made of it.
-                name = row.schedule.of_task.name if row.schedule.of_task else row.schedule.name
-                previous, changed_at[name] = changed_at.get(name, -1), place
-                if previous in proposed:
-                    (outcomes[previous],) = await all_results([proposed.pop(previous)])
-                    await services.time_slice.begin()
-            try:
-                outcome = await _parse(call, row)
-            except _ROW_ERRORS as error:
-                outcome = services.state.row_receipts.find(row.key) or error
-            if row.schedule is not None:
-                name = outcome[0].name if isinstance(outcome, tuple) else row.schedule.name
-                after, latest[name] = latest.get(name, ""), row.key
-                if isinstance(outcome, tuple):
-                    change, put = changes[place] = outcome
-                    job = put and put.job
-                    send = operations.SendRow(row.key, body.seen_index, job, None, after, change)
-                    proposed[place] = call.proposer(send)
-                elif after and not services.state.row_receipts.find(after):
-                    outcome = services.state.row_receipts.find(row.key)  # or else it is stale
-            elif isinstance(outcome, ParsedJob):
-                jobs[place] = outcome
-                after = _previous_submit(latest, row.key, outcome.job)
-                send = operations.SendRow(row.key, body.seen_index, outcome.job, after=after)
-                proposed[place] = enqueue(send)
-            elif isinstance(outcome, _ParsedMessage):
-                jobs[place], name = outcome.parsed, f"key {outcome.parsed.job.idempotency_key}"
-                after, latest[name] = latest.get(name, ""), row.key
-                send = operations.SendRow(
-                    row.key, body.seen_index, after=after, message=outcome.send
-                )
-                proposed[place] = enqueue(send)
-            elif isinstance(outcome, operations.CreateWorkflow):
-                send = operations.SendRow(row.key, body.seen_index, workflow=outcome)
-                proposed[place] = enqueue(send)
-            outcomes.append(outcome)
-            if services.time_slice.clock() >= services.time_slice.ends_s:
-                await services.time_slice.yield_now()
+        proposals = await _propose_rows(call, body)
     finally:
         services.batch_slots.release()
+    results = await _results_of(call, body, proposals)
+    takes_schedules = services.state.level >= feature_levels.OUTBOX_SCHEDULES
+    unfinished = [each for each in body.watched if _is_unfinished(call, each)]
+    index = services.state.applied_index
+    return HandlerResult(messages.RowsSent(results, index, takes_schedules, unfinished))
+
+
+async def _propose_rows(call: ApiCall, body: messages.OutboxRows) -> _Proposals:
+    services = call.services
+    enqueue = call.proposer if call.is_person else services.propose  # not audited for API keys
+    outcomes, proposed, jobs, changes = proposals = _Proposals([], {}, {}, {})
+    latest: dict[LineName | str, str] = {}
+    changed_at: dict[str, int] = {}
+    for place, row in enumerate(body.rows):
+        outcome: object
+        if row.schedule is not None and not services.state.row_receipts.find(row.key):
+            # An edit depends on what the schedule's previous row has made of it.
+            name = row.schedule.of_task.name if row.schedule.of_task else row.schedule.name
+            previous, changed_at[name] = changed_at.get(name, -1), place
+            if previous in proposed:
+                (outcomes[previous],) = await all_results([proposed.pop(previous)])
+                await services.time_slice.begin()
+        try:
+            outcome = await _parse(call, row)
+        except _ROW_ERRORS as error:
+            outcome = services.state.row_receipts.find(row.key) or error
+        if row.schedule is not None:
+            name = outcome[0].name if isinstance(outcome, tuple) else row.schedule.name
+            after, latest[name] = latest.get(name, ""), row.key
+            if isinstance(outcome, tuple):
+                change, put = changes[place] = outcome
+                job = put and put.job
+                send = operations.SendRow(row.key, body.seen_index, job, None, after, change)
+                proposed[place] = call.proposer(send)
+            elif after and not services.state.row_receipts.find(after):
+                outcome = services.state.row_receipts.find(row.key)  # or else it is stale
+        elif isinstance(outcome, ParsedJob):
+            jobs[place] = outcome
+            after = _previous_submit(latest, row.key, outcome.job)
+            send = operations.SendRow(row.key, body.seen_index, outcome.job, after=after)
+            proposed[place] = enqueue(send)
+        elif isinstance(outcome, _ParsedMessage):
+            jobs[place], name = outcome.parsed, f"key {outcome.parsed.job.idempotency_key}"
+            after, latest[name] = latest.get(name, ""), row.key
+            send = operations.SendRow(row.key, body.seen_index, after=after, message=outcome.send)
+            proposed[place] = enqueue(send)
+        elif isinstance(outcome, operations.CreateWorkflow):
+            send = operations.SendRow(row.key, body.seen_index, workflow=outcome)
+            proposed[place] = enqueue(send)
+        outcomes.append(outcome)
+        if services.time_slice.clock() >= services.time_slice.ends_s:
+            await services.time_slice.yield_now()
+    return proposals
+
+
+async def _results_of(
+    call: ApiCall, body: messages.OutboxRows, proposals: _Proposals
+) -> list[messages.RowResult]:
+    services = call.services
+    outcomes, proposed, jobs, changes = proposals
     for place, result in zip(proposed, await all_results(list(proposed.values())), strict=True):
         outcomes[place] = result
     results = []
@@ -154,10 +177,7 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
         )
         if services.time_slice.clock() >= services.time_slice.ends_s:
             await services.time_slice.yield_now()
-    takes_schedules = services.state.level >= feature_levels.OUTBOX_SCHEDULES
-    unfinished = [each for each in body.watched if _is_unfinished(call, each)]
-    index = services.state.applied_index
-    return HandlerResult(messages.RowsSent(results, index, takes_schedules, unfinished))
+    return results
 
 
 def _with_warnings(
@@ -225,22 +245,15 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     services, put = call.services, change.job
     services.require_level(feature_levels.OUTBOX_SCHEDULES, "a schedule in an outbox")
     require_name_prefix(call, change.name, change.queue)
-    if change.of_task is not None and change.of_task.queue != change.queue:
-        raise InvalidRequest.at("schedule.of_task.queue", "must equal `schedule.queue`")
-    if put is not None and put.queue != change.queue:
-        raise InvalidRequest.at("schedule.job.queue", "must equal `schedule.queue`")
+    _require_one_queue(change)
     workflow = None if put is None else await parse_steps(call, put)
     task = None
     if change.of_task is not None and services.state.level >= feature_levels.TASK_SCHEDULES:
         task, put = CallersTask(call, change.of_task), put and replace(put, of_task=change.of_task)
     name = change.name if task is None else task.job_name()
     job = services.state.named(name)
-    if job is not None and task is not None and task.owns(job):
-        require_reachable(call, job)  # the row waits for a relay that may use the new queue
-    elif job is not None and (
-        not call.may_see(job) or messages.owner_of(job.options.tags) not in change.owners
-    ):
-        raise InvalidRequest.at("schedule.name", "this name is taken: choose another one")
+    if job is not None:
+        _require_own_job(call, change, task, job)
     try:
         new = None if put is None else parse_put(call, name, put, workflow)
     except Conflict as error:
@@ -255,6 +268,22 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     if new is None:
         return NamedChange(name, queue, seen, spared_ms), None
     return NamedChange(name, queue, seen, own_job=new.own_job), new
+
+
+def _require_one_queue(change: messages.ScheduleChange) -> None:
+    if change.of_task is not None and change.of_task.queue != change.queue:
+        raise InvalidRequest.at("schedule.of_task.queue", "must equal `schedule.queue`")
+    if change.job is not None and change.job.queue != change.queue:
+        raise InvalidRequest.at("schedule.job.queue", "must equal `schedule.queue`")
+
+
+def _require_own_job(
+    call: ApiCall, change: messages.ScheduleChange, task: CallersTask | None, job: Job
+) -> None:
+    if task is not None and task.owns(job):
+        require_reachable(call, job)  # the row waits for a relay that may use the new queue
+    elif not call.may_see(job) or messages.owner_of(job.options.tags) not in change.owners:
+        raise InvalidRequest.at("schedule.name", "this name is taken: choose another one")
 
 
 def _render(

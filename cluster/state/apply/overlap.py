@@ -45,8 +45,12 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
     skip_expired_of(store, recurrence)  # expired occurrences must not block this one
     if execution.state is not _SCHEDULED:
         return
-    if not (recurrence.asked or waits(execution, store.level)):
-        return  # as usual, none is ahead, and none was triggered
+    if recurrence.asked or waits(execution, store.level):  # usually none is triggered or ahead
+        _resolve_overlap(store, recurrence, execution)
+
+
+def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution) -> None:
+    """Skip or buffer an occurrence that meets other runs, or supersede the earlier ones."""
     rule, place = recurrence.timetable.overlap, place_in_line(execution, store.level)
     line = sorted(recurrence.live.values(), key=lambda one: place_in_line(one, store.level))
     ahead = [other for other in line if place_in_line(other, store.level) < place]

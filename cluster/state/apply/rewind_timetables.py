@@ -69,6 +69,20 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
             withdraw(store, execution)
         else:
             forgotten.append(execution)
+    _rewind_history(recurrence, resume_ms)
+    recurrence.ran_early = _merged(recurrence.ran_early + ran)
+    recurrence.planned_ms = recurrence.passed_ms = resume_ms
+    recurrence.skipping_ms = 0
+    if recurrence.successes:
+        recall_successes(job)
+    store.recharge_job(job)
+    store.plan(job)
+    store.touched.append(job)
+    return reopened
+
+
+def _rewind_history(recurrence: Recurrence, resume_ms: int) -> None:
+    """Take back the outcomes after `resume_ms`, except for the times that have fired."""
     for outcome in recurrence.history:
         if outcome.last_ms > resume_ms and outcome.kind != OutcomeKind.FIRED:
             _uncount(recurrence, outcome)
@@ -79,15 +93,6 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
         for outcome in recurrence.history
         if outcome.last_ms <= resume_ms or outcome.kind == OutcomeKind.FIRED
     ]
-    recurrence.ran_early = _merged(recurrence.ran_early + ran)
-    recurrence.planned_ms = recurrence.passed_ms = resume_ms
-    recurrence.skipping_ms = 0
-    if recurrence.successes:
-        recall_successes(job)
-    store.recharge_job(job)
-    store.plan(job)
-    store.touched.append(job)
-    return reopened
 
 
 def restore_pause(store: Store, job: Job) -> None:

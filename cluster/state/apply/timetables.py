@@ -131,15 +131,8 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
         _use_skips(recurrence, item)
     store.plan(job)
     came_due = _create_occurrences(store, job, item)
-    for outcome in item.outcomes:
-        kind = OutcomeKind(outcome.kind)
-        count_outcomes(store, recurrence, kind, outcome.count)
-        store.events.of_outcome(
-            job, kind, outcome.count, outcome.first_ms, outcome.last_ms, outcome.reason
-        )
-        record_outcome(recurrence, outcome)
     if item.outcomes:
-        store.recharge_schedule(job)
+        _record_outcomes(store, job, recurrence, item)
     if item.caught_up and store.level >= feature_levels.WAITING_CATCH_UP:
         line_up(store, recurrence, came_due)
     else:
@@ -154,6 +147,17 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
             store.ended_schedules.remember(job, store.level, store.log_time_ms)
         complete_if_idle(store, job)
     return _MOVED
+
+
+def _record_outcomes(store: Store, job: Job, recurrence: Recurrence, item: _Step) -> None:
+    for outcome in item.outcomes:
+        kind = OutcomeKind(outcome.kind)
+        count_outcomes(store, recurrence, kind, outcome.count)
+        store.events.of_outcome(
+            job, kind, outcome.count, outcome.first_ms, outcome.last_ms, outcome.reason
+        )
+        record_outcome(recurrence, outcome)
+    store.recharge_schedule(job)
 
 
 def _use_skips(recurrence: Recurrence, item: _Step) -> None:

@@ -72,11 +72,16 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
         if changed.status is ChangeStatus.CREATED and before and before.pause is not None:
             pause_job(store, PauseJob(changed.job, before.pause, before.resume_ms))
     if changed.status in _APPLIED:
-        earlier = () if before is None else (before.fingerprint, *before.superseded)
-        superseded = tuple(each for each in earlier if each not in (REMOVED, new.fingerprint))
         store.declarations.discard(evicted)
-        store.declarations.put(replace(new, superseded=superseded[:MAX_SUPERSEDED]))
+        store.declarations.put(_with_superseded(new, before))
     return changed
+
+
+def _with_superseded(new: Declaration, before: Declaration | None) -> Declaration:
+    """Return a declaration with the fingerprints that it replaces, the latest first."""
+    earlier = () if before is None else (before.fingerprint, *before.superseded)
+    superseded = tuple(each for each in earlier if each not in (REMOVED, new.fingerprint))
+    return replace(new, superseded=superseded[:MAX_SUPERSEDED])
 
 
 def _with_kept_pause(store: Store, removal: Declaration) -> Declaration:

@@ -9,14 +9,14 @@ FEATURE_BUGS = (
     Mutant(
         "overlap-skip-buffers",
         "Under skip, an occurrence that comes due while another is active does not run.",
-        "cluster/state/apply/overlap.py::apply_overlap_rule",
+        "cluster/state/apply/overlap.py::_resolve_overlap",
         "if rule == SKIP:",
         "if False:",
     ),
     Mutant(
         "buffer-without-bound",
         "Under buffer_one, at most one occurrence waits.",
-        "cluster/state/apply/overlap.py::apply_overlap_rule",
+        "cluster/state/apply/overlap.py::_resolve_overlap",
         "if buffered >= (1 if rule == BUFFER_ONE else bounds.MAX_BUFFERED):",
         "if False:",
     ),

@@ -187,11 +187,7 @@ class CodeReconciler:
         if self._body.submit:
             return self._plan_put(declared, known, job, prefix)
         if known is not None and known.fingerprint == declared.fingerprint and not force:
-            if job is None:
-                is_over = self._call.ended_schedule(name) or self._is_past_until(declared)
-                detail = "" if is_over else "its job was cancelled or has ended"
-                return Step(_ended(name, detail), None, wanted)
-            return Step(result_for(name, "unchanged", job), None, wanted)
+            return self._plan_unchanged(declared, job, wanted)
         if rejection := self._rule.rejection(wanted, name):
             return _leave(name, rejection.status, job, rejection.detail)
         return self._plan_put(declared, known, job, prefix)
@@ -199,6 +195,14 @@ class CodeReconciler:
     def _is_past_until(self, declared: DeclaredJob) -> bool:
         until, now_ms = declared.job.schedule.until, self._call.services.now_ms()
         return until is not None and parse_timestamp(until, "schedule.until") <= now_ms
+
+    def _plan_unchanged(self, declared: DeclaredJob, job: Job | None, wanted: Wanted) -> Step:
+        name = declared.name
+        if job is None:
+            is_over = self._call.ended_schedule(name) or self._is_past_until(declared)
+            detail = "" if is_over else "its job was cancelled or has ended"
+            return Step(_ended(name, detail), None, wanted)
+        return Step(result_for(name, "unchanged", job), None, wanted)
 
     def _plan_put(
         self,
@@ -208,20 +212,13 @@ class CodeReconciler:
         prefix: str,
         moved: Job | None = None,
     ) -> Step:
-        name, fields = declared.name, msgspec.structs.asdict(declared.job)
-        if fields.pop("steps") is not None:
-            raise InvalidRequest.at(f"{prefix}steps", "not allowed in a declaration: put the job")
-        if fields.pop("of_task") is not None:
-            raise InvalidRequest.at(f"{prefix}of_task", "not allowed in a declaration: put the job")
-        if messages.owner_of(fields["tags"]) or len(fields["tags"]) >= messages.MAX_TAGS:
-            detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
-            raise InvalidRequest.at(f"{prefix}tags", detail)
-        definition = messages.JobPut(**{**fields, "tags": (*fields["tags"], _OWNER)})
+        name, definition = declared.name, _definition_of(declared, prefix)
         app = app_of_module(declared.module)[:MAX_QUEUE_CHARS]
         parsed = self._reconciler.parser.parse(
             name, definition, None, restarts=True, prefix=prefix, app=app, moved=moved
         )
-        if parsed.is_repeat and known is not None and known.fingerprint == declared.fingerprint:
+        is_known = known is not None and known.fingerprint == declared.fingerprint
+        if parsed.is_repeat and is_known:
             return Step(_ended(name))
         new = parsed.job
         assert new.timetable is not None
@@ -240,10 +237,20 @@ class CodeReconciler:
         except TimeballError as error:
             return _leave(name, "refused", job, error.detail)
         status: DeclarationStatus = "created" if job is None else "changed"
-        is_known = known is not None and known.fingerprint == declared.fingerprint
         if is_known and not (checked.is_write or moved):
             status = "unchanged"
         job_id = "" if job is None else str(job.id)
+        detail = self._describe_put(checked, known, job)
+        result = DeclarationResult(name, status, job_id, description, detail)
+        declaration = Declaration(name, new.queue, declared.module, declared.fingerprint)
+        operation = _operation(declaration, known, job, new)
+        return Step(
+            result, None if status == "unchanged" else operation, _wanted(declared, may_put=True)
+        )
+
+    def _describe_put(
+        self, checked: messages.CheckedJob, known: Declaration | None, job: Job | None
+    ) -> str:
         notes = list(checked.warnings)
         if self._rule.preview and checked.changes:
             notes.append(f"changes {', '.join(checked.changes)}")
@@ -251,12 +258,7 @@ class CodeReconciler:
             notes.append("its job was cancelled or has ended, and the changed code starts it again")
         if job is None and known is not None and known.pause is not None:
             notes.append("it is paused, as it was before its removal")
-        result = DeclarationResult(name, status, job_id, description, "; ".join(notes))
-        declaration = Declaration(name, new.queue, declared.module, declared.fingerprint)
-        operation = _operation(declaration, known, job, new)
-        return Step(
-            result, None if status == "unchanged" else operation, _wanted(declared, may_put=True)
-        )
+        return "; ".join(notes)
 
     def _obstacle(self, job: Job | None) -> str:
         """Return why the caller may not put the job, or ""."""
@@ -456,6 +458,19 @@ def _ended(name: str, problem: str = "") -> DeclarationResult:
     """Without a problem, the schedule has ended as it is declared."""
     description = "" if problem else "it has had its last run time"
     return DeclarationResult(name, "ended", description=description, detail=problem)
+
+
+def _definition_of(declared: DeclaredJob, prefix: str) -> messages.JobPut:
+    """Return a declared job with the code as its owner. Raises InvalidRequest."""
+    fields = msgspec.structs.asdict(declared.job)
+    if fields.pop("steps") is not None:
+        raise InvalidRequest.at(f"{prefix}steps", "not allowed in a declaration: put the job")
+    if fields.pop("of_task") is not None:
+        raise InvalidRequest.at(f"{prefix}of_task", "not allowed in a declaration: put the job")
+    if messages.owner_of(fields["tags"]) or len(fields["tags"]) >= messages.MAX_TAGS:
+        detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
+        raise InvalidRequest.at(f"{prefix}tags", detail)
+    return messages.JobPut(**{**fields, "tags": (*fields["tags"], _OWNER)})
 
 
 def _operation(
