@@ -151,7 +151,7 @@ class BaseClient:
         self._waits: PerLoop[dict[bool, SharedWaits]] | PerProcess[dict[bool, SharedWaits]] = scope(
             dict
         )
-        """By whether the failover wait applies to them."""
+        """The shared waits, by whether the failover wait applies to them."""
         self._forwarded: Mapping[str, Callable[..., Any]] = {}
         self._origin: Any = None
         if isinstance(route.transport, Forwarder):

@@ -24,7 +24,7 @@ _MIN_PAUSE_MS, _MAX_PAUSE_MS = 10, 200
 _AGE_FRACTION = 5
 """The pause between checks is this fraction of the newest wait's age, within those bounds."""
 _WAITS_PER_MS = 20
-"""With many waits it is longer, so that a node checks no more than this."""
+"""The highest rate at which a node checks waits. With many waits, the pause is longer."""
 _UNSHARED_MS = 10_000
 
 Check = Callable[[list[WaitTarget]], Awaitable[ReadyWaits]]

@@ -49,7 +49,7 @@ class Stakes(IntEnum):
     LAST_ATTEMPT = 1
     """Only errors that are typical of an outage count as one, which earlier attempts confirm."""
     ONLY_ATTEMPT = 2
-    """It is an outage only if the service turns every call away."""
+    """A failure is an outage only if the service turns every call away."""
 
 
 class BatchSearch(Generic[T]):

@@ -213,7 +213,7 @@ class _WorkerSide(HasDurable):
         self.delivery = delivery
         self.loss: LeaseLost | None = None
         self.must_stop = False
-        """These are `error` and `interrupted` for the worker, whose reading forfeits nothing."""
+        """The worker's view of `error` and `interrupted`. Reading these two forfeits nothing."""
         self.may_finish = False
         """Whether it is cancelled, but may still store its running checkpoints."""
         self.packed_progress: bytes | None = None

@@ -92,7 +92,7 @@ class Stalls:
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self.total_s = self.latest_s = 0.0
-        """Their duration, and when the latest has ended."""
+        """The total duration of the stalls, and when the latest has ended."""
         self._loop = loop
         self._is_timing = False
 
@@ -147,7 +147,7 @@ class Ticket:
 
 
 class Gate:
-    """A limit on requests or handshakes. Those that wait learn from those ahead of them.
+    """A limit on requests or handshakes. Waiting attempts learn from those ahead of them.
 
     - While those succeed or the loop stalls, the wait is no outage, and uses `Send.spare_ms`.
     - If one finds its node silent, those that were waiting for that node fail over unsent.
@@ -187,7 +187,7 @@ class Gate:
         return None if has_turn and now_s() < ticket.deadline_s else self._busy
 
     def record(self, ticket: Ticket, outcome: object, now_s: Callable[[], float]) -> None:
-        """Tell those that wait about a reply, a new connection, or a `NoReply`."""
+        """Notify the waiting attempts of a reply, a new connection, or a `NoReply`."""
         if not self._waiting:
             return
         if not isinstance(outcome, NoReply):

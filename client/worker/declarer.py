@@ -119,7 +119,7 @@ class Declarer:
                 await asyncio.sleep(INTERVAL_S)
 
     def _has_current_code(self) -> bool:
-        """In a directory, the worker that starts last has, unless versions say otherwise."""
+        """In a directory, the latest worker has the current code, unless versions say otherwise."""
         is_local = any(map(is_directory, self._client.direct_urls))
         return is_local and not declaring_versions(self.tasks, self.modules)
 

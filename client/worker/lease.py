@@ -34,9 +34,9 @@ BEATS_PER_LEASE: Final = 3
 """A heartbeat is due after this fraction of the lease, so that two may fail."""
 NEVER_MS: Final = 1 << 61
 LOADING_NOTE: Final = "loading"
-"""In the notes of a context until its values have been loaded from the object store."""
+"""The note that a context has until its values have been loaded from the object store."""
 IMPORTING_NOTE: Final = "importing"
-"""In the notes of a context while its handler's process imports the code."""
+"""The note that a context has while its handler's process imports the code."""
 IMPORT_MS: Final = 60_000
 """How long that may take for a job with a timeout, unless the timeout is longer."""
 _NOT_IMPORTED: Final = (

@@ -105,7 +105,7 @@ class ReportQueue(Generic[Item]):
         self._items: list[Item] = []
         self._in_flight = 0
         self._batches: dict[int, tuple[list[Lease], list[Item]]] = {}
-        """Those in flight."""
+        """The batches of reports in flight."""
         self._sendable = asyncio.Event()
 
     def put(self, lease: Lease, item: Item) -> None:

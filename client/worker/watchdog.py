@@ -151,7 +151,7 @@ class Watchdog:
                 await asyncio.sleep(INTERVAL_MS / 1_000)
 
     async def _report_successes(self, client: Client, reported: set[int]) -> bool:
-        """Send those whose tokens are not in `reported`. Return False if no node has responded.
+        """Send the successes whose tokens are not in `reported`. Return False if no node responds.
 
         If the loop goes on, it sends them again, and only then counts and logs them.
         """

@@ -36,7 +36,7 @@ def read_backlog(state: StateReader, now_ms: int) -> list[Counts]:
     by_queue = Counter(map(attrgetter("job.queue"), examined))
 
     def due_in(queue: QueueCounts) -> int:
-        """Those that were not examined may all be this queue's, unless it has too few."""
+        """The executions that were not examined may all be this queue's, unless it has too few."""
         planned = state.recurring.per_queue.get(queue.name, 0) - state.paused_count(queue.name)
         possible, known = queue.scheduled - queue.suspended - planned, by_queue[queue.name]
         return max(known, min(known + total - MAX_EXAMINED, possible))

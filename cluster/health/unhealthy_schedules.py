@@ -18,7 +18,7 @@ from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import StateReader
 
 MAX_CAUSES: Final = 25
-"""For each queue and status. Further causes are counted together."""
+"""The limit on causes for each queue and status. Further causes are counted together."""
 MANY = 10_000
 _REST_FACTOR: Final = 10
 """A survey of `MANY` schedules stays in use this many times as long as its request took."""
@@ -41,7 +41,7 @@ class Survey:
     erase_index: int = 0
     """The latest erase that is known to have deleted nothing that the survey quotes."""
     groups: dict[tuple[tuple[str, ...], str], dict[str, Group]] = field(default_factory=dict)
-    """By queues and status, and then by cause."""
+    """The unhealthy schedules, by queues and status, and then by cause."""
     checked: int = 0
     after: str = ""
     is_complete: bool = False

@@ -16,7 +16,7 @@ from timeball.cluster.state.queries import StateReader
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
 
 NEAR_PCT: Final = 75
-"""Of `max_pending` or a quota. One queue alone is refused from 90 % of `max_pending`."""
+"""A share of `max_pending` or a quota. One queue alone is refused from 90 % of `max_pending`."""
 _NOTABLE_PART: Final = 10
 """Runs that take less than a limit divided by this are not the cause."""
 _SAMPLE: Final = 20

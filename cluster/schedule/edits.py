@@ -56,7 +56,7 @@ def _start_of(timetable: Timetable) -> int:
 
 
 def _may_mean_now(rule: Interval, start_ms: int, now_ms: int) -> bool:
-    """Such a start gets no run of its own, because the record's one immediate run stands for it."""
+    """A start that may mean "now" gets no run: the record's one immediate run stands for it."""
     is_long = not 0 < rule.interval_ms < _MIN_LONG_INTERVAL_MS
     return rule.immediately and is_long and abs(start_ms - now_ms) <= CLOCK_ERROR_MS
 

@@ -209,7 +209,7 @@ class Store:
         self.paused: dict[str, dict[Job, None]] = {}
         """The paused recurring jobs, by queue. No value is empty."""
         self.paused_by_hand: dict[str, dict[Job, None]] = {}
-        """Those of `paused` that an operator may forget; see `is_paused_by_hand`."""
+        """The jobs in `paused` that an operator may forget; see `is_paused_by_hand`."""
         self.parked = 0
         """The number of parked timetables. They may be paused too."""
         self.queues: dict[str, QueueCounts] = {}

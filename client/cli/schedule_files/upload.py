@@ -41,7 +41,7 @@ class FileJob(NamedTuple):
     locate: Callable[[str], str]
     """Returns the place of an API field ("" for the whole job) as `FILE:LINE: WHAT`."""
     task_options: Mapping[str, tuple[str, ...] | None] = {}
-    """As in `NamedJob`. None stands for `task_options = false`."""
+    """See `NamedJob.task_options`. None stands for `task_options = false`."""
 
     def named(self) -> messages.NamedJob:
         """Return it as a request has it."""

@@ -37,7 +37,7 @@ class Place(NamedTuple):
     is_on_other_line: bool = False
     """The previous receive of its name was made on another line, so this is no mere loop."""
     shares_line: bool = False
-    """Its line had received under another name, as in a loop that names each item's message."""
+    """The receive's line had used another name, as in a loop that names each item's message."""
 
     def packed(self) -> int:
         """Return the `call_hash`."""

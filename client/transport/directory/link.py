@@ -23,7 +23,7 @@ POLL_S = 0.02
 RELAUNCH_S = 5.0
 """After a node has failed to start, calls get its error for this long, and launch no other."""
 _MAX_LAUNCHES = 3
-"""In a row, of nodes that die without a reason."""
+"""The limit on consecutive launches of nodes that die without a reason."""
 _MAX_SOCKET_PATH = 100
 
 

@@ -31,7 +31,7 @@ from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S
 log = logging.getLogger("timeball.worker")
 
 _DIRECTORY_WAIT_S = 30.0
-"""For the declarations. A cluster gets less: its outage must not keep a web site from starting."""
+"""The wait for the declarations. A cluster gets less: its outage must not block a site's start."""
 
 
 class EmbeddedWorker(Running):

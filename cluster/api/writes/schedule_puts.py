@@ -37,7 +37,7 @@ class SchedulePut(NamedTuple):
     over: InvalidRequest | None
     """The error to return because the schedule has no future time."""
     own_job: int = 0
-    """As in `PutJob`."""
+    """The job of this name, if it belongs to the caller's task; see `PutJob`."""
     is_repeat: bool = False
     """Whether it does nothing, because it repeats the definition of a job that has finished."""
 

@@ -92,7 +92,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
     backlog: int = -1
     """The highest samples; -1 without one."""
     repeats: int = 0
-    """For how many further buckets a steady cell holds."""
+    """The number of further buckets for which a steady cell holds."""
     due: int = -1
 
     def add(self, other: Cell) -> None:

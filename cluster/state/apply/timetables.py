@@ -161,7 +161,7 @@ def _record_outcomes(store: Store, job: Job, recurrence: Recurrence, item: _Step
 
 
 def _use_skips(recurrence: Recurrence, item: _Step) -> None:
-    """Take the first times out of a step. Those that have no run anyway use up a skip too."""
+    """Take the first times out of a step. A time that has no run anyway uses up a skip too."""
     if recurrence.skipping_ms:
         item.outcomes.insert(0, _skipped_on_request(recurrence.skipping_ms))
         recurrence.skipping_ms = 0

@@ -71,7 +71,7 @@ class DurableIndex:
         self.awaiting: dict[int, dict[str, dict[Execution, None]]] = {}
         """The suspended executions that wait for a reply, by its job and its request's id."""
         self.receiving: dict[tuple[str, str], dict[Execution, None]] = {}
-        """Those that wait for a message, by queue and task, for warnings. No value is empty."""
+        """The runs that wait for a message, by queue and task, for warnings. No value is empty."""
 
     def add_paused(self, execution: Execution) -> None:
         """List an execution under its queue, if it is paused."""

@@ -39,7 +39,7 @@ class ApiKeys:
         self._by_name: dict[str, ApiKey] = {}
         self._by_digest: dict[bytes, ApiKey] = {}
         self.uses: dict[bytes, KeyUse] = {}
-        """By the digest of a stored key."""
+        """The use of each stored key, by its digest."""
         self._names = SortedNames()
         self.size = 0
         """Their bytes in the memory budget."""

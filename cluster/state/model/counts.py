@@ -91,7 +91,7 @@ class ConfiguredQueue:
     paused_ms: int = 0
     """When it was paused; 0 if it is not, or if that was below `PAUSE_TIMES`."""
     keeps_failures: bool = False
-    """Its `archive_keep_ms` was set below `COMPACTION`, where it deleted no dead letter."""
+    """The queue's `archive_keep_ms` was set below `COMPACTION`, where it deleted no dead letter."""
 
     @property
     def has_window(self) -> bool:

@@ -589,7 +589,7 @@ class Recurrence:
         self.skips = 0
         """How many of its next times get no run. Each time that passes uses one up."""
         self.skipping_ms = 0
-        """The planned time, if it is the first of those. It has no execution and no outcome yet."""
+        """The planned time, if it is the first to skip. It has no execution and no outcome yet."""
         self.caught_up_ms = 0
         """The nominal time of the latest catch-up run; see `apply.overlap`."""
         self.live = Runs()

@@ -51,7 +51,7 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def lifetime_ms(self) -> int:
-        """For how long a key that expires was made."""
+        """The time from the creation of a key to its expiry, if it has one."""
         return self.expires_ms - self.created_ms
 
     @property

@@ -23,7 +23,7 @@ class NamedChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     spared_ms: int | None = None
     """As in `CancelJobs`."""
     own_job: int = 0
-    """As in `PutJob`."""
+    """The job of this name, if it belongs to the caller's task; see `PutJob`."""
 
 
 class RowReceipt(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -41,7 +41,7 @@ def _time(ms):
 
 
 class Driver:
-    """Its worker speaks the protocol and claims only on request, so idle months cost nothing."""
+    """The driver's worker speaks the protocol and claims on request, so idle months are free."""
 
     def __init__(self, cluster, kind):
         self.cluster, self.client, self.kind = cluster, cluster.client(), kind

@@ -33,7 +33,7 @@ class Run:
     """Whether it is a catch-up run, or a scheduled run that one waits behind."""
     is_triggered: bool = False
     began_with: tuple | None = None
-    """Its time, its argument and its previous success."""
+    """The run's time, argument and previous success."""
     is_running: bool = False
 
 
