@@ -19,6 +19,7 @@ from timeball.client.messages.backup import (
     BackupDecoder,
     BackupInfo,
 )
+from timeball.client.runtime.directory_sync import sync_directory
 from timeball.client.store.objects import find_object
 from timeball.client.transport.flow import HttpCall, NoReply
 from timeball.client.transport.sse import SILENCE_MS, ResponseStream, open_stream, stream_request
@@ -184,12 +185,7 @@ def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
     except BaseException:
         Path(partial).unlink(missing_ok=True)
         raise
-    if os.name == "posix":
-        directory = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+    sync_directory(path.parent)
 
 
 def _delete_abandoned(directory: Path) -> None:

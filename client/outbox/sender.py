@@ -25,7 +25,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.messages import MAX_BODY_BYTES, SMALL_VALUE_BYTES, RowResult
 from timeball.client.outbox.table import BATCH, NewRow, OutboxTable, StoredRow
-from timeball.client.runtime.repeated_puts import warn_of_repeated_put
+from timeball.client.runtime.mistakes import warn_of_repeated_put
 from timeball.client.store.access import StoreUnavailable
 from timeball.client.store.references import fields_of
 from timeball.client.transport.flow import Parts

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
+import logging
 import sys
 import warnings
 from collections.abc import Iterator
@@ -99,3 +101,12 @@ def is_called_by_user() -> bool:
     """Return whether code outside Timeball has directly called the function that asks."""
     caller = sys._getframe(1).f_back
     return caller is None or not caller.f_globals.get("__name__", "").startswith(_LIBRARIES)
+
+
+@functools.cache
+def warn_of_repeated_put() -> None:
+    """Warn once in a process: it may put all its schedules at each start, and mean this result."""
+    logging.getLogger("timeball.client").warning(
+        "put_schedule has repeated a schedule that has ended, so nothing runs. To begin another "
+        "round, call delete_schedule first, or give the schedule a new `start`"
+    )

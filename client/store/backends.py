@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.runtime.directory_sync import sync_directory
 from timeball.client.runtime.extras import needs_extra
 from timeball.client.store.bucket_options import BucketOptions, summary
 
@@ -82,12 +83,8 @@ class Directory:
         return False
 
     def confirm(self, key: str) -> None:
-        for directory in ((self._root / key).parent, self._root) if _is_unix() else ():
-            descriptor = os.open(directory, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+        sync_directory((self._root / key).parent)
+        sync_directory(self._root)
 
     def get(self, key: str, on_progress: Callable[[], None]) -> memoryview:
         with (self._root / key).open("rb", buffering=0) as file:
@@ -127,7 +124,7 @@ class Directory:
 
 
 def _is_unix() -> bool:
-    """Windows has no user ids, and cannot open a directory to sync it."""
+    """Windows has no user ids."""
     return hasattr(os, "geteuid")
 
 

@@ -40,8 +40,7 @@ from timeball.client.outbox import adapters, schedule_changes
 from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.runtime import django_project
 from timeball.client.runtime.internals import internal
-from timeball.client.runtime.mistakes import warn_of_mistake
-from timeball.client.runtime.repeated_puts import warn_of_repeated_put
+from timeball.client.runtime.mistakes import warn_of_mistake, warn_of_repeated_put
 from timeball.client.runtime.web_requests import is_in_view
 from timeball.client.tasks import schedule_lookups as lookups
 from timeball.client.tasks.declared_job import DECLARABLE, undeclarable, without_pile_up

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS, START_LOCK
+from timeball.client.runtime.directory_sync import sync_directory
 
 _HARMLESS = {DATA, BACKUPS, SETTINGS, ".gitignore", ".gitkeep", ".keep", "lost+found"}
 _only_existing: list[None] = []
@@ -47,11 +48,7 @@ def _create(path: Path) -> None:
     path.mkdir(0o700, parents=True, exist_ok=True)
     for each in new:
         with suppress(PermissionError):
-            parent = os.open(each.parent, os.O_RDONLY)
-            try:
-                os.fsync(parent)
-            finally:
-                os.close(parent)
+            sync_directory(each.parent)
 
 
 def _check_owner(path: Path) -> None:

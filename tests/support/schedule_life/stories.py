@@ -13,7 +13,7 @@ from timeball.client.testing import VirtualCluster
 BEGINNING = datetime(2027, 1, 30, 12, tzinfo=UTC)
 MINUTE, SECOND = timedelta(minutes=1), timedelta(seconds=1)
 STARTS = (None, 0, 0.02, 3, -3, 12 * 86_400, -45 * 86_400)
-"""Start times in seconds from now: by a clock that is right or wrong, after a trial, or imported."""
+"""Starts in seconds from now: by a clock that is right or wrong, after a trial, or imported."""
 
 
 def _step(name, *choices):

@@ -8,7 +8,7 @@ import pytest
 
 from timeball import App, Cron, Every, NonRetryable, current_execution
 from timeball.client import At, InvalidRequest, Worker
-from timeball.client.runtime.repeated_puts import warn_of_repeated_put
+from timeball.client.runtime.mistakes import warn_of_repeated_put
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import RaiseLevel, SetBudget

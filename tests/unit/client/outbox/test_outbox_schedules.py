@@ -10,7 +10,7 @@ from timeball.client.api.sync_client import run_sync
 from timeball.client.cli.declarations import Deploy
 from timeball.client.outbox import adapters
 from timeball.client.outbox.schedule_changes import send_earlier_changes
-from timeball.client.runtime.repeated_puts import warn_of_repeated_put
+from timeball.client.runtime.mistakes import warn_of_repeated_put
 from timeball.client.tasks import schedules
 from timeball.client.worker.hosting.discovery import Discovered
 
