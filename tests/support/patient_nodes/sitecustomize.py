@@ -1,7 +1,8 @@
 """Makes every node that has this directory on its PYTHONPATH wait out a stall of the host.
 
-With the real timeouts, a stall of one second deposes the leader and one of half a second counts as
-overload, so any request may get a 503. A leader that is killed is still replaced at once.
+With the real timeouts, a stall of one second deposes the leader and ends a follower's attempts to
+connect to it. One of half a second counts as overload. So any request may get a 503. A leader that
+is killed is still replaced at once.
 
 The nodes also read the OpenAPI document that `tests/integration/conftest.py` has built, if any.
 """
@@ -15,6 +16,7 @@ from pathlib import Path
 if "server" in sys.orig_argv[1:5] and any("timeball" in word for word in sys.orig_argv[1:4]):
     gc.disable()  # during the imports, as the node's own entry point does
     from timeball.cluster.api import openapi
+    from timeball.cluster.api.pipeline import connector, forwarder
     from timeball.cluster.http import connection
     from timeball.cluster.server import group
 
@@ -28,5 +30,7 @@ if "server" in sys.orig_argv[1:5] and any("timeball" in word for word in sys.ori
     )
     group.CommitSettings = functools.partial(group.CommitSettings, max_wait_s=4.0)
     connection.RESET_WINDOW_S = 3.0
+    forwarder.CONNECT_TIMEOUT_S = 3.0
+    connector.TURN_TIMEOUT_S = 5.0
     if (document := Path(os.environ.get("PREBUILT_OPENAPI", ""))).is_file():
         openapi.document = document.read_bytes
