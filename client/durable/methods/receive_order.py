@@ -11,6 +11,7 @@ Only its place identifies a receive (see `places`). `differences` judges two cas
   It is refused with any code if the messages differ, and the first has lost a step of its question.
   So is a new call that repeats a skipped one for another item, as "pay 2" does "pay 1".
   So is an effect that replaces the action on the first message, as "pay bob" does "pay alice".
+  So is any effect, if a loop has made that action under its stored name with other arguments.
   A loop that has only waited between those receives goes on: it may end when live data changes.
 
 Another branch may lag, so each is compared only with its own calls. While a handler has no other,
@@ -289,10 +290,13 @@ class ReceiveOrder:
             return differences.tolerate
         if new_call and is_for_another_item(self._table, receive, new_call):
             return differences.refuse
+        actions = actions_on(self._table, receive)
+        if not (sequel.has_other_line or differences.with_other_arguments.isdisjoint(actions)):
+            return differences.refuse
         # If the earlier changes differ too, they may only have a new token in each run.
         if effect == _NEW_CHANGE and not self._has_lost_change(receive):
             skipped = self._context.enqueues().unmatched_records()
-            if not skipped.isdisjoint(actions_on(self._table, receive)):
+            if not skipped.isdisjoint(actions):
                 return differences.refuse
         if not sequel.has_other_answer:
             return differences.doubt

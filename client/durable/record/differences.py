@@ -56,6 +56,8 @@ class Differences:
         """Whether the run makes calls that only their position identifies."""
         self.has_warned = False
         """Whether a difference was tolerated. Its consequences then need no warnings."""
+        self.with_other_arguments: set[str] = set()
+        """The calls that the task has named, and that got a value stored for other arguments."""
         self._context, self._table, self._decision = context, table, decision
         self._made, self._unfinished = table.made, unfinished
         digests = [each.value for name, each in table.stored.items() if name.startswith(CODE)]

@@ -186,6 +186,8 @@ class CodeChanges:
         if differs and call.name in table:
             self._report(call, "was stored for", "the stored outcome is used")
             self._different[call.series or call.scoped_name] = call
+            if not call.series:
+                self._differences.with_other_arguments.add(call.name)
         elif call.kind == "value":
             self._note_repeat(call)
             if differs:

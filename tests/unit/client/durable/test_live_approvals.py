@@ -128,6 +128,41 @@ def test_the_action_on_an_answer_does_not_move_to_another_row(cluster, how, seco
     assert (send(cluster, job, "approval", second), unpaid) == ("retry", ["bob", "carol"])
 
 
+@pytest.mark.parametrize("answers", [(True, True), (False, True, True)])
+@pytest.mark.parametrize("reports", [False, True])
+def test_an_approved_row_is_not_skipped_for_the_stored_step_of_another(cluster, answers, reports):
+    @task
+    def refunds():
+        run = current_execution().sync
+        for row in list(unpaid):
+            if run.receive("approval"):
+                run.checkpoint("pay", pay, row)
+        if reports:
+            run.checkpoint("report", int)
+
+    def pay(row):
+        unpaid.remove(row)
+
+    unpaid, job = list(range(len(answers))), refunds.enqueue()
+    assert [send(cluster, job, "approval", each) for each in answers][-1] == "retry"
+    assert {type(each) for each in cluster.errors} == {CheckpointMismatch}
+
+
+def test_a_step_with_live_arguments_between_two_approvals_is_no_loop(cluster):
+    @task
+    def refund():
+        run = current_execution().sync
+        run.receive("approval")
+        run.checkpoint("notify", str, amount)
+        if amount > 100:
+            run.receive("approval")
+
+    job = refund.enqueue()
+    for amount in 200, 50:
+        send(cluster, job, "approval", amount)
+    assert job.state() == "succeeded", cluster.errors
+
+
 @pytest.mark.parametrize("how", ["step", "enqueue"])
 def test_a_loop_that_has_acted_on_its_event_may_end_with_live_data(cluster, how):
     @task
