@@ -1,16 +1,20 @@
 """Moves a declared schedule to the job that its code now names, in another queue.
 
 The new job gets the record and the runs that have not begun. Those that have begun finish in the
-old job. If a worker has created the new job already, both have counted the times since then.
+old job, as do those with a pause or a message. If a worker has created the new job already, both
+have counted the times since then.
 """
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from timeball.cluster.state.apply.executions import add_execution, complete_if_idle, skip_occurrence
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import create
 from timeball.cluster.state.apply.timetables import reset_to_present
 from timeball.cluster.state.model.records import (
+    Execution,
     Job,
     JobState,
     Origin,
@@ -19,6 +23,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.schedule_records import copy_record, go_on_from
+from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.operations import NewJob, PutJob
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
@@ -35,8 +40,9 @@ def move_schedule(store: Store, old_id: int, name: str, new: NewJob) -> Changed:
         return Changed(ChangeStatus.OTHER_VERSION)
     if new.timetable is None or new.idempotency_key:
         return Changed(ChangeStatus.INVALID)
+    finished = store.ended_schedules.by_name.get(name)
     if is_new := name not in store.names:
-        created = create(store, new, name, None, Recurrence(new.timetable, 0))
+        created = create(store, replace(new, first_ms=0), name, None, Recurrence(new.timetable, 0))
         if created.status is not CreateStatus.CREATED:
             return Changed(ChangeStatus[created.status.name])
     else:
@@ -45,10 +51,9 @@ def move_schedule(store: Store, old_id: int, name: str, new: NewJob) -> Changed:
             return changed
     job = store.names[name]
     _take_record(store, old, job, is_new=is_new)
-    if old.timetable_ended:
-        store.ended_schedules.forget_job(old.id)
-    else:
-        _take_waiting_runs(store, old, job)
+    store.ended_schedules.forget_job(old_id)
+    if (old := store.job_to_change(old_id)) is not None and old.state is JobState.ACTIVE:
+        _take_waiting_runs(store, old, job, 0 if finished is None else finished.planned_ms)
     return Changed(ChangeStatus.CREATED if is_new else ChangeStatus.CHANGED, job.id, job.version)
 
 
@@ -66,6 +71,8 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
         target.skip_to_ms, target.skipping_ms = source.skip_to_ms, source.skipping_ms
         if source.ended:
             go_on_from(target, store.log_time_ms, keeps_last_end=target.after_end)
+        elif not (source.after_end or target.after_end):  # jitter may still delay the planned run
+            target.passed_ms = source.passed_ms
     else:
         reset_to_present(store, target, target.offset_ms)
         was_stopped = source.planned_ms <= job.created_ms  # so no time is in both counts
@@ -80,18 +87,18 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
     store.touched.append(job)
 
 
-def _take_waiting_runs(store: Store, old: Job, job: Job) -> None:
-    """End the old job. Since its creation, the new one has had runs of its own for the times."""
+def _take_waiting_runs(store: Store, old: Job, job: Job, covered_ms: int) -> None:
+    """End the old job. A finished job of the new name has had the times up to `covered_ms`."""
     source, target = old.recurrence, job.recurrence
     assert source is not None
     assert target is not None
     store.end_timetable(old)
     source.deleted = True
-    for run in store.executions_of(old):
-        if run.token or run.nominal_ms not in source.live:
-            continue
-        origin = origin_of(run)
-        is_owed = origin is not Origin.TIMETABLE or run.nominal_ms <= job.created_ms
+    passed_over = _times_passed_over(store, job, target)
+    for run in filter(is_movable, store.executions_of(old)):
+        origin, at_ms = origin_of(run), run.nominal_ms
+        is_missing = covered_ms < at_ms <= job.created_ms or at_ms in passed_over
+        is_owed = origin is not Origin.TIMETABLE or is_missing
         if is_owed and store.execution(job.id, run.nominal_ms) is None:
             if origin is Origin.TIMETABLE:
                 target.fired += 1
@@ -101,3 +108,20 @@ def _take_waiting_runs(store: Store, old: Job, job: Job) -> None:
         skip_occurrence(store, run, OutcomeKind.SKIPPED, MOVED)
     if old.state is JobState.ACTIVE:
         complete_if_idle(store, old)
+
+
+def _times_passed_over(store: Store, job: Job, record: Recurrence) -> range:
+    """Return the times between a job's latest own time and where its planner goes on.
+
+    The old job can have a run there, because each job's interval has counted from its creation.
+    """
+    if store.execution(job.id, record.planned_ms) is not None:
+        return range(0)
+    last_ms = store.log_time_ms if record.after_end else record.planned_ms
+    return range(max(record.passed_ms, job.created_ms) + 1, last_ms + 1)
+
+
+def is_movable(run: Execution) -> bool:
+    """Return whether a run waits, and has nothing that a new run in its place would lack."""
+    has_messages = run.table is not None and run.table.has_messages
+    return not (run.state in TERMINAL or run.token or run.is_paused or has_messages)

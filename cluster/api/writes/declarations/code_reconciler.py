@@ -45,6 +45,7 @@ from timeball.cluster.api.writes.declarations.reconciler import (
 )
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import FOREIGN_LIMIT
+from timeball.cluster.state.apply.schedule_moves import is_movable
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
@@ -139,8 +140,7 @@ class CodeReconciler:
     def plan(self, declared: DeclaredJob, prefix: str) -> Step:
         """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
         step, job = self._plan(declared, prefix), self._state.named(declared.name)
-        former = self._moves.former(declared) if step.result.status in _IN_EFFECT else None
-        if former is None:
+        if (former := self._former(declared, step.result)) is None:
             return step
         known, old = former
         if self._body.prune and self._state.level >= feature_levels.DECLARED_MOVES:
@@ -155,6 +155,23 @@ class CodeReconciler:
         detail = "; ".join(filter(None, (step.result.detail, warning)))
         result = msgspec.structs.replace(step.result, detail=detail, beside=known.name)
         return step._replace(result=result)
+
+    def _former(
+        self, declared: DeclaredJob, result: DeclarationResult
+    ) -> tuple[Declaration, Job] | None:
+        """A schedule that has had its last time moves only for the runs that still wait."""
+        if result.status in _IN_EFFECT:
+            return self._moves.former(declared)
+        may_move = self._body.prune and self._state.level >= feature_levels.DECLARED_MOVES
+        if may_move and result == _ended(declared.name):
+            former = self._moves.former(declared)
+            if former is not None and self._has_last_runs(former[1]):
+                return former
+        return None
+
+    def _has_last_runs(self, old: Job) -> bool:
+        job = self._state.job(old.id) if old.timetable_ended else None  # `old` is a copy then
+        return job is not None and any(map(is_movable, self._state.executions_of(job)))
 
     def _plan_move(self, declared: DeclaredJob, known: Declaration, old: Job, prefix: str) -> Step:
         own, job = self._state.declarations.get(declared.name), self._state.named(declared.name)
@@ -222,6 +239,8 @@ class CodeReconciler:
             return Step(_ended(name))
         new = parsed.job
         assert new.timetable is not None
+        if moved is not None and self._has_last_runs(moved):
+            parsed = parsed._replace(over=None)
         if parsed.over is not None:
             has_end = new.timetable.until_ms or At in map(type, new.timetable.rules)
             if job is None and has_end:  # or it could never run

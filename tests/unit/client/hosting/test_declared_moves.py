@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from support.sim.checks.sizes import check_sizes
-from timeball.client import App, Every, Worker, current_execution
+from timeball.client import App, Cron, Every, Worker, current_execution
 from timeball.client.cli.declarations import Deploy, changes_of
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.discovery import Discovered
@@ -166,3 +166,63 @@ async def test_interval_from_the_last_end_goes_on_whatever_jitter_the_new_job_ge
         assert await shop.prune(task) == ["created", "removed"]
         await shop.work(task, 1.5)
         assert [one[0] for one in shop.ran[-1:]] == [queue]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "hours", "times"),
+    [
+        (Every(HOUR), 0.3, [1, 2]),
+        (Every(HOUR, overlap="buffer_all"), 1.3, [1.9, 2, 3]),
+        (Every(HOUR, after_end=True), 0.3, [1, 2.2]),
+        (Cron("0 * * * *"), 1.3, [1, 2, 3]),
+    ],
+)
+async def test_run_that_came_due_between_a_deploy_and_its_prune_happens_once(
+    shop, schedule, hours, times
+):
+    old, new = (shop.release(queue, schedule) for queue in "ab")
+    await shop.work(old, 0.9)
+    await shop.work(new, hours)
+    await shop.prune(new)
+    await shop.work(new, 1.1)
+    assert [run[1] for run in shop.ran] == times
+
+
+@pytest.mark.parametrize(
+    "end", [{"max_runs": 1}, *({"until": START + x * HOUR} for x in (1.1, 1.5))]
+)
+@pytest.mark.parametrize("workers_first", [False, True])
+async def test_last_run_that_waits_in_the_old_queue_happens_once(shop, end, workers_first):
+    old, new = (shop.release(queue, Cron("0 * * * *", **end)) for queue in "ab")
+    await shop.work(old, 0.9)
+    await (shop.work(new, 0.3) if workers_first else shop.cluster.advance(0.3 * HOUR))
+    await shop.prune(new)
+    await shop.work(new, 2)
+    await shop.work(old, 0.1)
+    assert shop.ran == [("b", 1, None)]
+
+
+async def test_moved_run_that_jitter_delays_survives_a_short_pause(shop):
+    schedule = Cron("0 * * * *", jitter=HOUR / 2)
+    old, new = (shop.release(queue, schedule) for queue in "ab")
+    await shop.work(old, 1.001)
+    await shop.prune(new)
+    await shop.api.pause_job(job := (await shop.schedules())["b"].job_id)
+    await shop.api.resume_job(job)
+    await shop.work(new, 0.6)
+    assert shop.ran == [("b", 1, None)]
+
+
+@pytest.mark.parametrize("has", ["pause", "message"])
+async def test_waiting_run_keeps_its_pause_or_its_message_in_the_old_queue(shop, has):
+    old, new = (shop.release(queue, Cron("0 * * * *")) for queue in "ab")
+    await shop.work(old, 0.9)
+    await shop.cluster.advance(0.2 * HOUR)
+    run = f"{(await shop.schedules())['a'].job_id}-{int((START + HOUR).timestamp()) * 1_000}"
+    await (shop.api.pause_execution(run) if has == "pause" else shop.api.send_message(run, "go"))
+    await shop.prune(new)
+    await shop.work(new, 0.1)
+    assert shop.ran == []
+    await shop.api.resume_execution(run)
+    await shop.work(old, 0.1)
+    assert shop.ran == [("a", 1, None)]
