@@ -8,6 +8,7 @@ import os
 import re
 import socket
 import threading
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -116,11 +117,17 @@ class DirectoryLink:
         return not (self._may_replace and self._is_outdated())
 
     def _is_outdated(self) -> bool:
+        """Whether the node is of an older release, or began before this copy was installed.
+
+        A deploy may install another commit of one release, or delete the node's own files.
+        """
         from importlib import metadata  # slow to import
 
         with suppress(OSError, metadata.PackageNotFoundError):
-            running = _release((self.path / NODE_LOCK).read_text("ascii", "replace"))
-            return () < running < _release(metadata.version("timeball"))
+            lock, own = self.path / NODE_LOCK, _release(metadata.version("timeball"))
+            if (running := _release(lock.read_text("ascii", "replace"))) != own:
+                return () < running < own
+            return lock.stat().st_mtime < os.lstat(__file__).st_ctime <= time.time()
         return False
 
     def _start_node(self, now_s: float) -> bool:

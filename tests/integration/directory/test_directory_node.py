@@ -11,7 +11,9 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import tzdata
 
+import timeball
 from support.directories import Product, processes_in, until
 from timeball.client import Client, SyncClient, Unavailable
 from timeball.cluster.directory.lifetime import LINGER_S
@@ -227,3 +229,32 @@ def test_older_node_stays_if_the_newer_one_cannot_start(product, caplog):
         product.write("data/jobs/settings.toml", "[tls]")
         assert (payloads(product.url), product.node_starts) == ([1], 1)
     assert "keeps its node of an older release" in caplog.text
+
+
+def test_deploy_into_a_new_environment_replaces_the_node_of_the_same_release(product):
+    def install(name):
+        for package in (timeball, timeball.client, tzdata):
+            target = product.root / name / package.__name__.replace(".", "/")
+            shutil.copytree(Path(package.__file__).parent, target, dirs_exist_ok=True)
+        return {"PYTHONPATH": str(product.root / name)}
+
+    def start(variables):
+        program = product.start("-c", source, **variables)
+        until(program.output)
+        return program
+
+    source = """
+import sys
+from timeball.client import Cron, SyncClient
+client = SyncClient()
+print(client.preview_schedule(Cron("0 8 * * *", "Europe/Berlin")), flush=True)
+sys.stdin.read()
+client.preview_schedule(Cron("0 8 * * *", "Asia/Tokyo"))
+"""
+    start(old := install("old"))
+    program = start(new := install("new"))
+    for variables in (old, new):
+        product.python("-c", CREATE, **variables)
+    shutil.rmtree(product.root / "old")
+    product.finish(program)
+    assert (payloads(product.url), product.node_starts) == ([1, 1], 2)
