@@ -56,7 +56,7 @@ from timeball.client.tasks.options import (
     given_options,
 )
 from timeball.client.tasks.queues import QueueMethods
-from timeball.client.tasks.running import Running
+from timeball.client.tasks.running import SERVED_APPS, Running
 from timeball.client.tasks.time_zones import checked_zone
 from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
@@ -409,6 +409,12 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
                     f"two tasks of app {self.name!r} have the name or alias {name!r}: "
                     f"{_describe(other)} and {_describe(task)}; rename one, or give it name=..."
                 )
+        if self in SERVED_APPS and task.name not in self._tasks:
+            warn_of_mistake(
+                f"task {task.name!r} is defined after app.running() has started, so that worker "
+                "neither runs nor schedules it; start the worker after the last task, or list the "
+                "task's module in App(..., include=[...])"
+            )
         self._owners.update(dict.fromkeys(names, (task, origin)))
         self._tasks[task.name] = task
 

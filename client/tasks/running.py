@@ -5,6 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Self
 
+SERVED_APPS: list[object] = []
+"""The apps whose worker runs in this process, with all the tasks that they had at its start."""
+
 
 class Running(ABC):
     """A worker inside this program. Use it once: in `with` or `async with`, or call `start`."""

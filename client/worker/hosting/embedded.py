@@ -21,7 +21,7 @@ from timeball.client.handlers.context import post
 from timeball.client.handlers.process_pool import is_handler_process
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import App
-from timeball.client.tasks.running import Running
+from timeball.client.tasks.running import SERVED_APPS, Running
 from timeball.client.transport import guards
 from timeball.client.worker.hosting.hooks import SETTING_UP, Hook
 from timeball.client.worker.hosting.plan import WorkerPlan, WorkerSettings
@@ -32,6 +32,10 @@ log = logging.getLogger("timeball.worker")
 
 _DIRECTORY_WAIT_S = 30.0
 """The wait for the declarations. A cluster gets less: its outage must not block a site's start."""
+_IMPORT_HINT = (
+    "; if that line imports a module whose import starts this worker, each waits for the other: "
+    "start the worker in a module that no hook imports, such as wsgi.py"
+)
 
 
 class EmbeddedWorker(Running):
@@ -181,9 +185,14 @@ class EmbeddedWorker(Running):
             else:  # an inline cluster runs the jobs itself
                 for task in plan.tasks:
                     self._test.note_task(task)
-            await stack.enter_async_context(_between_hooks(plan))
+            await stack.enter_async_context(
+                _between_hooks(plan, _IMPORT_HINT if self._thread else "")
+            )
             if worker is not None:
                 await stack.enter_async_context(self._working(worker))
+                if not self._settings.queues:  # or a later task may be another worker's
+                    SERVED_APPS.append(self._settings.tasks)
+                    stack.callback(SERVED_APPS.remove, self._settings.tasks)
             started.set_result(None)
             await self._stopping.wait()
 
@@ -211,12 +220,12 @@ class EmbeddedWorker(Running):
 
 
 @asynccontextmanager
-async def _between_hooks(plan: WorkerPlan) -> AsyncIterator[None]:
+async def _between_hooks(plan: WorkerPlan, hint: str) -> AsyncIterator[None]:
     closing: list[Hook] = []
     in_real_time = current_client().surroundings.elsewhere  # hooks open real connections
     try:
         with in_real_time():
-            await start_up(plan.startup, closing)
+            await start_up(plan.startup, closing, hint)
         yield
     finally:
         with in_real_time():

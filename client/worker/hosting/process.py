@@ -368,12 +368,12 @@ class WorkerProcess:
             self._starting.cancel()
 
 
-async def start_up(hooks: Sequence[Hook], closing: list[Hook]) -> None:
+async def start_up(hooks: Sequence[Hook], closing: list[Hook], hint: str = "") -> None:
     """Call hooks, and add the rest of each generator to `closing`. Raises `WorkerStartError`."""
     for hook in hooks:
         activity = f"running the start-up hook {_name(hook)}"
         try:
-            with explaining_delay(activity, "call the task's function directly"):
+            with explaining_delay(activity, "call the task's function directly", hint):
                 rest = await call_hook(hook)
             if rest is not None:
                 closing.append(rest)

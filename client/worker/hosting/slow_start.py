@@ -20,8 +20,8 @@ _NOT_THE_APPLICATION = {"timeball", *sys.stdlib_module_names}
 
 
 @contextmanager
-def explaining_delay(activity: str, remedy: str) -> Iterator[None]:
-    """Log at once if the block waits for a job, and every `NOTICE_S` where it is.
+def explaining_delay(activity: str, remedy: str, hint: str = "") -> Iterator[None]:
+    """Log at once if the block waits for a job, and every `NOTICE_S` where it is, with `hint`.
 
     The wait is not refused, because another worker may run that job.
     """
@@ -43,7 +43,7 @@ def explaining_delay(activity: str, remedy: str) -> Iterator[None]:
     def watch() -> None:
         while not ended.wait(NOTICE_S):
             where = line()  # none while an async hook awaits
-            _warn(f"this process is still {activity}" + (where and f", at {where}"))
+            _warn(f"this process is still {activity}" + (where and f", at {where}{hint}"))
 
     threading.Thread(target=watch, name="timeball-start", daemon=True).start()
     guards.BEFORE_WAIT.append(before_wait)

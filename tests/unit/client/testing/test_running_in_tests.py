@@ -11,7 +11,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from timeball import configure
-from timeball.client import Worker, WorkerStartError
+from timeball.client import UsageWarning, Worker, WorkerStartError
 
 SHOP = """
 import asyncio
@@ -133,3 +133,14 @@ def test_older_version_does_not_prune_what_a_running_later_one_declares(
 def test_prune_without_schedules_is_refused(load, timeball_sync_cluster):
     with pytest.raises(WorkerStartError, match="cannot prune"):
         load().app.running(prune=True, schedules=False).start()
+
+
+@pytest.mark.usefixtures("timeball_sync_cluster")
+@pytest.mark.filterwarnings("error::timeball.client.UsageWarning")
+def test_task_that_is_defined_after_the_start_causes_a_warning(load):
+    app = load().app
+    with app.running(), pytest.warns(UsageWarning, match="'late' is defined after"):
+        app.task(name="late")(lambda: None)
+    with app.running(queues=["default"]):
+        app.task(name="of-another-worker", queue="video")(lambda: None)
+    app.task(name="for-the-next-start")(lambda: None)
