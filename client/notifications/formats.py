@@ -35,9 +35,9 @@ def plain_text(notification: Notification) -> str:
         lines += [f"  {label}: {printable(value)}" for label, value in _details(example)]
         for block in filter(None, (_error(example), example.output)):
             lines += [f"    {line}" for line in _lines(block)]
-        lines += [f"  {_link(example.url)}", ""]
+        lines += [f"  {link}", ""] if (link := _link(example.url)) else [""]
     lines += [*map(printable, _remarks(notification)), _link(notification.url)]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines).rstrip() + "\n"
 
 
 def html(notification: Notification) -> str:
@@ -48,14 +48,17 @@ def html(notification: Notification) -> str:
 
     parts = [f"<h3>{text(notification.title)}</h3>"]
     for example in notification.examples:
-        name = f'<a href="{escape(_link(example.url))}">{text(_name(example))}</a>'
+        name = text(_name(example))
+        if link := _link(example.url):
+            name = f'<a href="{escape(link)}">{name}</a>'
         details = "".join(f"<br>{label}: {text(value)}" for label, value in _details(example))
         parts.append(f"<p><b>{name}</b>{_similar(example)}{details}</p>")
         for block in filter(None, (_error(example), example.output)):
             lines = escape("\n".join(_lines(block)))
             parts.append(f'<pre style="white-space: pre-wrap">{lines}</pre>')
     parts += [f"<p>{text(remark)}</p>" for remark in _remarks(notification)]
-    parts.append(f'<p><a href="{escape(_link(notification.url))}">Open in Timeball</a></p>')
+    if link := _link(notification.url):
+        parts.append(f'<p><a href="{escape(link)}">Open in Timeball</a></p>')
     return "\n".join(parts)
 
 
@@ -75,10 +78,11 @@ def _slack_message(notification: Notification, shown: int, width: int) -> str:
     for example in examples:
         texts = (_name(example), example.arguments, _error(example))
         quoted = " ".join(f"`{_slack(each, width)}`" for each in texts if each)
-        link = _slack_link(example.url, _slack(example.id, width) or "details")
+        label = _slack(example.id, width)
+        link = _slack_link(example.url, label or "details") or label
         lines.append(f"• {quoted}{_similar(example)} {link}")
     lines += [_slack(remark, width) for remark in _remarks(notification, shown)]
-    return "\n".join([*lines, _slack_link(notification.url, "Open in Timeball")])
+    return "\n".join([*lines, _slack_link(notification.url, "Open in Timeball")]).rstrip()
 
 
 def _slack(text: str, width: int) -> str:
@@ -89,7 +93,7 @@ def _slack(text: str, width: int) -> str:
 
 
 def _slack_link(url: str, label: str) -> str:
-    return f"<{escape(_link(url), quote=False)}|{label}>"
+    return f"<{escape(link, quote=False)}|{label}>" if (link := _link(url)) else ""
 
 
 def _link(url: str) -> str:

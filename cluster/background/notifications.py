@@ -128,7 +128,7 @@ class Composer:
         section = _SECTIONS[self._kind]
         if _missed_deadlines(examples):  # those are no dead letters
             section, query["state"] = "executions", "cancelled"
-        url = self._url(section) + (f"?{urlencode(query)}" if query else "")
+        url = self._url(f"{section}?{urlencode(query)}" if query else section)
         return self._payload("firing", title, incident, rule.count, examples, url=url)
 
     def subjects(
@@ -212,7 +212,10 @@ class Composer:
         return view
 
     def _url(self, section: str, name: str = "") -> str:
-        base = self._rule.definition.ui_url or self._services.me.http_url + UI_PATH
+        given, me = self._rule.definition.ui_url, self._services.me
+        if me.directory_url and not given:  # its web UI has no lasting address
+            return ""
+        base = given or me.http_url + UI_PATH
         return f"{base.rstrip('/')}/#/{section}{name and '/'}{quote(name, safe='')}"
 
     def _payload(

@@ -10,8 +10,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from timeball.client.messages.backup import BackupInfo
+from timeball.client.runtime.directory_layout import DATA, SCHEME, is_directory, parse_directory
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
 from timeball.cluster.backup.archive import restore_archive
@@ -26,6 +28,7 @@ from timeball.cluster.backup.source import BackupSource
 from timeball.cluster.cli.node_choice import choose_node
 from timeball.cluster.cli.ownership import keeping_owner
 from timeball.cluster.config import Settings
+from timeball.cluster.config.directory import directory_settings
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.raft.storage.filesystem import RealDisk
@@ -52,6 +55,11 @@ from timeball.cluster.state.machine import StateMachine
     help="Name of the node whose data directory to fill.",
 )
 @click.option(
+    "--url",
+    metavar="dir:PATH",
+    help="The directory to restore, in place of --config and --node. [env var: TIMEBALL_URLS]",
+)
+@click.option(
     "--generation",
     type=click.IntRange(min=1),
     default=1,
@@ -62,7 +70,9 @@ from timeball.cluster.state.machine import StateMachine
 )
 @click.option("--check", is_flag=True, help="Only verify FILE. Nothing is written.")
 @reporting_errors()
-def restore(file: str, config: Path | None, name: str | None, generation: int, check: bool) -> None:
+def restore(
+    file: str, config: Path | None, name: str | None, url: str | None, generation: int, check: bool
+) -> None:
     """Fill one node's empty data directory from a backup, to start a new cluster.
 
     FILE is a path, a URL such as s3://BUCKET/KEY, or - for standard input. A node without a
@@ -82,10 +92,8 @@ def restore(file: str, config: Path | None, name: str | None, generation: int, c
     try:
         if check:
             click.echo(f"{source.name} is intact: {_describe(_load(source)[0])}")
-        elif (config is None or name is None) and DATA_DIR not in os.environ:
-            raise click.UsageError("pass --config and --node, or --check to verify only")
         else:
-            _restore(source, *choose_node(config, name), generation)
+            _restore(source, *_choose_target(config, name, url), generation)
     except BadBackup as error:
         raise CommandFailed(
             f"cannot restore {source.name}: {error}. Nothing was written.", EXIT_DAMAGED
@@ -94,6 +102,23 @@ def restore(file: str, config: Path | None, name: str | None, generation: int, c
         raise CommandFailed(
             f"{error.filename or source.name}: {error.strerror or error}", EXIT_DAMAGED
         ) from error
+
+
+def _choose_target(config: Path | None, name: str | None, url: str | None) -> tuple[Settings, str]:
+    """Return the settings and the node's name. A node's variables come before its clients'."""
+    if url is None and (DATA_DIR in os.environ or (config is not None and name is not None)):
+        return choose_node(config, name)
+    address = (os.environ.get("TIMEBALL_URLS", "") if url is None else url).strip()
+    source = click.get_current_context().get_parameter_source("config")
+    if name is not None or source is ParameterSource.COMMANDLINE or not is_directory(address):
+        raise click.UsageError(
+            "pass --config and --node, or only --url dir:PATH, or --check to verify only"
+        )
+    try:
+        path = parse_directory(address).removeprefix(SCHEME)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--url") from None
+    return directory_settings(path, is_current=False), DATA
 
 
 def _restore(source: BackupSource, settings: Settings, name: str, generation: int) -> None:
@@ -120,7 +145,8 @@ def _restore(source: BackupSource, settings: Settings, name: str, generation: in
     _warn(settings, state)
     _warn_of_new_keys(info, state)
     _warn_of_removed_nodes(settings, info)
-    click.echo(f"The cluster starts once all of {', '.join(names)} are restored and running.")
+    if not settings.node(name).directory_url:
+        click.echo(f"The cluster starts once all of {', '.join(names)} are restored and running.")
 
 
 def _restore_archive(

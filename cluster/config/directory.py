@@ -23,9 +23,9 @@ _DEFAULTS: dict[str, dict[str, Any]] = {
 }
 
 
-def directory_settings(directory: str) -> Settings:
-    """Read the settings in the current directory, which has this path. Raises ConfigError."""
-    path = Path(SETTINGS)
+def directory_settings(directory: str, *, is_current: bool = True) -> Settings:
+    """Read a directory's settings. The current one's have relative paths. Raises ConfigError."""
+    path = Path(SETTINGS) if is_current else Path(directory, SETTINGS)
     given = parse_toml(read_text(path), path) if os.path.lexists(path) else {}
     for name, table in given.items():
         if name not in _DEFAULTS or not isinstance(table, dict):

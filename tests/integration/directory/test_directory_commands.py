@@ -145,3 +145,50 @@ with app.running():
 """
     output = product.python("-c", after, TIMEBALL_URLS=f"https://127.0.0.1:{port + 1}")
     assert ("approved" in output, "charged" in output) == (True, False)
+
+
+def test_restore_by_the_guide_keeps_the_settings(product):
+    product.write("data/jobs/settings.toml", "[archive]\nkeep_ms = 7_776_000_000")
+    with SyncClient(product.url) as client:
+        kept = client.create(payload=1).job_id
+        product.timeball("cluster", "backup", "FILE")
+        client.create(payload=2)
+        assert "not empty" in product.timeball("restore", "FILE", code=3)
+
+    guide = (ROOT / "docs/guides/one-directory.md").read_text().partition("## Back up")[2]
+    lines = re.search(r"```sh\n(.*?)\n```", guide, re.DOTALL)[1].splitlines()
+    move, restore = (shlex.split(line, comments=True) for line in lines)
+    subprocess.run(move, cwd=product.root, check=True)
+    for wrong in ("--url=http://127.0.0.1:21999", "--url=dir:", "--node=a", "--config=prod.toml"):
+        assert "dir:" in product.timeball("restore", "FILE", wrong, code=2)
+    product.timeball(*restore[1:], TIMEBALL_URLS="")
+    with SyncClient(product.url) as client:
+        assert [each.job_id for each in client.jobs()] == [kept]
+    assert product.lines("data/jobs/settings.toml")
+
+
+def test_notification_has_no_dead_links(product):
+    source = """
+import queue
+from timeball import App
+from timeball.client import Notification
+from timeball.client.notifications import formats
+
+app, received = App("shop", retry_on=()), queue.Queue()
+
+@app.task(name="page", queue="notifications")
+def page(notification: Notification) -> None: received.put(notification)
+
+@app.task(name="charge")
+def charge() -> None: raise ValueError("declined")
+
+with app.running():
+    job, sent = charge.enqueue(), received.get()
+for text in (formats.plain_text(sent), formats.html(sent), formats.slack_text(sent)):
+    assert job.id in text and not any(x in text for x in ("href", "<|", "Open in")), text
+assert sent.url == sent.examples[0].url == ""
+"""
+    with SyncClient(product.url) as client:
+        client.cluster()
+        assert invoke(product, "notify put failures --on job-died --call page").exit_code == 0
+        product.python("-c", source)
