@@ -244,7 +244,7 @@ screenshot: $(TOOLS)
 # It needs the git history.
 test-upgrade: $(TOOLS) core-0
 	$(SCRIPT) -P tests/compatibility/digests/upgrade.py
-	$(SCRIPT) -m compatibility.released_tests.run
+	$(SCRIPT) -m compatibility.released_tests.run --numprocesses=auto --dist=worksteal
 	$(SCRIPT) -m compatibility.suspended.runs downgrade
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).
