@@ -47,7 +47,9 @@ class _Schedule:
         return {name: decoded.get(name, value) for name, value in call.args.items()}
 
     async def _pause(self, reason: str, until: Time | None) -> None:
-        changed = await self._client.pause_job(self.job_id, reason=reason, until=until)
+        # A replay recognises a stored pause by its keywords, also one from before `until` existed.
+        end = {} if until is None else {"until": until}
+        changed = await self._client.pause_job(self.job_id, reason=reason, **end)
         self.paused, self.next_at = True, None
         self.resumes_at = _time_of(changed.resumes_at)
 

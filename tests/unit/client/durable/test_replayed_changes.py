@@ -235,3 +235,24 @@ async def test_a_message_that_a_crash_may_have_repeated_gets_a_warning(message_i
         assert await received(execution, job) == ([1, 2] if message_id else [1, 1, 2])
         warnings = " ".join((await execution.view()).warnings)
         assert ("message_id" in warnings) == (message_id is None)
+
+
+async def test_a_pause_of_a_schedule_as_0_20_has_stored_it_is_not_repeated():
+    async def body(run):
+        await double.aput_schedule("ann", Every(24 * HOUR), 1)
+        schedule = await double.aget_schedule("ann")
+        if is_upgraded:
+            await schedule.pause("holiday")
+        else:
+            await run.client.pause_job(schedule.job_id, reason="holiday")
+        await run.sleep("holiday", HOUR)
+        await schedule.resume()
+        await run.receive("go")
+        return (await double.aget_schedule("ann")).paused
+
+    is_upgraded = False
+    async with started(body) as execution:
+        await execution.cluster.advance(hours=2)
+        is_upgraded = True
+        await execution.send("go")
+        assert await execution.result() is False
