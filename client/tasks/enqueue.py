@@ -205,7 +205,8 @@ class EnqueueMethods(Generic[P, R]):
         """Return the handle of one of this task's jobs, given the `id` of an earlier handle.
 
         A job is this task's if it has its name or an alias, and is in its queue or from its app.
-        After `with_options(queue=…)`, it must be in that queue.
+        After `with_options(queue=…)`, it must be in that queue. An app whose own queue is not named
+        after it, such as a tenant's, looks only in that queue and the task's.
         Ids can be guessed, so check first that the user may see this job.
 
         Raises:

@@ -52,6 +52,7 @@ from timeball.client.outbox.destination import (
 from timeball.client.runtime.internals import internal
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.replies import Asking, SyncAsking
+from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
 
 _RELAY_WAIT_MS = 100
@@ -550,21 +551,30 @@ async def find_job(task: Any, given: str, blocking: bool) -> Any:
             return bind(client, partial(task._result, client), lambda: False, created)
     raise NotFound(
         f"task {task.name!r} has no job {clip(given, 80)!r} in queue {task.queue!r}, or it is no "
-        "longer retained. For a job without an app in another queue, use "
+        "longer retained. For a job in another queue, use "
         "with_options(queue=...).job(...)"
     )
+
+
+def _may_use(task: Any, queue: str) -> bool:
+    """Whether a queue is the task's, or may have been.
+
+    `App("shop", queue=tenant)` is one of several deployments, which must not see each other's jobs.
+    """
+    if task.app is None or "queue" in task._given_options:
+        return bool(queue == task.queue)
+    return queue == task.queue or app_queue(task) in (queue, "default", task.app.name)
 
 
 async def _is_job_of(task: Any, client: Client | SyncClient, given: str) -> bool:
     """The read is strong: another process may have created the job."""
     names = (task.name, *task.aliases)
-    may_have_moved = task.app is not None and "queue" not in task._given_options
     try:
         execution = await invoke(client, "execution", given, consistency="strong")
     except Unsent as unsent:  # the outbox is the app's own
-        return unsent.row.name in names and (unsent.row.queue == task.queue or may_have_moved)
+        return unsent.row.name in names and _may_use(task, unsent.row.queue)
     is_in_queue = execution.queue == task.queue
-    if execution.task not in ("", *names) or not (is_in_queue or may_have_moved):
+    if execution.task not in ("", *names) or not _may_use(task, execution.queue):
         return False
     if execution.task and is_in_queue:
         return True

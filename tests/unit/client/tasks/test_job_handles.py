@@ -157,9 +157,28 @@ def test_task_finds_the_jobs_of_its_alias_and_of_a_copy_in_another_queue(cluster
     assert urgent.job(urgent.enqueue("a").job_id).state() == "scheduled"
 
 
+def test_error_says_how_to_find_a_job_in_a_queue_that_its_task_has_left(cluster):
+    job = ingest.with_options(queue="former").enqueue("a")
+    with pytest.raises(NotFound, match=r"with_options\(queue="):
+        ingest.job(job.id)
+
+
 def test_task_finds_its_job_in_a_queue_that_it_has_left(cluster):
-    job = App("shop", queue="former").task(name=ingest.name)(ingest.function).enqueue("a")
-    assert ingest.job(job.id) == job
+    old, new = (App("shop").task(queue=each)(ingest.function) for each in ("former", "imports"))
+    job = old.enqueue("a")
+    assert new.job(job.id) == job
+
+
+def test_deployments_with_queues_of_their_own_do_not_find_each_others_jobs(cluster):
+    def deployed(app_queue, **options):
+        return App("shop", queue=app_queue).task(name=ingest.name, **options)(ingest.function)
+
+    job = deployed("acme").enqueue("a")
+    assert deployed("acme", queue="acme-slow").job(job.id) == job
+    with pytest.raises(NotFound):
+        deployed("bolt").job(job.id)
+    job = deployed("shop", queue="slow").enqueue("a")
+    assert deployed("shop").job(job.id) == job
 
 
 def test_lookup_stays_in_a_queue_that_the_caller_names_or_without_an_app(cluster):
