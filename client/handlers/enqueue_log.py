@@ -152,6 +152,7 @@ class Enqueues:
     ) -> Any:
         """Make a client's call, except for what an earlier run has done."""
         if self.started_reads is not None:
+            self.started_reads.note_use(facts.id_in(args, kwargs))
             send = functools.partial(self.started_reads.change, method, send)
         if self._is_in_checkpoint():
             return await send(args, kwargs)

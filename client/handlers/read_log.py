@@ -60,6 +60,8 @@ KEEP_IT = (
 )
 MAX_ANSWER_BYTES, MAX_BYTES = 512 * 1024, 4 * 1024 * 1024
 _MAX_COUNTED = 100_000
+_POLL_LOOKUPS = 4
+"""A task that looks a job up this often without using it only asks whether the job exists."""
 _SMALL_RECORD_BYTES = 4 * 1024
 _FINAL_STATES = ("succeeded", "cancelled", "skipped")  # a dead letter may be replayed
 _REFUSED, _MISSED, _ELSEWHERE = "refused ", "missed ", " elsewhere"
@@ -97,6 +99,8 @@ class ReadLog:
         self._records: dict[str, dict[str, _Answer]] = {}
         self._earlier: dict[str, _Answer] = {}
         self._asked: Counter[str] = Counter()
+        self._lookups: Counter[str] = Counter()
+        """By job, the lookups since the task last read or changed it."""
         self._unstored: dict[str, _Answer] = {}
         self._growing: dict[str, tuple[int, _Items]] = {}
         """The iterators that have advanced since the last record."""
@@ -164,7 +168,17 @@ class ReadLog:
         """A replay skips checkpoints, and a call that is part of another needs no own answer."""
         is_part = LOGGED.get() is calling_execution() and not read.is_constant
         is_full = len(self._asked) >= _MAX_COUNTED and read.key not in self._asked
-        return None if is_part or is_full or INSIDE.get() else self._count(read.key)
+        if is_part or is_full or INSIDE.get():
+            return None
+        if not read.is_constant:
+            self.note_use(read.id)
+        elif read.kind is bool:
+            self._lookups[job_id_of(read.id)] += 1
+        return self._count(read.key)
+
+    def note_use(self, given: str) -> None:
+        """Record that the task reads or changes a job, also in a replay."""
+        self._lookups.pop(job_id_of(given), None)
 
     def _count(self, key: str) -> int:
         with self._lock:
@@ -203,6 +217,8 @@ class ReadLog:
         raise error
 
     def _was_polling(self, given: str) -> bool:
+        if self._lookups[job_id_of(given)] >= _POLL_LOOKUPS:
+            return True
         state = self._earlier.get(Read(given, "state", str).key)
         return state is not None and not (state.is_final or given in self._awaited)
 

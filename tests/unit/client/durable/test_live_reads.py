@@ -98,6 +98,25 @@ async def test_a_task_that_polls_learns_from_its_lookup_that_the_job_is_gone(sno
     assert await result_of(watch, days=8) == "gone"
 
 
+@pytest.mark.parametrize(
+    ("use", "expected"), [("", "gone"), ("result", "kept"), ("cancel", "kept")]
+)
+async def test_a_loop_that_only_looks_a_job_up_ends_when_it_is_gone(use, expected):
+    @hourly
+    async def watch(given: str) -> str:
+        for pause in 3 * HOUR, HOUR, HOUR, LONG, HOUR:
+            await current_execution().sleep("poll", pause)
+            try:
+                job = await export.ajob(given)
+            except NotFound:
+                return "gone"
+            if use:
+                await getattr(job, use)()
+        return "kept"
+
+    assert await result_of(watch, days=8) == expected
+
+
 async def test_a_lookup_outlasts_a_snooze():
     @hourly
     async def remind(given: str) -> bool:
