@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import os
 import signal
+import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
@@ -19,6 +21,8 @@ _KILLED = frozenset(code for number in STOP_SIGNALS for code in (-number, 128 + 
 """The return codes of a process that one of them has ended, directly or under a shell."""
 _CTRL_C_S = 2.0
 """For this long after SIGINT, any error may come from a subprocess that has received it too."""
+_HANDLER_ITERATIONS = 10
+"""Enough for an event loop to read a signal, call its handler, and start that handler's task."""
 
 _callbacks: list[tuple[Callable[[], None], Callable[[], None] | None]] = []
 _received_s: dict[int, float] = {}
@@ -33,15 +37,19 @@ def on_stop_signal(
 
     `at_once` is called by the signal handler itself, even if the loop is blocked.
 
-    With `shares`, the program's own handler gets the signal too: one of the event loop at once,
-    and any other after the block, because it may end the process.
+    With `shares`, the program's own handler gets the signal too. That happens after the block,
+    because the handler may cancel all tasks or end the process.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     if not _callbacks:
+        loop = asyncio.get_running_loop()
+        shared = [x for x in STOP_SIGNALS if shares and _is_of_program(signal.getsignal(x))]
         for number in STOP_SIGNALS:
-            _install(asyncio.get_running_loop(), number, shares)
+            _install(loop, number, number in shared)
+        if shared and os.name == "posix":
+            _installed.enter_context(_delayed_in(loop))
     _callbacks.append((callback, at_once))
     try:
         yield
@@ -50,6 +58,22 @@ def on_stop_signal(
         if not _callbacks:
             _installed.close()
             _received_s.clear()
+
+
+async def sharing_signals(work: Awaitable[None], stop: Callable[[], None]) -> None:
+    """Await work that a signal stops, and then let the program's own handler run.
+
+    If that cancels the caller, the code after the worker still runs.
+    """
+    with on_stop_signal(stop, shares=True):
+        await work
+        iterations = _HANDLER_ITERATIONS if _received_s else 0
+    try:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+    except asyncio.CancelledError:
+        if (task := asyncio.current_task()) is not None:
+            task.uncancel()
 
 
 def _is_of_program(handler: object) -> bool:
@@ -63,6 +87,39 @@ def _pass_on(number: int, handler: Any) -> None:
     if number in _received_s:
         with suppress(SystemExit, KeyboardInterrupt):  # the code after the worker still runs
             handler(number, None)
+
+
+@contextmanager
+def _delayed_in(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Keep stop signals from the handlers of `loop.add_signal_handler` until the block ends.
+
+    A loop reads the numbers of signals from its wakeup descriptor, whatever handler Python calls.
+    """
+
+    def forward(numbers: Iterable[int]) -> None:
+        with suppress(OSError):  # a loop without handlers has no descriptor
+            os.write(of_loop, bytes(numbers))
+
+    def forward_others() -> None:
+        with suppress(BlockingIOError):
+            forward(number for number in reader.recv(4_096) if number not in _received_s)
+
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        reader.setblocking(False)
+        writer.setblocking(False)
+        loop.add_reader(reader.fileno(), forward_others)
+        of_loop = signal.set_wakeup_fd(writer.fileno())
+        try:
+            yield
+        finally:
+            loop.remove_reader(reader.fileno())
+            if (current := signal.set_wakeup_fd(-1)) == writer.fileno():
+                signal.set_wakeup_fd(of_loop)
+                forward_others()
+                forward(list(_received_s))
+            else:  # the program has changed its handlers, and the loop has taken over again
+                signal.set_wakeup_fd(current)
 
 
 def hold_stop_signals() -> None:
@@ -91,9 +148,9 @@ def is_caused_by_signal(error: BaseException) -> bool:
     return any(isinstance(code, int) and code in _KILLED for code in codes)
 
 
-def _install(loop: asyncio.AbstractEventLoop, number: signal.Signals, shares: bool) -> None:
+def _install(loop: asyncio.AbstractEventLoop, number: signal.Signals, is_shared: bool) -> None:
     previous = signal.getsignal(number)
-    if is_shared := shares and _is_of_program(previous):
+    if is_shared:
         _installed.callback(_pass_on, number, previous)
     if previous is not None:
         _installed.callback(signal.signal, number, previous)

@@ -49,7 +49,7 @@ from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.lease import Route
 from timeball.client.worker.session import GRACE_MS, Session
 from timeball.client.worker.shared import QueueOptions, WorkerOptions, log
-from timeball.client.worker.signals import on_stop_signal
+from timeball.client.worker.signals import sharing_signals
 
 CONCURRENCY = 10
 """Handlers of one queue that run at a time, by default."""
@@ -272,7 +272,7 @@ class Worker:
 
         A second signal ends the grace period at once. Outside the main thread no signals arrive:
         call `stop`. `grace_ms` is how long running handlers may continue after that. If the
-        program has its own handler for the signal, as a web server does, that is called too.
+        program has its own handler for the signal, as a web server does, that is called at the end.
 
         Raises (after a graceful stop):
             Unauthenticated: The API key is missing, unknown, expired or revoked.
@@ -283,8 +283,7 @@ class Worker:
         grace_ms = duration_ms(grace_ms, "grace_ms")
         session = self._start()
         session.grace_ms = grace_ms
-        with on_stop_signal(session.signalled, shares=True):
-            await session.task
+        await sharing_signals(session.task, session.signalled)
 
     async def stop(self, grace_ms: Duration = GRACE_MS) -> None:
         """Stop claiming, let handlers finish for `grace_ms`, release the rest, and report all.

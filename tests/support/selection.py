@@ -63,7 +63,7 @@ TIERS = {
         *_in("integration/apps", "django_example site_outage tutorial"),
         *_in("integration/client", "client_conformance client_live client_secure durable_cancel"),
         *_in("integration/client", "fencing_postgres store_commands"),
-        *_in("integration/client", "worker_command worker_live worker_replacement"),
+        *_in("integration/client", "worker_command worker_live worker_replacement worker_signals"),
         *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),
         *_in("integration/deployment", "checklist"),
         "integration/deployment/test_growing.py::test_emptied_first_node_with_its_original_file",
