@@ -76,7 +76,7 @@ class CliContext(NamedTuple):
     ) -> list[T]:
         """Return the first `limit` items of `listing`, a method of `Client` such as `jobs`."""
         filters["page_size"] = min(limit, MAX_BATCH)
-        return _noting_limit(self.call(lambda client: take(listing(client, **filters), limit)))
+        return noting_limit(self.call(lambda client: take(listing(client, **filters), limit)))
 
     def collect_current(
         self, listing: Callable[..., AsyncIterator[T]], limit: int, /, **filters: Any
@@ -92,14 +92,14 @@ class CliContext(NamedTuple):
                     )
             return await take(listing(client, page_size=min(limit, MAX_BATCH), **filters), limit)
 
-        return _noting_limit(self.call(request))
+        return noting_limit(self.call(request))
 
     def show(self, response: T, render: Callable[[T], str]) -> None:
         """Print `response` as JSON if --json was given, and as `render` formats it otherwise."""
         click.echo(output.as_json(response) if self.as_json else render(response))
 
 
-def _noting_limit(items: list[T]) -> list[T]:
+def noting_limit(items: list[T]) -> list[T]:
     """Say so if a list has stopped at the default of the command's --limit."""
     context = click.get_current_context()
     is_default = context.get_parameter_source("limit") is ParameterSource.DEFAULT

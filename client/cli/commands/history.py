@@ -14,7 +14,7 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.cli import export as formats
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, limit_option, with_reading_client
+from timeball.client.cli.context import CliContext, limit_option, noting_limit, with_reading_client
 from timeball.client.cli.execution_views import attempts_begun, describe_waits, last_error, masked
 from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import combined, duration_option, execution_filters, option
@@ -176,7 +176,10 @@ def stats(
     require_order(options["after"], options["before"])
     by: StatisticsGroup | None = group_by or ("queue" if step_ms is None else None)
     render = partial(_statistics_table, by=by, by_step=step_ms is not None)
-    cli.run(lambda client: client.statistics(step_ms=step_ms, group_by=by, **options), render)
+    found = cli.run(
+        lambda client: client.statistics(step_ms=step_ms, group_by=by, **options), render
+    )
+    noting_limit(found.series)
 
 
 def _statistics_table(response: Statistics, by: str | None, *, by_step: bool) -> str:

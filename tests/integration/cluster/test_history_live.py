@@ -70,6 +70,17 @@ def use_the_commands(url):
         assert client.dead_groups().total == 0
 
 
+def count_many_queues(url):
+    def note():
+        return CliRunner().invoke(main, ["stats"], env=READER.variables(url)).stderr
+
+    assert "--limit" not in note()
+    with TESTER.sync_client(url) as client:
+        for job in client.create_many([NewJob(queue=f"tenant-{n}") for n in range(50)]):
+            client.cancel(job.job_id)
+    assert "There may be more than these 50" in note()
+
+
 def show_sensitive_arguments(url):
     def run(words, typed=None):
         return CliRunner().invoke(
@@ -116,6 +127,7 @@ async def test_history_commands_search_export_count_and_replay_archived_executio
         await asyncio.to_thread(use_the_commands, cluster.urls[0])
         await asyncio.to_thread(export_to_a_reader_that_leaves, cluster.urls[0])
         await asyncio.to_thread(show_sensitive_arguments, cluster.urls[0])
+        await asyncio.to_thread(count_many_queues, cluster.urls[0])
 
 
 async def test_every_node_has_the_whole_history_after_two_failovers_and_a_wiped_disk():
