@@ -54,9 +54,10 @@ class LimitsSection(ConfigSection, frozen=True):
     compact_every_ms: Annotated[int, Meta(ge=60_000, le=366 * 86_400_000)] = 12 * 3_600_000
     """How often the nodes remove deleted data from their disks, as `timeball cluster compact`
     does."""
-    backup_every_ms: Annotated[int, Meta(ge=0, le=366 * 86_400_000)] = 86_400_000
-    """How often you take a backup. After the first, the cluster warns if the next is late by a
-    twelfth of this. 0 turns the warning off."""
+    backup_every_ms: Annotated[int, Meta(ge=0, le=366 * 86_400_000)] | None = None
+    """How often you take a backup. The cluster warns if one is late by a twelfth of this, and 0
+    turns that off. Default: from the third backup on, their longest pause in five weeks, and at
+    least a day."""
     keep_audit_ms: Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)] = DEFAULT_RETENTION.keep_ms
     """How long the [audit log](docs/guides/security.md#audit-log) keeps an entry. A change applies
     from the next entry on."""

@@ -11,6 +11,7 @@ import heapq
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
+from itertools import pairwise
 from typing import NamedTuple
 
 from timeball.client.messages import Severity
@@ -26,6 +27,8 @@ CRITICAL_MS = 3 * DAY_MS
 """How long before its end an expiry has each severity."""
 MAX_KEYS = 20
 """Of the keys in use, only those that expire first are reported."""
+_REGULAR_BACKUPS = 3
+_RECENT_BACKUPS_MS = 35 * DAY_MS
 _LOG_CHECK_MS = 4_000
 _LOG_LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "critical": logging.ERROR}
 _CERTIFICATES = {
@@ -59,7 +62,7 @@ class ExpiryMonitor:
         state: StateMachine,
         now_ms: Callable[[], int],
         serving: Callable[[], bool],
-        backup_every_ms: int,
+        backup_every_ms: int | None,
     ) -> None:
         self.certificates: Callable[[], Mapping[str, float]] = dict
         """Returns `NodeTls.expiry_s`. A node with TLS sets it."""
@@ -68,23 +71,21 @@ class ExpiryMonitor:
         self._now_ms = now_ms
         self._serving = serving
         self._backup_every_ms = backup_every_ms
+        self._usual_pause = 0, 0
+        """The time of a backup, and `_usual_pause_ms` as of then."""
         self._checked_ms = 0
         self._logged_ms: dict[tuple[str, Severity], int] = {}
 
     def of_cluster(self) -> Iterator[Expiry]:
         """Yield the keys in use that expire, and when the next backup is overdue."""
-        now_ms, every_ms = self._now_ms(), self._backup_every_ms
+        now_ms = self._now_ms()
         keys = [key for key, use in self._state.used_api_keys() if _is_needed(key, use, now_ms)]
         for key in heapq.nsmallest(MAX_KEYS, keys, lambda key: (key.expires_ms, key.name)):
             yield _of_key(key, now_ms)
-        if every_ms and (last_ms := self._state.last_backup_ms):
-            due_ms = last_ms + every_ms + every_ms // 12  # a daily one may be two hours late
-            text = (
-                f"the last one was stored on {_render(last_ms)}: check what runs `timeball cluster"
-                " backup`, or set limits.backup_every_ms to how often it does (0 for never)"
-            )
-            severity: Severity | None = "warning" if now_ms > due_ms else None
-            yield Expiry("backup", "", due_ms, severity, "A backup is overdue", text)
+        if self._backup_every_ms != 0 and (last_ms := self._state.last_backup_ms):
+            if self._usual_pause[0] != last_ms:
+                self._usual_pause = last_ms, _usual_pause_ms(self._state)
+            yield _of_backup(last_ms, self._backup_every_ms or self._usual_pause[1], now_ms)
 
     def of_node(self) -> Iterator[Expiry]:
         """Yield this node's certificates. TLS judges them by the system's clock."""
@@ -111,6 +112,26 @@ class ExpiryMonitor:
             if one.severity and (key := (one.text, one.severity)) not in self._logged_ms:
                 self._logged_ms[key] = now_ms
                 _log.log(_LOG_LEVELS[one.severity], "%s: %s", one.title, one.text)
+
+
+def _usual_pause_ms(state: StateMachine) -> int:
+    """Return the longest recent pause between backups, at least a day; 0 before the third one."""
+    times = [one.time_ms for one in state.audit.entries if one.action == "confirmBackup"]
+    if len(times) < _REGULAR_BACKUPS:
+        return 0
+    return max(DAY_MS, *(b - a for a, b in pairwise(times) if b >= times[-1] - _RECENT_BACKUPS_MS))
+
+
+def _of_backup(last_ms: int, every_ms: int, now_ms: int) -> Expiry:
+    """Without `every_ms`, an old backup is only `info`, because no further one may be planned."""
+    due_ms = last_ms + (every_ms or DAY_MS) * 13 // 12  # a daily one may be two hours late
+    title = "A backup is overdue" if every_ms else "The last backup is over a day old"
+    text = (
+        f"the last one was stored on {_render(last_ms)}: check what runs `timeball cluster"
+        " backup`, or set limits.backup_every_ms to how often it does (0 for never)"
+    )
+    severity: Severity = "warning" if every_ms else "info"
+    return Expiry("backup", "", due_ms, severity if now_ms > due_ms else None, title, text)
 
 
 def _is_needed(key: ApiKey, use: KeyUse, now_ms: int) -> bool:

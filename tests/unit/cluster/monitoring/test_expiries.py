@@ -123,20 +123,41 @@ async def test_use_of_a_key_is_written_rarely_and_never_for_older_nodes(level, e
     assert state.applied_index - before == entries
 
 
-@pytest.mark.parametrize(("setting", "days"), [("", 1), ("backup_every_ms = 604_800_000", 7)])
+@pytest.mark.parametrize(
+    ("setting", "pauses", "days"),
+    [
+        ("", [1, 1], 1),
+        ("", [7, 2, 5], 7),
+        ("", [0.1, 0.1], 1),
+        ("backup_every_ms = 604_800_000", [], 7),
+    ],
+)
 @virtual
-async def test_backups_that_have_stopped_warn_until_the_next(setting, days, caplog):
+async def test_backups_that_have_stopped_warn_until_the_next(setting, pauses, days, caplog):
     nodes = Company()
     nodes._config += f"[limits]\n{setting}"
     await (await nodes.open()).pass_days(30)
     assert await nodes.findings() == [], "this cluster may not need backups"
     await nodes.client().confirm_backup()
+    for pause in pauses:
+        await nodes.pass_days(pause)
+        assert await nodes.notified() == ""
+        await nodes.client().confirm_backup()
     await nodes.pass_days(days * 1.05)
     assert await nodes.findings() == []
     await nodes.pass_days(days * 0.05)
     await nodes.assert_warns("warning", "A backup is overdue", 'kind="backup",name=""', caplog)
     await nodes.client().confirm_backup()
     assert (await nodes.notified()).startswith("Cleared")
+
+
+@virtual
+async def test_one_backup_before_an_upgrade_notifies_nobody():
+    nodes = await Company().open()
+    await nodes.client().confirm_backup()
+    await nodes.pass_days(40)
+    assert await nodes.findings() == [("info", "The last backup is over a day old")]
+    assert await nodes.notified() == ""
 
 
 def test_node_without_a_file_reads_the_interval_of_backups_from_a_variable():
