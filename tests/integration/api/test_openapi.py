@@ -364,6 +364,8 @@ class Fuzzed:
                 case.body["token"] = hold["token"]
         if "job_id" in (case.path_parameters or {}):
             case.path_parameters["job_id"] = self.paths["job_id"][1]
+            if case.path.endswith("/skip"):  # an earlier case may have paused it
+                self._post(f"/v1/jobs/{self.paths['job_id'][1]}/resume", None)
         elif "workflow_id" in (case.path_parameters or {}):
             case.path_parameters["workflow_id"] = self.paths["workflow_id"][0]
         elif "bulk_id" in (case.path_parameters or {}):
