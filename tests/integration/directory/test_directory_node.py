@@ -4,6 +4,7 @@ import fcntl
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -155,6 +156,9 @@ def test_only_a_directory_of_its_own_is_made_private(product):
 def test_another_user_is_refused_and_root_leaves_no_files_of_its_own():
     if os.geteuid():
         pytest.skip("only root can run programs as other users")
+    installed = (sys.prefix, sys.base_prefix)
+    if not all(each.stat().st_mode & 0o001 for one in installed for each in Path(one).parents):
+        pytest.skip("other users cannot reach this Python")
     owner, other = 61_001, 61_002
     with tempfile.TemporaryDirectory() as root, closing(Product(Path(root))) as product:
         product.root.chmod(0o755)
