@@ -55,7 +55,8 @@ from timeball.cluster.state.machine import StateMachine
     help="Name of the node whose data directory to fill.",
 )
 @click.option(
-    "--url",
+    "--into",
+    "url",
     metavar="dir:PATH",
     help="The directory to restore, in place of --config and --node. [env var: TIMEBALL_URLS]",
 )
@@ -112,12 +113,12 @@ def _choose_target(config: Path | None, name: str | None, url: str | None) -> tu
     source = click.get_current_context().get_parameter_source("config")
     if name is not None or source is ParameterSource.COMMANDLINE or not is_directory(address):
         raise click.UsageError(
-            "pass --config and --node, or only --url dir:PATH, or --check to verify only"
+            "pass --config and --node, or only --into dir:PATH, or --check to verify only"
         )
     try:
         path = parse_directory(address).removeprefix(SCHEME)
     except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--url") from None
+        raise click.BadParameter(str(error), param_hint="--into") from None
     return directory_settings(path, is_current=False), DATA
 
 

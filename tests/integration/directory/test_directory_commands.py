@@ -159,7 +159,7 @@ def test_restore_by_the_guide_keeps_the_settings(product):
     lines = re.search(r"```sh\n(.*?)\n```", guide, re.DOTALL)[1].splitlines()
     move, restore = (shlex.split(line, comments=True) for line in lines)
     subprocess.run(move, cwd=product.root, check=True)
-    for wrong in ("--url=http://127.0.0.1:21999", "--url=dir:", "--node=a", "--config=prod.toml"):
+    for wrong in ("--into=http://127.0.0.1:21999", "--into=dir:", "--node=a", "--config=prod.toml"):
         assert "dir:" in product.timeball("restore", "FILE", wrong, code=2)
     product.timeball(*restore[1:], TIMEBALL_URLS="")
     with SyncClient(product.url) as client:
