@@ -213,7 +213,7 @@ def test_the_readmes_first_example_runs_in_a_new_environment(origin, built, tmp_
     samples.save({name: text}, shop := tmp_path / "shop")
     script = f'{commands}test "$VIRTUAL_ENV" = "$PWD/.venv"\npython -W error {name} 2>&1'
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    pins = str(ROOT / "constraints.txt")
+    pins = (ROOT / "constraints.txt").as_uri()  # pip splits the variable at spaces
     done = run("sh", "-ec", script, cwd=shop, PATH=path, PIP_CONSTRAINT=pins)
     assert (done.returncode, done.stdout) == (0, "sent to ann\n"), done.stderr
 
