@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.previous_success import previous_success_of
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.feature_levels import PREVIOUS_SUCCESS
 
 
@@ -16,13 +16,16 @@ class PreviousSuccesses:
     """The value is exact, except that a run which is created behind a success may get an older one.
 
     So may a run after a success below the feature level, if retention has left no trace of that.
+    A schedule may go on from the last success of an ended one with the same name.
     """
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
         self._index = 0
         self._successes: defaultdict[int, dict[int, bool]] = defaultdict(dict)
-        """By job and nominal time: whether the cluster was at the feature level."""
+        """By job and nominal time: whether the cluster must know it."""
+        self._named: dict[str, tuple[int, bool]] = {}
+        """The latest job of each name, and whether its timetable has ended."""
         self._behind: dict[tuple[int, int], set[int]] = {}
         """The successes that a run may not know: all that preceded it, if one of them is later."""
         self._allowed: dict[tuple[int, int], set[int | None]] = {}
@@ -34,6 +37,9 @@ class PreviousSuccesses:
         if index <= self._index:
             return
         self._index = index
+        for one in applied.touched:
+            if isinstance(one, Job) and one.recurrence is not None and one.recurrence.name:
+                self._follow_name(one)
         runs = {
             (one.job.id, one.nominal_ms): one
             for one in applied.touched
@@ -55,6 +61,13 @@ class PreviousSuccesses:
                     self._allowed[name] = self._expected(name) if is_known else {None}
                 if not runs[name].finished_ms:
                     yield from self._judge(name, previous_success_of(runs[name]))
+
+    def _follow_name(self, job: Job) -> None:
+        earlier, has_ended = self._named.get(job.recurrence.name, (job.id, False))
+        if earlier < job.id and has_ended and self._successes[earlier]:
+            self._successes[job.id][max(self._successes[earlier])] = False
+        if earlier <= job.id:
+            self._named[job.recurrence.name] = job.id, job.recurrence.ended
 
     def _expected(self, name: tuple[int, int]) -> set[int | None]:
         successes, expected = self._successes[name[0]], set[int | None]()

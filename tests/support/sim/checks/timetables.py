@@ -279,7 +279,10 @@ def judge_pauses(seen: Timetables) -> Iterator[str]:
             case Delivered(job_id=job_id) if job_id in paused:
                 view = seen.run.executions.get(event.execution_id)
                 late = event.nominal_ms * 1000 > _in_force_us(paused[job_id])
-                late = late and event.nominal_ms < ends_ms[job_id]
+                late = late and (
+                    event.due_ms < ends_ms[job_id]
+                    or event.nominal_ms < _first_time_after(seen, job_id, ends_ms[job_id])
+                )
                 if late and view is not None and view.origin == "timetable":
                     yield f"{event.execution_id}: delivered in a pause since {paused[job_id].at_us}"
 
@@ -292,6 +295,17 @@ def _in_force_us(pause: Responded) -> int:
     return pause.at_us + MAX_LOOKAHEAD_MS * 1000
 
 
+def _first_time_after(seen: Timetables, job_id: str, end_ms: float) -> float:
+    """Return the earliest nominal time that may run after a timed pause.
+
+    An overdue `after_end` run is due at once, so its nominal time is earlier by its jitter.
+    """
+    explained = seen.explained.get(job_id)
+    schedules = () if explained is None else seen.schedules(explained)
+    jitters = [one.jitter_ms for one in schedules if getattr(one, "after_end", False)]
+    return end_ms - max(jitters, default=0)
+
+
 def _ran_though_skipped(
     seen: Timetables, pause: Responded, resume: Requested, end_ms: float
 ) -> Iterator[str]:
@@ -302,7 +316,7 @@ def _ran_though_skipped(
     jitter_ms = max(schedule.jitter_ms for schedule in seen.schedules(explained))
     for view in seen.of_origin(resume.job_id, "timetable"):
         nominal_ms = instant_ms(view.nominal_at)
-        if nominal_ms >= end_ms:
+        if nominal_ms >= _first_time_after(seen, resume.job_id, end_ms):
             continue
         if _in_force_us(pause) < nominal_ms * 1000 < resume.judge_us - jitter_ms * 1000:
             yield f"{view.execution_id}: made, though it fell into a pause whose times are skipped"

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from timeball.cluster.raft.transport.messages import SnapshotChunk, SnapshotReply
+from timeball.cluster.raft.transport.messages import AppendReply, SnapshotChunk, SnapshotReply
 
 
 class _Transfer(msgspec.Struct):
@@ -24,6 +24,7 @@ class TransferChecker:
     def __init__(self, violated: Callable[[str], None]) -> None:
         self._violated = violated
         self._transfers: dict[tuple[str, str], _Transfer] = {}
+        self._disks: dict[tuple[str, str], int] = {}
 
     def sent(self, source: str, target: str, connection: int, message: Any) -> None:
         if type(message) is not SnapshotChunk or not message.data:
@@ -45,7 +46,12 @@ class TransferChecker:
             del self._transfers[pair]
 
     def arrived(self, source: str, target: str, message: Any) -> None:
-        transfer = self._transfers.get((target, source))
+        pair = target, source
+        if type(message) in (AppendReply, SnapshotReply):
+            if self._disks.get(pair, message.incarnation) != message.incarnation:
+                self._transfers.pop(pair, None)  # progress never carries over to a new disk
+            self._disks[pair] = message.incarnation
+        transfer = self._transfers.get(pair)
         if transfer is not None and type(message) is SnapshotReply:
             transfer.stalled |= message.installed or message.received <= transfer.received
             transfer.received = message.received
