@@ -230,11 +230,18 @@ mutants: $(TOOLS)
 	$(SCRIPT) tests/mutants/run.py $(MUTANTS)
 
 # Compares the instructions per execution of a leader and a worker with tests/cost/budget.toml.
-cost: $(TOOLS) valgrind core-1
-	$(SCRIPT) tests/cost/budget.py
+cost: build/cost/.installed valgrind
+	build/cost/bin/python tests/cost/budget.py
 
-record-cost: $(TOOLS) valgrind core-1
-	$(SCRIPT) tests/cost/budget.py --record
+record-cost: build/cost/.installed valgrind
+	build/cost/bin/python tests/cost/budget.py --record
+
+# The counts depend on the interpreter, so they are taken on the budget's, whichever .venv has.
+COST_PYTHON ?= $$("$(PYTHON)" tests/support/programs.py python3.14)
+build/cost/.installed: pyproject.toml constraints.txt setup.py $(shell find client wheel cluster bench -name '*.py')
+	python="$(COST_PYTHON)" && "$$python" -m venv --clear $(@D)
+	TIMEBALL_COMPILE=1 $(PINNED) $(@D)/bin/python $(INSTALL) '.[server]' mypy
+	touch $@
 
 # The README's picture of the web UI. Needs Chromium, and takes two minutes.
 screenshot: $(TOOLS)
