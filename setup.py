@@ -252,6 +252,11 @@ def declarations_by_name(header: str) -> dict[str, str]:
     return {found[1]: re.sub(r"\[\d+\]", "[]", found[0]) for found in declared}
 
 
+def rejoin_path(command: list[str], path: str) -> list[str]:
+    """Undo the splitting of a path at its spaces. conda does not quote its prefix in flags."""
+    return "\0".join(command).replace("\0".join(path.split()), path).split("\0")
+
+
 class BuildCore(build_ext):
     """Builds the compiled core on all CPUs, and compiles only the C files that changed."""
 
@@ -267,6 +272,8 @@ class BuildCore(build_ext):
 
     def build_extensions(self) -> None:
         self.parallel = int(os.environ.get("TIMEBALL_JOBS") or os.cpu_count() or 1)
+        for command in (self.compiler.compiler_so, self.compiler.linker_so):
+            command[:] = rejoin_path(command, sys.base_prefix)
         objects = self._name_objects()
         missing = {source: target for source, target in objects.items() if not target.exists()}
         report(f"compiling {len(missing)} of {len(objects)} C files, {self.parallel} at a time")
