@@ -206,7 +206,7 @@ def test_the_readmes_first_example_runs_in_a_new_environment(origin, built, tmp_
         clone, author = copy_sources(tmp_path / "clone"), "-c user.name=test -c user.email=test"
         for command in ("init", "add .", f"{author} commit -m Sources"):
             assert run("git", *command.split(), cwd=clone).returncode == 0
-        source = f"git+{clone.as_uri()}"
+        source = clone.as_uri().replace("file://", "git+file://localhost")  # pip 23 needs a host
     commands = (ROOT / "README.md").read_text("utf-8").split("```sh\n")[1].partition("```")[0]
     commands = commands.replace("'.[server]'", f"-q 'timeball[server] @ {source}'")
     _, name, text = next(samples.steps(ROOT / "README.md"))
