@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.previous_success import previous_success_of
-from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.schema.feature_levels import PREVIOUS_SUCCESS
 
 
@@ -16,7 +16,7 @@ class PreviousSuccesses:
     """The value is exact, except that a run which is created behind a success may get an older one.
 
     So may a run after a success below the feature level, if retention has left no trace of that.
-    A schedule may go on from the last success of an ended one with the same name.
+    A job may go on from the last success of a finished one with its name; see `_may_go_on`.
     """
 
     def __init__(self, counts: Counter[str]) -> None:
@@ -24,8 +24,8 @@ class PreviousSuccesses:
         self._index = 0
         self._successes: defaultdict[int, dict[int, bool]] = defaultdict(dict)
         """By job and nominal time: whether the cluster must know it."""
-        self._named: dict[str, tuple[int, bool]] = {}
-        """The latest job of each name, and whether its timetable has ended."""
+        self._named: dict[str, Job] = {}
+        """The latest job of each name."""
         self._behind: dict[tuple[int, int], set[int]] = {}
         """The successes that a run may not know: all that preceded it, if one of them is later."""
         self._allowed: dict[tuple[int, int], set[int | None]] = {}
@@ -63,11 +63,11 @@ class PreviousSuccesses:
                     yield from self._judge(name, previous_success_of(runs[name]))
 
     def _follow_name(self, job: Job) -> None:
-        earlier, has_ended = self._named.get(job.recurrence.name, (job.id, False))
-        if earlier < job.id and has_ended and self._successes[earlier]:
-            self._successes[job.id][max(self._successes[earlier])] = False
-        if earlier <= job.id:
-            self._named[job.recurrence.name] = job.id, job.recurrence.ended
+        earlier = self._named.get(job.recurrence.name, job)
+        if earlier.id < job.id and self._successes[earlier.id] and _may_go_on(earlier, job):
+            self._successes[job.id][max(self._successes[earlier.id])] = False
+        if earlier.id <= job.id:
+            self._named[job.recurrence.name] = job
 
     def _expected(self, name: tuple[int, int]) -> set[int | None]:
         successes, expected = self._successes[name[0]], set[int | None]()
@@ -82,3 +82,15 @@ class PreviousSuccesses:
             yield f"previous success: run {name} has {found}, not {self._allowed[name]}"
         self._allowed[name] = {found}
         self._counts["previous successes"] += found is not None
+
+
+def _may_go_on(earlier: Job, job: Job) -> bool:
+    """A put keeps the record if it precedes the end or has the same `start`, unless deleted."""
+    record, former = earlier.recurrence, earlier.recurrence.timetable
+    if not record.ended or record.deleted or earlier.state is JobState.CANCELLED:
+        return False
+    is_used_up = 0 < former.max_runs <= record.made
+    if job.created_ms <= former.until_ms and not is_used_up:
+        return True
+    start_ms = job.recurrence.timetable.start_ms
+    return start_ms > 0 and former.start_ms - start_ms in (0, 1)  # level 18 added a millisecond
