@@ -189,6 +189,7 @@ ERASURES: Final = 18  # and no event shows the values in a bulk action's filter
 WAITING_CATCH_UP: Final = 19  # no overlap rule skips a catch-up run
 BUFFER_ALL: Final = 19  # an overlap rule
 SKIP_NEXT: Final = 19
+EXACT_SKIPS: Final = 20  # a skip may name its time, and can be undone
 TIMED_PAUSES: Final = 19  # of schedules
 DECLARED_MOVES: Final = 19  # a declared schedule takes its record to another queue
 ZONE_CHANGES: Final = 19  # a planned run follows new rules of its time zone

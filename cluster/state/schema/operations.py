@@ -377,10 +377,28 @@ class PauseJob(AdminOperation, frozen=True, tag=13):
 class SkipNext(AdminOperation, frozen=True, tag=215):
     """Give a timetable's next time no run. Result: `Changed`.
 
-    It is `OUTDATED` while the timetable is stopped or has a past time to handle first.
+    It is `OUTDATED` while the timetable is stopped or has a past time to handle first, and if it
+    has changed since the leader chose the time to skip.
     """
 
     LEVEL = feature_levels.SKIP_NEXT
+
+    job: int
+    seen: tuple[int, int, int] | None = None
+    """The job's `version`, `planned_ms` and `skips`, which decide its next time (level 20)."""
+
+    def required_level(self) -> int:
+        """Return the level of exact skips, if it has a condition."""
+        return self.LEVEL if self.seen is None else feature_levels.EXACT_SKIPS
+
+
+class Unskip(AdminOperation, frozen=True, tag=223):
+    """Take back a timetable's skips. Result: `Changed`.
+
+    It is `OUTDATED` while the timetable has a past time to handle first.
+    """
+
+    LEVEL = feature_levels.EXACT_SKIPS
 
     job: int
 
