@@ -10,7 +10,6 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta, tzinfo
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
@@ -229,22 +228,68 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         Raises:
             TypeError: `queues` is no list, or a duration is no `timedelta`.
         """
-        for what, given in (("drain", drain), ("lease", lease)):
-            if not isinstance(given, timedelta):
-                raise TypeError(f"{what} takes a timedelta, got {given!r}")
-        embedded = import_module("timeball.client.worker.hosting.embedded")  # it imports tasks
-        running: Running = embedded.EmbeddedWorker(
-            self,
-            duration_ms(drain, "drain"),
+        return self._worker(
+            drain,
+            lease,
             queues=queues,
             concurrency=concurrency,
             prune=prune,
             schedules=schedules,
-            lease_ms=lease,
             name=name,
             tags=tags,
         )
-        return running
+
+    def run(
+        self,
+        *,
+        until_empty: bool = False,
+        queues: Sequence[str] = (),
+        concurrency: int | Mapping[str, int] = 10,
+        prune: bool = False,
+        schedules: bool | None = None,
+        drain: timedelta = timedelta(seconds=30),
+        lease: timedelta = timedelta(seconds=10),
+        name: str | None = None,
+        tags: Sequence[str] = (),
+    ) -> None:
+        """Run the app's jobs and schedules until Ctrl-C or SIGTERM, as `timeball worker` does.
+
+        It logs to standard error, unless the program has configured logging. After a signal it
+        lets the running jobs finish, and returns. It never starts the program again, so it cannot
+        replace its process if a task is stuck.
+
+        Args:
+            until_empty: Also return once no job runs, and none that is due can start here. It
+                waits for rate limits, but not for jobs or retries that are due later.
+            queues, concurrency, prune, schedules, drain, lease, name, tags: As for `running`.
+
+        Raises:
+            TypeError: `queues` is no list, or a duration is no `timedelta`.
+            WorkerStartError: A task or start-up hook is broken, or the directory cannot be used.
+            TimeballError: The cluster has stopped the worker, as by refusing its API key.
+        """
+        worker = self._worker(
+            drain,
+            lease,
+            until_empty=until_empty,
+            queues=queues,
+            concurrency=concurrency,
+            prune=prune,
+            schedules=schedules,
+            name=name,
+            tags=tags,
+        )
+        worker._run()
+
+    def _worker(self, drain: timedelta, lease: timedelta, **settings: Any) -> Running:
+        # The only import against the layers: a worker needs `App`, and an app starts its worker.
+        # It is made here, so that a program that only enqueues never loads the worker.
+        from timeball.client.worker.hosting.embedded import EmbeddedWorker
+
+        for what, given in (("drain", drain), ("lease", lease)):
+            if not isinstance(given, timedelta):
+                raise TypeError(f"{what} takes a timedelta, got {given!r}")
+        return EmbeddedWorker(self, duration_ms(drain, "drain"), lease_ms=lease, **settings)
 
     def codec(self, cls: type[T], encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
         """Teach Timeball a class: ``app.codec(Money, str, Money.parse)``.

@@ -28,6 +28,10 @@ class Running(ABC):
             TimeballError: The cluster had stopped the worker, as by refusing its API key.
         """
 
+    @abstractmethod
+    def _run(self) -> None:
+        """Work until the worker is stopped; see `App.run`."""
+
     def __enter__(self) -> Self:
         return self.start()
 

@@ -57,7 +57,7 @@ class Registration:
         self._client = client
         self._name = name
         self._queues = queues[:MAX_SERVED_QUEUES]
-        self._host, self._version = socket.gethostname(), _client_version()
+        self._host, self._version = socket.gethostname(), client_version()
         self._listed = False
         self._store_problem = store_problem
         self._store_field = NewerField("store_problem")
@@ -112,7 +112,8 @@ def _problem(error: TimeballError) -> str:
 
 
 @functools.cache
-def _client_version() -> str:
+def client_version() -> str:
+    """Return the installed release of Timeball, or "" if that is unknown."""
     try:
         return importlib.metadata.version("timeball")
     except importlib.metadata.PackageNotFoundError:  # vendored or frozen

@@ -18,6 +18,7 @@ from timeball.client.runtime.logs import (
 )
 from timeball.client.tasks import Task
 from timeball.client.worker.hosting.locations import innermost, location_of_error
+from timeball.client.worker.registration import client_version
 
 log = logging.getLogger("timeball.worker")
 
@@ -69,10 +70,8 @@ def log_banner(
     urls: Sequence[str], tasks: Sequence[Task[..., Any]], concurrency: Mapping[str, int]
 ) -> None:
     """Log the cluster, and each queue with its tasks."""
-    from importlib.metadata import version  # slow to import
-
     enable_own_loggers()
-    log.info("timeball %s, cluster %s", version("timeball"), ", ".join(urls))
+    log.info("timeball %s, cluster %s", client_version() or "(unknown release)", ", ".join(urls))
     for queue, slots in sorted(concurrency.items()):
         names = sorted(task.name for task in tasks if task.queue == queue)
         log.info("queue %r, %d at a time: %s", queue, slots, ", ".join(names))

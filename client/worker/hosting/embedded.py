@@ -23,10 +23,13 @@ from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import App
 from timeball.client.tasks.running import SERVED_APPS, Running
 from timeball.client.transport import guards
+from timeball.client.transport.scopes import current_loop
+from timeball.client.worker.hosting.console import configure_logging, settle_logging
 from timeball.client.worker.hosting.hooks import SETTING_UP, Hook
 from timeball.client.worker.hosting.plan import WorkerPlan, WorkerSettings
 from timeball.client.worker.hosting.process import HostedWorker, shut_down, start_up
 from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S
+from timeball.client.worker.hosting.run import run_in_program
 
 log = logging.getLogger("timeball.worker")
 
@@ -51,15 +54,38 @@ class EmbeddedWorker(Running):
         self._stopping = asyncio.Event()
         self._life: asyncio.Task[None] | None = None
         self._thread: threading.Thread | None = None
+        self._work_ended: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._ended: concurrent.futures.Future[None] = concurrent.futures.Future()
 
     def __enter__(self) -> Self:
-        if is_handler_process():
-            raise RuntimeError(
-                'the process of a task with run_in="process" imports this module too: put '
-                '`with app.running():` under `if __name__ == "__main__":`'
-            )
+        _refuse_handler_process("with app.running():")
         return self.start()
+
+    def _run(self) -> None:
+        _refuse_handler_process("app.run()")
+        if SETTING_UP.get():
+            return
+        if _current_test() is not None:
+            self._run_in_test()
+            return
+        configure_logging("text", "info", tracebacks=False)
+        if threading.current_thread() is threading.main_thread() and current_loop() is None:
+            run_in_program(self._settings, current_client().connection_settings, self._drain_ms)
+            return
+        # Another thread gets no signals, and a notebook's event loop is taken.
+        with self, suppress(KeyboardInterrupt):
+            settle_logging()
+            self._work_ended.result()
+
+    def _run_in_test(self) -> None:
+        if not self._settings.until_empty:
+            raise RuntimeError(
+                "app.run() would never return in a test: pass until_empty=True, or use "
+                "`with app.running():`"
+            )
+        with self:
+            if self._stage is not None:
+                self._stage.run(_wait_for(self._work_ended))
 
     def start(self) -> Self:
         if (plan := self._plan()) is None:
@@ -122,7 +148,7 @@ class EmbeddedWorker(Running):
         self._pid = os.getpid()
         if SETTING_UP.get() or is_handler_process():
             return None
-        self._test = next((x for x in guards.ACTIVE[::-1] if x.has_cluster), None)
+        self._test = _current_test()
         plan = WorkerPlan(self._settings, current_client().connection_settings)
         if self._test is None:
             self._real_worker = plan.open_worker()
@@ -201,6 +227,7 @@ class EmbeddedWorker(Running):
         """Start the worker, and wait for its declarations. A cancellation skips the drain."""
         session, grace_ms = worker.begin(self._drain_ms), 0
         session.task.add_done_callback(self._log_failure)
+        session.task.add_done_callback(lambda _: self._work_ended.set_result(None))
         is_local = is_directory(worker.client.connection_settings.urls[0])
         try:
             with suppress(TimeoutError):
@@ -217,6 +244,22 @@ class EmbeddedWorker(Running):
     def _log_failure(self, work: asyncio.Task[None]) -> None:
         if self._is_open and not work.cancelled() and (error := work.exception()) is not None:
             log.error("this program's worker has stopped, and runs no more jobs: %s", error)
+
+
+def _current_test() -> guards.Guard | None:
+    return next((each for each in guards.ACTIVE[::-1] if each.has_cluster), None)
+
+
+def _refuse_handler_process(call: str) -> None:
+    if is_handler_process():
+        raise RuntimeError(
+            'the process of a task with run_in="process" imports this module too: put '
+            f'`{call}` under `if __name__ == "__main__":`'
+        )
+
+
+async def _wait_for(future: concurrent.futures.Future[None]) -> None:
+    await asyncio.shield(asyncio.wrap_future(future))
 
 
 @asynccontextmanager

@@ -151,6 +151,21 @@ def run_worker(
             _work_alone(settings, connection, hosting, supervisor)
 
 
+def run_in_program(settings: WorkerSettings, connection: ConnectionSettings, drain_ms: int) -> None:
+    """Work for `App.run`. A stuck task gets no new process, which would repeat the whole script."""
+    hosting = _Hosting(
+        processes=1,
+        max_jobs=None,
+        max_memory_bytes=None,
+        reload=False,
+        timeouts=_stop_timeouts(drain_ms, None, kill_grace_ms=None),
+        health="",
+        tracebacks=False,
+    )
+    supervisor = Supervisor(1, drain_ms, duration_ms(settings.lease_ms, "lease"), reload=False)
+    _work_alone(settings, connection, hosting, supervisor)
+
+
 @dataclass(frozen=True)
 class _Hosting:
     """The arguments of `run_worker` that describe its processes."""
@@ -205,6 +220,7 @@ def _work_alone(
 
     async def work(plan: WorkerPlan) -> None:
         async with plan.open_worker() as worker:
+            worker.says_that_it_waits = settings.is_embedded
             await process.run(worker, plan.startup, plan.shutdown, settle_logging)
 
     probe = None

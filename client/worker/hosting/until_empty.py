@@ -1,4 +1,4 @@
-"""Stops a worker when its queues are empty, for `timeball worker --until-empty`.
+"""Notices when a worker's queues are empty, as for `timeball worker --until-empty`.
 
 A queue is not empty while any worker runs one of its jobs, because that job may create more or be
 delivered again. So the processes of a supervisor need not coordinate: they stop together.
@@ -42,6 +42,20 @@ async def stop_when_empty(session: Session, client: Client, worker: str) -> None
         else:
             log.info("worker %s stops, because its queues are empty", worker)
     session.request_stop(session.grace_ms)
+
+
+async def log_when_empty(session: Session, client: Client, worker: str) -> None:
+    """Say once that the worker waits, after the jobs that were due at its start."""
+    await session.declarer.wait_until_settled()
+    while not session.stopping:
+        try:
+            is_empty = await _left_if_empty(session, client, worker) is not None
+        except TimeballError:  # the worker logs an outage or a refusal itself
+            return
+        if is_empty:
+            log.info("waiting for jobs and schedules; press Ctrl-C to stop")
+            return
+        await asyncio.sleep(CHECK_S)
 
 
 def _is_working(session: Session) -> bool:
