@@ -46,7 +46,7 @@ from timeball.client.worker.hosting.locations import (
 from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S, log_readiness
 from timeball.client.worker.hosting.slow_start import explaining_delay
 from timeball.client.worker.hosting.supervisor import Supervisor
-from timeball.client.worker.hosting.until_empty import stop_when_empty
+from timeball.client.worker.hosting.until_empty import log_when_empty, stop_when_empty
 from timeball.client.worker.session import UNLIMITED_MS, Session
 from timeball.client.worker.signals import on_stop_signal
 from timeball.client.worker.worker import Worker
@@ -77,6 +77,8 @@ class HostedWorker(Worker):
     _probe: Probe | None = None
     until_empty = False
     """Whether it stops when its queues are empty. Set it before the start."""
+    says_that_it_waits = False
+    """Whether it logs when its queues are first empty, so that a script does not seem to hang."""
 
     def observe(self, probe: Probe | None) -> None:
         """Let a probe watch this worker, before it starts."""
@@ -121,8 +123,9 @@ class HostedWorker(Worker):
         session.task.add_done_callback(lambda _: readiness.cancel())
         if self._probe is not None:
             self._probe.watch(session, self._queues)
-        if self.until_empty:
-            watch = asyncio.create_task(stop_when_empty(session, self.client, self.name))
+        if self.until_empty or self.says_that_it_waits:
+            when_empty = stop_when_empty if self.until_empty else log_when_empty
+            watch = asyncio.create_task(when_empty(session, self.client, self.name))
             session.task.add_done_callback(lambda _: watch.cancel())
         return session
 
