@@ -129,6 +129,9 @@ class CodeReconciler:
         self._queues = {each.job.queue for each in body.jobs}.union(body.queues or ())
         self._submitted: dict[str, list[tuple[Job, bool]]] = {}
         self._moves = Moves(rule, body, self._names, self._queues)
+        self._moves_schedules = body.prune and self._state.level >= feature_levels.DECLARED_MOVES
+        for name in body.others if self._moves_schedules else ():
+            self._moves.postpone(name)
         self.removals: list[Step] = []
         """The steps that remove the former declarations of the schedules that `plan` has moved."""
 
@@ -140,20 +143,26 @@ class CodeReconciler:
     def plan(self, declared: DeclaredJob, prefix: str) -> Step:
         """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
         step, job = self._plan(declared, prefix), self._state.named(declared.name)
+        if self._moves_schedules and step.result.status in ("superseded", "refused"):
+            self._moves.postpone(declared.name)
         if (former := self._former(declared, step.result)) is None:
             return step
         known, old = former
-        if self._body.prune and self._state.level >= feature_levels.DECLARED_MOVES:
+        is_move = self._moves.may_take(declared, known)
+        if self._moves_schedules and is_move:
             return self._plan_move(declared, known, old, prefix)
+        if step.result.status == "ended":
+            return step
         if job is not None and (job.id < old.id or old.timetable_ended):
             return step  # this is the older code, or no second schedule runs
         warning = (
             f"it is a second schedule beside {known.name!r}, without that one's pause and count of "
-            "runs; to move that one, run `timeball deploy apply MODULE --prune`, and for a second "
-            "region give its App a name or queue of its own"
+            f"runs; to move that one, run `timeball deploy apply MODULE --prune --queue "
+            f"{known.queue}`, and for a second region give its App a name or queue of its own"
         )
         detail = "; ".join(filter(None, (step.result.detail, warning)))
-        result = msgspec.structs.replace(step.result, detail=detail, beside=known.name)
+        beside = known.name if is_move else ""
+        result = msgspec.structs.replace(step.result, detail=detail, beside=beside)
         return step._replace(result=result)
 
     def _former(
@@ -162,8 +171,7 @@ class CodeReconciler:
         """A schedule that has had its last time moves only for the runs that still wait."""
         if result.status in _IN_EFFECT:
             return self._moves.former(declared)
-        may_move = self._body.prune and self._state.level >= feature_levels.DECLARED_MOVES
-        if may_move and result == _ended(declared.name):
+        if self._moves_schedules and result == _ended(declared.name):
             former = self._moves.former(declared)
             if former is not None and self._has_last_runs(former[1]):
                 return former
@@ -348,7 +356,6 @@ class CodeReconciler:
             if known.name in self._names:
                 continue
             job = self._reconciler.owned_job(known.name, messages.CODE_OWNER)
-            subject = _removal_of(known).subject
             if known.queue not in own:
                 if job is not None and self._may_be_left_behind(known, job, own):
                     steps.append(_leave(known.name, "undeclared", job, _why_not_pruned(known)))
@@ -357,12 +364,21 @@ class CodeReconciler:
             elif known.fingerprint == REMOVED:
                 self._rule.confirm(_removal_of(known))
             elif job is not None:
-                if self._body.prune:
-                    steps += self.plan_removal(known.name)
-                elif self._rule.may_advise_removal(subject, app_of_module(module)):
-                    detail = f"{module} no longer declares it, but its job still runs"
-                    steps.append(_leave(known.name, "undeclared", job, detail))
+                steps += self._plan_dropped(known, job)
         return steps
+
+    def _plan_dropped(self, known: Declaration, job: Job) -> list[Step]:
+        """Plan a job that the code no longer declares in one of its own queues."""
+        successor = self._moves.successor(known, job)
+        if self._body.prune and not successor:
+            return self.plan_removal(known.name)
+        removal = _removal_of(known)
+        if not self._rule.may_advise_removal(removal.subject, removal.app):
+            return []
+        detail = f"{known.module} no longer declares it, but its job still runs"
+        if successor:
+            detail = f"it still runs, and has yet to be moved to {successor!r}"
+        return [_leave(known.name, "undeclared", job, detail)]
 
     def plan_removal(self, name: str) -> list[Step]:
         """Plan to cancel a declared job. One that has ended keeps its declaration, and stays so."""

@@ -1,8 +1,11 @@
 """Finds the job that a declared schedule had before its task got another queue.
 
 The name of a declared job begins with its queue, so the new code declares a second one. That may be
-a move, or a second region. It counts as a move if the program vouches for the old queue, or if one
-deployment of an app has had both; see `task_schedules.lookups`.
+a move, or a second region. `former` finds the old job if the program vouches for its queue, or if
+one deployment of an app has had both queues (see `task_schedules.lookups`). `may_take` says whether
+a prune moves it.
+
+These rules are frozen. docs/reference/edge-cases/schedules.md has their table.
 """
 
 from __future__ import annotations
@@ -21,7 +24,10 @@ from timeball.cluster.api.parsing.schedules import parse_schedule
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.writes.declarations.precedence import Precedence
 from timeball.cluster.api.writes.declarations.reconciler import owner_of
-from timeball.cluster.api.writes.declarations.rival_fleets import LONGEST_DEPLOY_S
+from timeball.cluster.api.writes.declarations.rival_fleets import (
+    LONGEST_DEPLOY_S,
+    has_lasting_fleets,
+)
 from timeball.cluster.api.writes.task_schedules import lookups
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.schedule_records import has_ended
@@ -43,6 +49,8 @@ class Moves:
         self._rule, self._body, self._names, self._queues = rule, body, names, queues
         self._call, self._state = rule.call, rule.call.services.state
         self._left: dict[str, dict[str, list[tuple[Declaration, Job]]]] = {}
+        self._postponed: dict[str, list[tuple[str, str]]] = {}
+        """Names with their queues, by `_start`."""
 
     def former(self, declared: messages.DeclaredJob) -> tuple[Declaration, Job] | None:
         """Return a schedule's declaration and job in its former queue. Each is found once."""
@@ -56,11 +64,58 @@ class Moves:
                 return candidates.pop(at)
         return None
 
+    def may_take(self, declared: messages.DeclaredJob, known: Declaration) -> bool:
+        """Return whether a prune moves the schedule that `former` has found."""
+        if known.queue in self._queues:
+            return True
+        app = app_of_module(known.module)
+        app_queue = (self._body.app_queues or {})[app]  # `former` has matched it
+        if has_lasting_fleets(self._call.services, app, app_queue):
+            return False
+        return (declared.job.queue, _task_of(declared)) not in self._scheduled_tasks
+
+    def postpone(self, name: str) -> None:
+        """Record a job that the code declares, but that this request does not put."""
+        # The request may have only the name. Its queue ends at one of the dots.
+        for dot in re.finditer(r"\.", name):
+            if (queue := name[: dot.start()]) in self._queues:
+                self._postponed.setdefault(_start(name, queue), []).append((name, queue))
+
+    def successor(self, known: Declaration, job: Job) -> str:
+        """Return the postponed name to which a later prune may move a schedule; else ""."""
+        for name, queue in self._postponed.get(_start(known.name, known.queue), ()):
+            is_namesake = _are_namesakes(name, queue, job.options.task, known)
+            if is_namesake and self._may_succeed(name, known, job):
+                return name
+        return ""
+
+    def _may_succeed(self, name: str, known: Declaration, job: Job) -> bool:
+        """It may, unless the cluster knows the name as that of another schedule."""
+        declaration = self._state.declarations.get(name)
+        if not (declaration and declaration.fingerprint and self._call.may_use(declaration.queue)):
+            return True
+        new = self._call.named_job(name)
+        if new is None or (declaration.module, new.options.task) != (
+            known.module,
+            job.options.task,
+        ):
+            return False
+        return _arguments_agree(name, msgpack.decode(new.payload), known, job)
+
+    @cached_property
+    def _scheduled_tasks(self) -> set[tuple[str, str]]:
+        """The queues and tasks of the request's jobs that the cluster has already."""
+        return {
+            (declared.job.queue, _task_of(declared))
+            for declared in self._body.jobs
+            if (known := self._state.declarations.get(declared.name)) and known.fingerprint
+        }
+
     def is_moved(self, removed: Declaration) -> bool:
         """Return whether the request has a removed schedule in another queue now."""
         for declared in self._jobs_by_start.get(_start(removed.name, removed.queue), ()):
-            task = called_task(decode_value(declared.job.payload, "payload"))
-            if _are_namesakes(declared, task, removed):
+            task = _task_of(declared)
+            if _are_namesakes(declared.name, declared.job.queue, task, removed):
                 return self._is_of_deployment(removed, task)
         return False
 
@@ -108,24 +163,30 @@ def _start(name: str, queue: str) -> str:
     return _HASH.sub("", name.removeprefix(queue))[:24]
 
 
+def _task_of(declared: messages.DeclaredJob) -> str:
+    return called_task(decode_value(declared.job.payload, "payload"))
+
+
 def _is_same(declared: messages.DeclaredJob, payload: Any, known: Declaration, job: Job) -> bool:
-    """Whether it is the same schedule. Where a name has a hash, its arguments must agree too."""
-    if not _are_namesakes(declared, job.options.task, known):
-        return False
-    if job.timetable_ended or not (_HASH.search(declared.name) or _HASH.search(known.name)):
+    is_namesake = _are_namesakes(declared.name, declared.job.queue, job.options.task, known)
+    return is_namesake and _arguments_agree(declared.name, payload, known, job)
+
+
+def _arguments_agree(name: str, payload: Any, known: Declaration, job: Job) -> bool:
+    """Where a name has a hash, only the arguments show that it is the same schedule."""
+    if job.timetable_ended or not (_HASH.search(name) or _HASH.search(known.name)):
         return True
     call = msgpack.decode(job.payload)
     return isinstance(call, dict) and call.get("args") == payload.get("args")
 
 
-def _are_namesakes(declared: messages.DeclaredJob, task: str, known: Declaration) -> bool:
+def _are_namesakes(name: str, queue: str, task: str, known: Declaration) -> bool:
     """Whether two names differ only in their queues, as far as shortened ones show that."""
-    queue = declared.job.queue
     if queue == known.queue or not task:
         return False
-    if declared.name == name_of(queue, task):
+    if name == name_of(queue, task):
         return known.name == name_of(known.queue, task)
-    labels = declared.name.removeprefix(queue), known.name.removeprefix(known.queue)
+    labels = name.removeprefix(queue), known.name.removeprefix(known.queue)
     if not any(map(_HASH.search, labels)):
         return labels[0] == labels[1]
     shorter, longer = sorted((_HASH.sub("", label) for label in labels), key=len)

@@ -1,10 +1,11 @@
 """Notices two fleets of workers that run one app, and give one of its tasks different queues.
 
 That counts as a move of the task, and takes its users' schedules along. In a deploy the old fleet
-stops soon. One that stays is probably another environment, such as production beside staging.
+stops soon. One that *lasts* is probably another environment, such as production beside staging.
 
-For a declaration in effect, `Services.rivals` has the other fleet's queue, and the times of its
-first and its latest request. Only the leader knows them.
+For a task of an app, `Services.rivals` has the queue of the fleet whose declaration is not in
+effect, and the times of the first and the latest request of such a fleet. Only the leader knows
+them. Each deploy of either fleet puts its declaration in effect, and the time goes on.
 """
 
 from __future__ import annotations
@@ -13,33 +14,49 @@ import asyncio
 from typing import Final
 
 from timeball.cluster.api.writes.declarations.unapplied import MAX_UNAPPLIED
+from timeball.cluster.api.writes.task_schedules.lookups import app_queue_of
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.schema.declarations import TaskDeclaration
+from timeball.cluster.state.schema.declarations import Subject, TaskDeclaration
 
 LONGEST_DEPLOY_S: Final = 600
-_RIVAL: Final = "rival"
-"""The kind of the subject that is held while the other fleet runs."""
 
 
 def note_rival(services: Services, task: TaskDeclaration, queue: str) -> None:
     """Record that a worker of the same deployment has the task in another queue."""
-    subject, now_s = ("task", task.name, task.queue), asyncio.get_running_loop().time()
-    holds, rival = services.declaration_holds, (_RIVAL, task.name, task.queue)
+    subject = _subject(task.name, task.app, app_queue_of(task))
+    now_s = asyncio.get_running_loop().time()
+    holds = services.declaration_holds
     _, since_s, _ = services.rivals.pop(subject, (queue, now_s, now_s))
-    services.rivals[subject] = queue, since_s if holds.is_held(rival) else now_s, now_s
-    holds.confirm(rival)
+    services.rivals[subject] = queue, since_s if holds.is_held(subject) else now_s, now_s
+    holds.confirm(subject)
     if len(services.rivals) > MAX_UNAPPLIED:
         del services.rivals[next(iter(services.rivals))]
 
 
 def rivalry(services: Services, task: TaskDeclaration) -> str:
-    """Return the warning for the workers of both fleets, once both have stayed; else ""."""
-    queue, since_s, seen_s = services.rivals.get(("task", task.name, task.queue), ("", 0, 0))
-    is_running = services.declaration_holds.is_held((_RIVAL, task.name, task.queue))
-    if seen_s - since_s < LONGEST_DEPLOY_S or not is_running:
+    """Return the warning for the workers of both fleets, once both have lasted; else ""."""
+    queue = _lasting_queue(services, _subject(task.name, task.app, app_queue_of(task)))
+    if queue in ("", task.queue):
         return ""
     return (
         f"two fleets of app {task.app!r} have had it in the queues {queue!r} and {task.queue!r} "
         f"for over ten minutes, and its users' schedules all run in {task.queue!r}; if both are "
         "meant to stay, give each App its own name"
     )
+
+
+def has_lasting_fleets(services: Services, app: str, app_queue: str) -> bool:
+    """Return whether two fleets have lasted that differ in any task. A new task shows none yet."""
+    subjects = (x for x in services.rivals if x == _subject(x[1], app, app_queue))
+    return any(_lasting_queue(services, subject) for subject in subjects)
+
+
+def _subject(task: str, app: str, app_queue: str) -> Subject:
+    """Return the subject that is held while the other fleet runs."""
+    return "rival", task, f"{app}/{app_queue}"
+
+
+def _lasting_queue(services: Services, subject: Subject) -> str:
+    queue, since_s, seen_s = services.rivals.get(subject, ("", 0, 0))
+    has_lasted = seen_s - since_s >= LONGEST_DEPLOY_S
+    return queue if has_lasted and services.declaration_holds.is_held(subject) else ""

@@ -79,7 +79,7 @@ async def test_worker_makes_a_second_schedule_and_warns_until_a_prune_merges_the
     await shop.work(new, 0.2)
     assert "second schedule beside 'a.bill'" in caplog.text
     assert list(await shop.schedules()) == ["a", "b"]
-    assert await shop.prune(new) == ["changed", "removed"]
+    assert await shop.prune(new, "a") == ["changed", "removed"]
     await shop.work(new, 5)
     assert shop.ran == [("a", 1, None), ("b", 2, 1), ("b", 3, 2)]
 
@@ -94,7 +94,7 @@ async def test_pause_and_skips_move_too(shop, workers_first):
     await shop.api.pause_job(job, until=START + 1.5 * HOUR)
     if workers_first:
         await shop.work(new, 0.01)
-    await shop.prune(new)
+    await shop.prune(new, *["a"] * workers_first)
     assert (await shop.schedules())["b"].state == "paused"
     await shop.work(new, 3)
     assert shop.ran == [("b", 3, None)]
@@ -135,7 +135,7 @@ async def test_runs_of_a_second_schedule_count_beside_those_of_a_paused_first(sh
     await shop.work(old, 1.5)
     await shop.api.pause_job((await shop.schedules())["a"].job_id)
     await shop.work(new, 1.2)
-    await shop.prune(new)
+    await shop.prune(new, "a")
     await shop.api.resume_job((await shop.schedules())["b"].job_id)
     await shop.work(new, 5)
     assert [run[:2] for run in shop.ran] == [("a", 1), ("b", 2.5), ("b", 3)]
@@ -183,7 +183,7 @@ async def test_run_that_came_due_between_a_deploy_and_its_prune_happens_once(
     old, new = (shop.release(queue, schedule) for queue in "ab")
     await shop.work(old, 0.9)
     await shop.work(new, hours)
-    await shop.prune(new)
+    await shop.prune(new, "a")
     await shop.work(new, 1.1)
     assert [run[1] for run in shop.ran] == times
 
@@ -196,7 +196,7 @@ async def test_last_run_that_waits_in_the_old_queue_happens_once(shop, end, work
     old, new = (shop.release(queue, Cron("0 * * * *", **end)) for queue in "ab")
     await shop.work(old, 0.9)
     await (shop.work(new, 0.3) if workers_first else shop.cluster.advance(0.3 * HOUR))
-    await shop.prune(new)
+    await shop.prune(new, *["a"] * workers_first)
     await shop.work(new, 2)
     await shop.work(old, 0.1)
     assert shop.ran == [("b", 1, None)]
