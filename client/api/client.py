@@ -97,7 +97,8 @@ class Client(
 
     Args:
         urls: Base URLs of any nodes of the cluster, as a sequence or a comma-separated string.
-            Default: `TIMEBALL_URLS`, or else the addresses of `timeball dev`.
+            For a directory, its `dir:` address or its `Path`. Default: `TIMEBALL_URLS`, the
+            `default` of `configure`, or else the addresses of `timeball dev`.
         api_key: The API key, which is sent only to `urls`. Default: `TIMEBALL_API_KEY`. Pass ""
             to send none.
         api_key_file: A file that contains the key. Default: `TIMEBALL_API_KEY_FILE`.

@@ -1,7 +1,8 @@
 """Resolves a client's node URLs, API key and CA file from its arguments and the environment.
 
 An argument overrides its environment variable. An empty variable counts as unset, and an empty
-argument means "none, whatever the environment says". No error of this module contains the key.
+argument means "none, whatever the environment says". If neither has an address, `fallback_urls`
+has the next in line. No error of this module contains the key.
 """
 
 from __future__ import annotations
@@ -10,16 +11,18 @@ import ipaddress
 import os
 import re
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from yarl import URL
 
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages.validation import decode_text
-from timeball.client.runtime.dev_ports import project_urls
-from timeball.client.runtime.directory_layout import is_directory, parse_directory
+from timeball.client.runtime import django_project
+from timeball.client.runtime.dev_ports import is_dev_worker, project_urls
+from timeball.client.runtime.directory_layout import SCHEME, is_directory, parse_directory
 from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport.flow import Secret
 from timeball.client.transport.tls import TrustStore
@@ -45,6 +48,11 @@ _KEY_WITHOUT_URLS = (
 )
 
 FilePath = str | os.PathLike[str]
+Address = Sequence[str] | FilePath
+"""The URLs of a cluster, a `dir:` address, or the `Path` of a directory."""
+
+_default_urls: tuple[str, ...] = ()
+"""From `configure(default=...)`."""
 
 
 class InsecureKeyWarning(UserWarning):
@@ -78,8 +86,27 @@ class ConnectionSettings:
         }
 
 
-Urls = Sequence[str] | str | ConnectionSettings | None
+Urls = Address | ConnectionSettings | None
 """The `urls` argument of a client. Resolved settings are used as they are."""
+
+
+class Where(NamedTuple):
+    """The arguments of `resolve` that one source gives. The others are None."""
+
+    urls: Urls = None
+    api_key: str | None = None
+    api_key_file: FilePath | None = None
+    ca_file: FilePath | None = None
+
+    def over(self, other: Where) -> Where:
+        """Fill in from `other` what is not given. The two forms of the key count as one."""
+        with_key = other if self.api_key is None and self.api_key_file is None else self
+        return Where(
+            urls=other.urls if self.urls is None else self.urls,
+            api_key=with_key.api_key,
+            api_key_file=with_key.api_key_file,
+            ca_file=other.ca_file if self.ca_file is None else self.ca_file,
+        )
 
 
 def resolve(
@@ -100,14 +127,11 @@ def resolve(
         return urls
     environ: Mapping[str, str] = os.environ if use_environment else {}
     key = _find_key(api_key, api_key_file, environ)
-    listed = split_variable(environ.get(URLS_VARIABLE, ""))
+    named = named_urls() if urls is None and use_environment else []
     if urls is not None:
         bases = parse_urls(urls)
-    elif listed:
-        try:
-            bases = parse_urls(",".join(listed))
-        except ValueError as error:
-            raise ValueError(f"{URLS_VARIABLE}: {error}") from None
+    elif named:
+        bases = named
     elif urls_later and key is not None:
         argument = key if api_key or api_key_file else None
         return ConnectionSettings((), argument, _trust_store(ca_file, environ), is_default=True)
@@ -119,8 +143,53 @@ def resolve(
     if key is not None:
         _warn_if_unencrypted(bases)
     return ConnectionSettings(
-        tuple(bases), key, trust, urls is None and not listed, urls is not None
+        tuple(bases), key, trust, urls is None and not named, urls is not None
     )
+
+
+def named_urls() -> list[str]:
+    """Return the address of a client that is given none; [] if nothing names one.
+
+    Raises ValueError, naming the setting.
+    """
+    listed = split_variable(os.environ.get(URLS_VARIABLE, ""))
+    return _parse_setting(",".join(listed), URLS_VARIABLE) if listed else fallback_urls()
+
+
+def fallback_urls() -> list[str]:
+    """Return the address that applies without the variable `TIMEBALL_URLS`, or []."""
+    if of_django := django_project.setting(URLS_VARIABLE):
+        return _parse_setting(of_django, f"{URLS_VARIABLE} in Django's settings")
+    return list(_default_urls)
+
+
+def set_default_urls(urls: Sequence[str]) -> None:
+    """Set the last address that `fallback_urls` tries; () for none."""
+    global _default_urls
+    _default_urls = tuple(urls)
+
+
+def address_inputs() -> tuple[object, ...]:
+    """Return all that `named_urls` depends on, as the key of a cache."""
+    return os.environ.get(URLS_VARIABLE), str(django_project.setting(URLS_VARIABLE)), _default_urls
+
+
+def hides_variable(urls: Sequence[str]) -> bool:
+    """Return whether `urls` is a directory, while `TIMEBALL_URLS` names another address."""
+    if not is_directory(urls[0]) or is_dev_worker():  # `timeball dev` has set the variable
+        return False
+    named = os.environ.get(URLS_VARIABLE, "").strip() or django_project.setting(URLS_VARIABLE)
+    try:
+        return bool(named) and parse_urls(named) != list(urls)
+    except (TypeError, ValueError):
+        return True
+
+
+def _parse_setting(urls: Address, source: str) -> list[str]:
+    try:
+        return parse_urls(urls)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"{source}: {error}") from None
 
 
 def resolve_failover_wait(
@@ -158,11 +227,18 @@ def split_variable(value: str) -> list[str]:
     return [value] if is_directory(value.lstrip()) else value.split()
 
 
-def parse_urls(urls: Sequence[str] | str) -> list[str]:
-    """Parse nodes' base URLs (a sequence, or one string with commas); raises ValueError."""
+def parse_urls(urls: Address) -> list[str]:
+    """Parse nodes' base URLs (a sequence, or one string with commas), or a directory's address.
+
+    Raises ValueError, or TypeError.
+    """
     if isinstance(urls, os.PathLike):
-        raise ValueError(f"write the address of a directory as a string: 'dir:{urls}'")
-    given = urls.split(",") if isinstance(urls, str) else list(urls)
+        return [parse_directory(SCHEME + os.fspath(urls))]
+    given = urls.split(",") if isinstance(urls, str) else urls
+    if isinstance(given, Iterable):
+        given = list(given)
+    if not isinstance(given, list) or not all(isinstance(text, str) for text in given):
+        raise TypeError("an address is a string, a list of strings, or the Path of a directory")
     if any(is_directory(text.lstrip()) for text in given):
         address = ",".join(given).strip().strip(",")
         if re.search(r"[,\s](dir:|https?://)", address):

@@ -2,10 +2,9 @@
 
 1. in a task, its worker's client, or that of a `use_client` block inside the task
 2. the client of the latest `use_client` block, or of the worker that owns this process
-3. the settings given to `configure`
-4. the Timeball backend in the `TASKS` setting of a Django project
-5. the client of a `Worker` that runs in this process, for the threads that its tasks start
-6. the environment
+3. the settings given to `configure`, and those of the Timeball backend in Django's `TASKS`
+4. the client of a `Worker` that runs in this process, for the threads that its tasks start
+5. the client that is given no arguments; see `connection.named_urls`
 
 Nothing here takes a lock, which another thread might hold at the moment of a fork. Two threads may
 both create a client; one of them is then dropped.
@@ -25,9 +24,11 @@ from timeball.client.api import connection
 from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.api.client import Client
 from timeball.client.api.connection import (
+    Address,
     ConnectionSettings,
     FilePath,
     Urls,
+    Where,
     resolve,
     resolve_failover_wait,
 )
@@ -37,34 +38,40 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import Duration
 from timeball.client.messages.durations import either
 from timeball.client.runtime.django_project import backend_options
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.transport.scopes import loop_and_thread
 
 _VARIABLES = (
-    connection.URLS_VARIABLE,
     connection.API_KEY_VARIABLE,
     connection.API_KEY_FILE_VARIABLE,
     connection.CA_FILE_VARIABLE,
     connection.FAILOVER_WAIT_VARIABLE,
 )
 _DJANGO_TIMEOUT_MS = 10_000
+BACKEND_WHERE = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE")
+"""The options of a Django backend that are the fields of `Where`."""
 
 
 class Configuration:
     """The arguments of a client. Files and the environment are read on first use."""
 
-    def __init__(self, *where: Any, **options: Any) -> None:
+    def __init__(self, where: Where, **options: Any) -> None:
         self.where = where
-        """The arguments of `resolve`."""
         self.options = options
         self._cached: tuple[list[object], Pair] | None = None
 
     def connection(self) -> ConnectionSettings:
         """Return the cluster's address and credentials. Raises ValueError."""
+        warn_if_variable_is_ignored(self.where.urls)  # `.env` may be loaded after `configure`
         return resolve(*self.where)
 
     def pair(self) -> Pair:
         """Return the clients, which are new if the environment has changed."""
-        inputs: list[object] = [_failover_wait_ms, *map(os.environ.get, _VARIABLES)]
+        inputs: list[object] = [
+            _failover_wait_ms,
+            connection.address_inputs(),
+            *map(os.environ.get, _VARIABLES),
+        ]
         if (cached := self._cached) is None or cached[0] != inputs:
             wait_ms = configured_failover_wait(self.options.get("failover_wait_ms"))
             options = self.options | {"failover_wait_ms": wait_ms}
@@ -78,13 +85,16 @@ _workers: list[LoopPair] = []
 _configured: Configuration | None = None
 _failover_wait_ms: int | None = None
 """From `configure`. It names no cluster, so it applies to whichever client is chosen."""
+_compared: set[object] = set()
+"""What `warn_if_variable_is_ignored` has seen. A relative path may differ after a `chdir`."""
 _of_django: Configuration | None = None
-_of_environment = Configuration(None)
+_of_environment = Configuration(Where())
 
 
 def configure(
     urls: Urls = None,
     *,
+    default: Address | None = None,
     api_key: str | None = None,
     api_key_file: FilePath | None = None,
     ca_file: FilePath | None = None,
@@ -92,16 +102,21 @@ def configure(
     timeout_ms: Duration | None = None,
     failover_wait: timedelta | None = None,
     failover_wait_ms: Duration | None = None,
-    middleware: Sequence[CreateMiddleware] = (),
+    middleware: Sequence[CreateMiddleware] | None = None,
 ) -> None:
-    """Set the cluster that `enqueue` uses in this process, and in those that it forks.
+    """Set the address that `enqueue` uses in this process, and in those that it forks.
 
-    Call it once, when the application starts. It opens no connection, and there is nothing to
-    close. A worker that is given no cluster uses this one too. A later call replaces the settings,
-    and a call without arguments removes them.
+    Call it when the application starts, in a module that all its programs import. It opens no
+    connection, and there is nothing to close. A worker that is given no address uses this one too.
+
+    A later call with `urls` replaces all settings, and a call without arguments removes them. Any
+    other call changes only the settings that it names.
 
     Args:
-        urls, api_key, api_key_file, ca_file, timeout_ms, middleware: As for `SyncClient`.
+        urls: The URLs of a cluster, a `dir:` address, or the `Path` of a directory. It overrides
+            `TIMEBALL_URLS`.
+        default: An address like `urls`, which applies unless `TIMEBALL_URLS` names another.
+        api_key, api_key_file, ca_file, timeout_ms, middleware: As for `SyncClient`.
         timeout: The time limit of a call, including all retries. Default: 30 s.
         failover_wait: For a web application: a call fails after this long, and later calls then
             fail at once until a node is ready. It does not apply to workers and their tasks.
@@ -113,22 +128,37 @@ def configure(
     global _configured, _failover_wait_ms
     wait = either("failover_wait", failover_wait, failover_wait_ms)
     wait_ms = None if wait is None else resolve_failover_wait(wait)
+    default_urls = None if default is None else connection.parse_urls(default)
     if urls is not None and not isinstance(urls, ConnectionSettings):
         urls = connection.parse_urls(urls)
-    where = (urls, api_key, api_key_file, ca_file)
-    options: dict[str, Any] = {"middleware": tuple(middleware)} if middleware else {}
+    where = Where(urls, api_key, api_key_file, ca_file)
+    options: dict[str, Any] = {} if middleware is None else {"middleware": tuple(middleware)}
     if (timeout_ms := either("timeout", timeout, timeout_ms)) is not None:
         options["timeout_ms"] = timeout_ms
-    is_given = options or any(each is not None for each in where)
-    _configured = Configuration(*where, **options) if is_given else None
-    _failover_wait_ms = wait_ms
+
+    is_bare = where == Where() and not options and wait_ms is None and default_urls is None
+    starts_over = is_bare or urls is not None
+    if starts_over:
+        _compared.clear()
+        warn_if_variable_is_ignored(urls)
+    elif _configured is not None:
+        where = where.over(_configured.where)
+        options = _configured.options | options
+    if options.get("middleware") == ():
+        del options["middleware"]
+    is_given = where != Where() or options
+    _configured = Configuration(where, **options) if is_given else None
+    if starts_over or wait_ms is not None:
+        _failover_wait_ms = wait_ms
+    if starts_over or default_urls is not None:
+        connection.set_default_urls(default_urls or ())
 
 
 def current_client() -> Client:
     """Return the client that `aenqueue` uses here. Do not close it.
 
     In a task it is the worker's, and in a `use_client` block that one. Otherwise it follows
-    `configure`, the settings of a Django project, or the environment.
+    `configure`, the settings of a Django project, or `TIMEBALL_URLS`.
 
     Raises:
         ValueError: A setting is invalid.
@@ -208,6 +238,11 @@ def configured_connection(given: ConnectionSettings) -> ConnectionSettings | Non
     return _configured.connection()
 
 
+def configured_where() -> Where:
+    """Return the address and the credentials that `configure` was given."""
+    return Where() if _configured is None else _configured.where
+
+
 def configured_middleware() -> Sequence[CreateMiddleware]:
     """Return the middleware set by `configure`, for the client that a worker creates."""
     return () if _configured is None else _configured.options.get("middleware", ())
@@ -240,7 +275,7 @@ def _current() -> Pair:
         return pair
     for pair in _overrides[-1:]:
         return pair
-    if (configured := _configured or _django_configuration()) is not None:
+    if (configured := _configuration()) is not None:
         return configured.pair()
     for worker in _workers[::-1]:
         if worker.is_running:
@@ -248,17 +283,41 @@ def _current() -> Pair:
     return _of_environment.pair()
 
 
-def _django_configuration() -> Configuration | None:
-    """Read the backend "default", or else the first that is Timeball's, if Django is in use."""
+def _configuration() -> Configuration | None:
+    """Return the settings of `configure`, with those of Django's `TASKS` unless it has an address.
+
+    Of `TASKS`, that is the backend "default", or else the first that is Timeball's.
+    """
     global _of_django
+    if _configured is not None and _configured.where.urls is not None:
+        return _configured
     for given in backend_options():
-        where = tuple(map(given.get, ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE")))
+        where = Where(*map(given.get, BACKEND_WHERE))
         options = {
             "timeout_ms": given.get("REQUEST_TIMEOUT_MS") or _DJANGO_TIMEOUT_MS,
             "failover_wait_ms": given.get("FAILOVER_WAIT_MS"),
         }
+        if _configured is not None:
+            where = _configured.where.over(where)
+            options = _configured.options
         known = _of_django
         if known is None or (known.where, known.options) != (where, options):
-            known = _of_django = Configuration(*where, **options)
+            known = _of_django = Configuration(where, **options)
         return known
-    return None
+    return _configured
+
+
+def warn_if_variable_is_ignored(given: Urls) -> None:
+    """Warn once if jobs stay in a directory, although the environment names another address."""
+    if given is None or isinstance(given, ConnectionSettings):
+        return
+    urls = connection.parse_urls(given)
+    seen = urls[0], connection.address_inputs()
+    if seen in _compared:
+        return
+    _compared.add(seen)
+    if connection.hides_variable(urls):
+        warn_of_mistake(
+            f"jobs go to {urls[0]}, which the code names, and not to the address in TIMEBALL_URLS; "
+            "to let the variable win, name the directory with configure(default=...)"
+        )

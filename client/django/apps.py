@@ -1,6 +1,14 @@
-"""The Django application, which provides the management command."""
+"""The Django application, which provides the management command and checks the address."""
+
+from collections.abc import Iterator
+from typing import Any
 
 from django.apps import AppConfig
+from django.core import checks
+
+from timeball.client.api import connection
+from timeball.client.runtime import django_project
+from timeball.client.runtime.directory_layout import is_directory
 
 
 class TimeballConfig(AppConfig):
@@ -9,3 +17,18 @@ class TimeballConfig(AppConfig):
     name = "timeball.client.django"
     label = "timeball"
     verbose_name = "Timeball"
+
+    def ready(self) -> None:
+        checks.register(_check_address)
+
+
+def _check_address(**_: Any) -> Iterator[checks.CheckMessage]:
+    try:
+        connection.fallback_urls()
+    except ValueError as error:
+        yield checks.Error(str(error), id="timeball.E005")
+    misnamed = django_project.setting("URLS")
+    if isinstance(misnamed, str) and is_directory(misnamed):
+        yield checks.Warning(
+            "Timeball does not read the setting URLS; name it TIMEBALL_URLS", id="timeball.W001"
+        )

@@ -19,8 +19,13 @@ from django.db import connections
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from timeball.client.api.connection import ConnectionSettings, resolve
-from timeball.client.api.current import configured_failover_wait
+from timeball.client.api.connection import ConnectionSettings, Where, address_inputs, resolve
+from timeball.client.api.current import (
+    BACKEND_WHERE,
+    configured_failover_wait,
+    configured_where,
+    warn_if_variable_is_ignored,
+)
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.django import jobs
@@ -41,9 +46,9 @@ from timeball.client.outbox.writer import Writer
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks import Envelope, Task
 
-_CONNECTION_OPTIONS = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE", "REQUEST_TIMEOUT_MS")
 _OPTIONS = (
-    *_CONNECTION_OPTIONS,
+    *BACKEND_WHERE,
+    "REQUEST_TIMEOUT_MS",
     "RETRY",
     "TIMEOUT_MS",
     "WAIT_FOR_WORKER_MS",
@@ -67,10 +72,12 @@ class TimeballBackend(backends.BaseTaskBackend):
     @property
     def client(self) -> SyncClient:
         """The client, which all threads share. Raises `ImproperlyConfigured`."""
-        urls, *others = (self.options.get(name) for name in _CONNECTION_OPTIONS)
+        where = self._where(Where())
+        if isinstance(where.urls, list):
+            where = where._replace(urls=tuple(where.urls))  # it is the key of a cache
         with self._checking_options():
             wait_ms = configured_failover_wait(self.options.get("FAILOVER_WAIT_MS"))
-            return _client(wait_ms, tuple(urls) if isinstance(urls, list) else urls, *others)
+            return _client(where, wait_ms, self.options.get("REQUEST_TIMEOUT_MS"), address_inputs())
 
     def connection(
         self,
@@ -80,13 +87,17 @@ class TimeballBackend(backends.BaseTaskBackend):
         ca_file: str | None = None,
     ) -> ConnectionSettings:
         """Return the `OPTIONS`' cluster, with these changes. Raises `ImproperlyConfigured`."""
-        option = self.options.get
-        if api_key is None and api_key_file is None:
-            api_key, api_key_file = option("API_KEY"), option("API_KEY_FILE")
+        changes = Where(urls or None, api_key, api_key_file, ca_file or None)
         with self._checking_options():
-            return resolve(
-                urls or option("URLS"), api_key, api_key_file, ca_file or option("CA_FILE")
-            )
+            return resolve(*self._where(changes))
+
+    def _where(self, changes: Where) -> Where:
+        """Return the `OPTIONS`' cluster. Without the option `URLS`, it is that of `configure`."""
+        own = changes.over(Where(*map(self.options.get, BACKEND_WHERE)))
+        configured = configured_where()
+        if own.urls is not None and configured.urls is not None:
+            return own  # the key that `configure` has is for its own cluster
+        return own.over(configured)
 
     @contextmanager
     def _checking_options(self) -> Iterator[None]:
@@ -257,15 +268,17 @@ class TimeballBackend(backends.BaseTaskBackend):
 
 
 @functools.cache
-def _client(
-    wait_ms: int, urls: Any, api_key: Any, api_key_file: Any, ca_file: Any, limit_ms: Any
-) -> SyncClient:
-    """Django makes a backend per thread and per request task; their connections are shared."""
+def _client(where: Where, wait_ms: int, limit_ms: Any, _address_inputs: object) -> SyncClient:
+    """Django makes a backend per thread and per request task; their connections are shared.
+
+    A tasks module may call `configure` after the checks have made a client, hence the last key.
+    """
+    warn_if_variable_is_ignored(where.urls)
     return SyncClient(
-        urls,
-        api_key=api_key,
-        api_key_file=api_key_file,
-        ca_file=ca_file,
+        where.urls,
+        api_key=where.api_key,
+        api_key_file=where.api_key_file,
+        ca_file=where.ca_file,
         timeout_ms=10_000 if limit_ms is None else limit_ms,
         failover_wait_ms=wait_ms,
     )

@@ -1,12 +1,26 @@
-"""Reads the HTTP ports that `timeball dev` records for the programs of its project."""
+"""What `timeball dev` leaves for the programs of its project: its ports, and its worker's mark."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 DEV_DIRECTORY, DEV_PORTS_FILE = "timeball-data", "ports"
+DEV_WORKER_VARIABLE = "_TIMEBALL_DEV"
+"""Marks the worker of `timeball dev`. Its value is the `TIMEBALL_URLS` of the user's shell."""
+
+
+def is_dev_worker() -> bool:
+    """Return whether `timeball dev` has started this process."""
+    return DEV_WORKER_VARIABLE in os.environ
+
+
+def is_dev_cluster(urls: Iterable[str], dev_urls: Iterable[str]) -> bool:
+    """Return whether an address leads to a node of `timeball dev`."""
+    spelled_alike = {url.rstrip("/").replace("//localhost:", "//127.0.0.1:") for url in urls}
+    return not spelled_alike.isdisjoint(dev_urls)
 
 
 def project_urls() -> list[str]:

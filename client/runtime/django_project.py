@@ -48,10 +48,21 @@ def has_models() -> bool:
     return registry is not None and bool(registry.models_ready)
 
 
+def loaded_settings() -> Any:
+    """Return the project's settings, or None unless they are loaded."""
+    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
+    return settings if settings is not None and settings.configured else None
+
+
+def setting(name: str) -> Any:
+    """Return a setting that Django has no default for; None unless the settings are loaded."""
+    return getattr(loaded_settings(), name, None)
+
+
 def time_zone() -> str | None:
     """Return the setting `TIME_ZONE`; None unless the settings are loaded, and state it."""
-    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
-    is_stated = settings is not None and settings.configured and settings.is_overridden("TIME_ZONE")
+    settings = loaded_settings()
+    is_stated = settings is not None and settings.is_overridden("TIME_ZONE")
     return settings.TIME_ZONE if is_stated else None
 
 

@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Any, NoReturn, Self, get_args
 
 from timeball.client.api.client import Client
-from timeball.client.api.connection import FilePath
+from timeball.client.api.connection import Address, FilePath
 from timeball.client.api.current import (
     configured_failover_wait,
     configured_middleware,
@@ -119,7 +119,7 @@ class Worker:
         hold_timeouts: bool = True,
         isolate_crashes: bool = True,
         wall_clock_ms: Callable[[], int] | None = None,
-        urls: Sequence[str] | str | None = None,
+        urls: Address | None = None,
         api_key: str | None = None,
         api_key_file: FilePath | None = None,
         ca_file: FilePath | None = None,
