@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from pathlib import Path
 
 from msgspec import UNSET, UnsetType
@@ -15,6 +16,8 @@ from timeball.client.api.base import BaseClient, segment
 from timeball.client.compatibility.older_servers import without_unknown
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
 from timeball.client.messages import Consistency, QueueState, RateLimit
+from timeball.client.runtime.directory_layout import is_directory
+from timeball.client.runtime.later import soon_or_at_exit
 from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
@@ -36,12 +39,18 @@ _IMPORTED_DIFFERENTLY = (
     "no worker of queue %(queue)r has task %(name)r, so this job waits. One has %(alike)r: "
     "workers and callers must import the task's module under the same name"
 )
+_IN_DIRECTORY = (
+    ". The job is in %(address)s; if the worker uses another directory, give both an absolute path"
+)
 _OF_WORKERS = ("worker", "task", "tags")
 _MAX_WARNINGS = 1_000
 _warned: set[tuple[str, str]] = set()
 """The queues and causes that this process does not warn of again."""
 _workers: dict[str, set[str]] = {}
 """For each queue of this process's workers, their tasks and tags."""
+_queues_of_apps: set[str] = set()
+"""The queues that this process serves if it runs its apps, which it may do after a first job."""
+_WORKER_START_S = 5.0
 
 
 def expect_key_limit(queue: str) -> None:
@@ -56,20 +65,27 @@ def expect_limit(name: str) -> None:
 
 def expect_worker(queue: str, tasks_and_tags: Iterable[str] = ()) -> None:
     """Do not warn that a queue lacks this process's worker: the cluster may not know it yet."""
-    _warned.add((queue, "worker"))
     _workers.setdefault(queue, set()).update(tasks_and_tags)
 
 
-def warn_of_queue(queue: str, lacks: Iterable[str], origin: str = "") -> None:
+def note_queue_of_app(queue: str) -> None:
+    """Give this process time to start a worker for a queue before it is warned of."""
+    _queues_of_apps.add(queue)
+
+
+def warn_of_queue(
+    queue: str, lacks: Iterable[str], origin: str = "", *, address: str = "", may_wait: bool = False
+) -> None:
     """Log each cause once. The job exists, so nothing may be raised.
 
     The line begins with `origin`, if this process has not made the call, or else with the caller.
+    With `may_wait`, a missing worker is logged later, unless this process has started one by then.
     """
     causes = list(lacks)
     for cause in causes:
         kind, _, name = cause.partition(" ")
         subject = "" if kind == "limit" else queue, cause
-        if kind in _OF_WORKERS and _workers.get(queue, set()).issuperset(name.split(",")):
+        if _is_served_here(queue, cause):
             continue
         if kind in _WARNINGS and subject not in _warned and len(_warned) < _MAX_WARNINGS:
             _warned.add(subject)
@@ -78,10 +94,31 @@ def warn_of_queue(queue: str, lacks: Iterable[str], origin: str = "") -> None:
             # A call that an event loop runs as a task of its own has no caller to name.
             place = origin or ("" if Path(file).parent.name == "asyncio" else f"{file}:{line}")
             details = {"queue": queue, "name": name, "place": place and f"{place}: "}
-            text = _WARNINGS[kind]
+            text = "%(place)s" + _WARNINGS[kind]
             for other in (x for x in causes if kind == "task" and x.startswith("alike ")):
-                text, details["alike"] = _IMPORTED_DIFFERENTLY, other.partition(" ")[2]
-            log.warning("%(place)s" + text, details, stacklevel=level)
+                text = "%(place)s" + _IMPORTED_DIFFERENTLY
+                details["alike"] = other.partition(" ")[2]
+            if kind in _OF_WORKERS and is_directory(address):
+                text += _IN_DIRECTORY
+                details["address"] = address
+            if kind in _OF_WORKERS and may_wait:
+                later = partial(_warn_unless_served, queue, cause, text, details)
+                soon_or_at_exit(later, _WORKER_START_S)
+            else:
+                log.warning(text, details, stacklevel=level)
+
+
+def _is_served_here(queue: str, cause: str) -> bool:
+    """Return whether a worker of this process has what the cluster says that a queue lacks."""
+    kind, _, names = cause.partition(" ")
+    if kind not in _OF_WORKERS or queue not in _workers:
+        return False
+    return kind == "worker" or _workers[queue].issuperset(names.split(","))
+
+
+def _warn_unless_served(queue: str, cause: str, text: str, details: dict[str, str]) -> None:
+    if not _is_served_here(queue, cause):
+        logging.getLogger("timeball.client").warning(text, details)
 
 
 def refusals(request: messages.QueueDeclarations, detail: str) -> list[messages.DeclarationResult]:
@@ -102,7 +139,9 @@ class QueueWarnings(BaseClient):
     def _warn_of(self, queue: str, lacks: tuple[str, ...], origin: str = "") -> None:
         is_real = self._uses_network and self._route is self._own  # a test need not run a worker
         shown = [each for each in lacks if is_real or each.partition(" ")[0] not in _OF_WORKERS]
-        warn_of_queue(queue, shown, origin)
+        may_wait = not origin and queue in _queues_of_apps
+        address = self.connection_settings.urls[0]
+        warn_of_queue(queue, shown, origin, address=address, may_wait=may_wait)
 
     def _warn_of_unserved(
         self, kinds: Iterable[messages.Unserved], has_caller: bool = True

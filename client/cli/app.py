@@ -153,7 +153,9 @@ def _missing(name: str, why: Exception) -> click.Command:
 
 @click.group(
     cls=LazyGroup,
-    epilog="Start with `timeball dev myapp.tasks`. Add --help to any command for more.",
+    epilog="Start with `export TIMEBALL_URLS=dir:data/jobs`, which needs no server. Then run "
+    "`timeball worker myapp.tasks`, and `timeball ui` to see its jobs. `timeball dev` runs three "
+    "nodes instead. Add --help to any command for more.",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(package_name="timeball", prog_name="timeball")

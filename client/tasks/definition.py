@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords
+from timeball.client.api.queues import note_queue_of_app
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.definitions.code_digest import LoadedCode
 from timeball.client.definitions.headers import APP_HEADER, checked_headers
@@ -215,6 +216,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             declared_schedules=[],
         )
         note_definition(self)
+        if app is not None:
+            note_queue_of_app(self.queue)
         for recording in _recordings:
             recording.append(self)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+import sys
+from collections.abc import Iterable, Sequence
 from importlib import import_module
 from typing import Any
 
@@ -18,7 +20,7 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.worker import MAX_WORKER_APPS
 from timeball.client.runtime.loaded_sources import loaded_sources
-from timeball.client.tasks.app import App
+from timeball.client.tasks.app import App, importable_name
 from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
@@ -35,6 +37,7 @@ class UnknownTask(Exception):
 def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]]:
     """Replace each app with its tasks, after importing the modules that it includes."""
     tasks: list[Task[..., Any]] = []
+    apps: list[App] = []
     for each in [given] if isinstance(given, App) else given:
         if not isinstance(each, Task | App):
             raise TypeError(f"not a task: {each!r}; decorate it with @task, or use Worker.serve")
@@ -43,10 +46,41 @@ def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]
             continue
         for module in each.include:
             import_module(module)
-        if not each.tasks:
-            raise ValueError(f"app {each.name!r} has no tasks: list their modules in include=[...]")
+        apps.append(each)
         tasks += each.tasks.values()
+    warn_of_plain_tasks(apps, tasks)
+    for app in apps:
+        if not app.tasks:
+            raise ValueError(f"app {app.name!r} has no tasks: list their modules in include=[...]")
     return tasks
+
+
+def warn_of_plain_tasks(apps: Iterable[App], served: Sequence[Task[..., Any]]) -> None:
+    """Log the tasks without an app that an included module defines, and that are not `served`."""
+    functions = {id(each.function) for each in served}  # a callable need not be hashable
+    for app in apps:
+        for module in app.include:
+            ignored = {x.name for x in _plain_tasks_of(module) if id(x.function) not in functions}
+            if ignored:
+                logging.getLogger("timeball.worker").warning(
+                    "app %(app)r includes %(module)s, but this worker does not run its tasks "
+                    "%(names)s, because a plain @task belongs to no app. Define them with "
+                    "@app.task, or give the worker that module too: `timeball worker %(own)s "
+                    "%(module)s`, or run_worker([app, %(module)r])",
+                    {
+                        "app": app.name,
+                        "module": module,
+                        "names": ", ".join(sorted(ignored)),
+                        "own": importable_name(app.module) or "MODULE",
+                    },
+                )
+
+
+def _plain_tasks_of(module: str) -> list[Task[..., Any]]:
+    """Return the tasks without an app that a module has, and defines itself or in a submodule."""
+    values = list(getattr(sys.modules.get(module), "__dict__", {}).values())
+    tasks = [x for x in values if issubclass(type(x), Task)]  # `isinstance` evaluates lazy proxies
+    return [x for x in tasks if x.app is None and f"{x.__module__}.".startswith(f"{module}.")]
 
 
 class TaskRoute:

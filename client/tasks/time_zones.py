@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from datetime import datetime, timedelta, tzinfo
 from typing import Any, TypeVar, cast
@@ -16,12 +17,13 @@ from timeball.client.messages.schedules import DAY_MS, UNSTATED_ZONE, time_zone_
 from timeball.client.messages.validation import suggestion
 from timeball.client.messages.warnings import counted_from, slipping_time
 from timeball.client.runtime import django_project
+from timeball.client.runtime.local_zone import is_local_time_utc, local_time_zone
 from timeball.client.runtime.mistakes import warn_of_mistake
 
 S = TypeVar("S")
 
 _reported_zones: set[str] = set()
-"""The values of Django's `TIME_ZONE` of which this process has warned."""
+"""The zones, of Django or of the machine, of which this process has warned."""
 
 
 def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
@@ -60,21 +62,57 @@ def in_zone_of(app: Any, schedule: S, task: str) -> S:
 
 def _with_cron_zones(app: Any, schedule: S, task: str) -> S:
     """Give the app's time zone to each cron rule that states none."""
-    rules: list[Any] = list(schedule.schedules) if isinstance(schedule, Union) else [schedule]
-    unstated = [x for x in rules if isinstance(x, Cron | CronRule) and x.time_zone is UNSTATED_ZONE]
-    if not unstated:
+    if not any(map(_lacks_zone, _rules_of(schedule))):
         return schedule
     if app is None or app.time_zone is None:
-        has_exclusions = isinstance(schedule, Recurring) and bool(schedule.exclude)
-        if has_exclusions or any(_depends_on_zone(rule.expression) for rule in unstated):
+        if _needs_zone(schedule):
             _warn_of_django_zone(task, has_app=app is not None)
         return schedule
     rules = [
-        replace(rule, time_zone=app.time_zone) if any(rule is x for x in unstated) else rule
-        for rule in rules
+        replace(rule, time_zone=app.time_zone) if _lacks_zone(rule) else rule
+        for rule in _rules_of(schedule)
     ]
     return cast(
         "S", replace(schedule, schedules=rules) if isinstance(schedule, Union) else rules[0]
+    )
+
+
+def _rules_of(schedule: object) -> list[Any]:
+    return list(schedule.schedules) if isinstance(schedule, Union) else [schedule]
+
+
+def _lacks_zone(rule: object) -> bool:
+    return isinstance(rule, Cron | CronRule) and rule.time_zone is UNSTATED_ZONE
+
+
+def _needs_zone(schedule: object) -> bool:
+    """Return whether a cron rule states no zone, and would run at other times in another one."""
+    has_exclusions = isinstance(schedule, Recurring) and bool(schedule.exclude)
+    unstated = filter(_lacks_zone, _rules_of(schedule))
+    return any(has_exclusions or _depends_on_zone(rule.expression) for rule in unstated)
+
+
+def warn_of_machine_zone(schedule: object, task: Any) -> None:
+    """Log once that a schedule from `in_zone_of` runs in UTC, if this machine's clock does not.
+
+    Call it where a schedule is sent. A program that only imports the task has no use for it.
+    """
+    if is_local_time_utc() or not _needs_zone(schedule):
+        return
+    if django_project.loaded_settings() is not None:  # Django has set this process's zone
+        return
+    zone = local_time_zone()
+    if zone is None or not _differs_from_utc(zone):
+        zone = "AREA/CITY"
+    if zone in _reported_zones:
+        return
+    _reported_zones.add(zone)
+    remedy = f"Cron(..., {zone!r})" if task.app is None else f"App(..., time_zone={zone!r})"
+    logging.getLogger("timeball.client").warning(
+        "task %r: a cron schedule without a time zone runs in UTC, and not in this machine's "
+        "zone; write %s, or 'UTC' in its place to keep the times",
+        task.name,
+        remedy,
     )
 
 

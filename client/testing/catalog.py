@@ -21,10 +21,8 @@ Tasks: TypeAlias = "App | Iterable[Task[..., Any] | App | Any]"
 
 def listed_tasks(tasks: Tasks) -> list[Task[..., Any]]:
     """Return the tasks that a worker needs in order to run these. Raises TypeError."""
-    found: list[Task[..., Any]] = []
-    for each in [tasks] if isinstance(tasks, App | Task) else tasks:
-        found += tasks_in(each) if isinstance(each, App) else [as_task(each)]
-    return found
+    given = [tasks] if isinstance(tasks, App | Task) else tasks
+    return tasks_in([each if isinstance(each, App) else as_task(each) for each in given])
 
 
 def tasks_for_worker(tasks: Tasks) -> list[Task[..., Any]]:

@@ -22,7 +22,8 @@ import click
 import uvloop
 from msgspec.structs import replace
 
-from timeball.client.runtime.dev_ports import DEV_DIRECTORY, DEV_PORTS_FILE
+from timeball.client.runtime.dev_ports import DEV_DIRECTORY, DEV_PORTS_FILE, is_dev_cluster
+from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
@@ -202,7 +203,8 @@ def dev(
     """Run a three-node development cluster on this machine, until Ctrl-C.
 
     With a MODULE, such as myapp.tasks, also run `timeball worker MODULE --reload`. Options after
-    -- are passed to that worker.
+    -- are passed to that worker. A program whose address is a directory needs no cluster: run
+    `timeball worker` for it, and `timeball ui`.
     """
     data = data or Path(DEV_DIRECTORY, "sample" if sample else "")
     config = data / "timeball.toml"
@@ -270,14 +272,28 @@ async def _run_all(cluster: LocalCluster, companions: list[Companion]) -> None:
     for name in cluster.names:
         click.echo(f"  {name}  {cluster.url(name)}  pid {cluster.pid(name)}")
     click.echo(f"web UI: {cluster.urls[0]}/ui/")
-    if set(cluster.urls).isdisjoint(urls_at(HTTP_PORT)):
-        data = cluster.config.parent.absolute()
-        outside = f" outside {data.parent}" if data.name == DEV_DIRECTORY else ""
-        click.echo(f"Programs{outside} look for a cluster on other ports. For them, first run:")
-        click.echo(f"  export TIMEBALL_URLS={','.join(cluster.urls)}")
+    _print_address_for_programs(cluster)
     click.echo(f"leader: {await cluster.leader(BOOT_S)}. Press Ctrl-C to stop.")
     watched = [_watch_nodes(cluster), *(_watch(companion, cluster) for companion in companions)]
     await asyncio.gather(*watched)
+
+
+def _print_address_for_programs(cluster: LocalCluster) -> None:
+    """Say so if programs will not find this cluster. Its worker reports what their code names."""
+    exported = os.environ.get("TIMEBALL_URLS", "").strip()
+    if exported and not is_dev_cluster(exported.replace(",", " ").split(), cluster.urls):
+        named = exported if is_directory(exported) else "another cluster"
+        click.echo(f"TIMEBALL_URLS names {named}, so your programs send their jobs there.")
+        if is_directory(exported):
+            click.echo("To work with that directory, run `timeball worker` and `timeball ui`.")
+        click.echo("To have programs use this cluster, first run:")
+    elif set(cluster.urls).isdisjoint(urls_at(HTTP_PORT)):
+        data = cluster.config.parent.absolute()
+        outside = f" outside {data.parent}" if data.name == DEV_DIRECTORY else ""
+        click.echo(f"Programs{outside} look for a cluster on other ports. For them, first run:")
+    else:
+        return
+    click.echo(f"  export TIMEBALL_URLS={','.join(cluster.urls)}")
 
 
 async def _watch(companion: Companion, cluster: LocalCluster) -> None:

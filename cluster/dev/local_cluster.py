@@ -30,6 +30,7 @@ import aiohttp
 import msgspec
 
 from timeball.client.messages import ClusterView, Membership, MemberView
+from timeball.client.runtime.dev_ports import DEV_WORKER_VARIABLE
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.dev.timeouts import WaitTimedOut, waiting_for
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
@@ -529,7 +530,11 @@ class Companion:
         """Start the process and return its exit code. Cancelling this leaves it running."""
         access = ("TIMEBALL_API_KEY", "TIMEBALL_API_KEY_FILE", "TIMEBALL_CA_FILE")
         inherited = {name: value for name, value in os.environ.items() if name not in access}
-        own = {"TIMEBALL_URLS": ",".join(cluster.urls), **cluster.client_environment}
+        own = {
+            "TIMEBALL_URLS": ",".join(cluster.urls),
+            DEV_WORKER_VARIABLE: os.environ.get("TIMEBALL_URLS", "").strip(),
+            **cluster.client_environment,
+        }
         self._process = await asyncio.create_subprocess_exec(
             *self._command,
             env=inherited | own,

@@ -27,6 +27,7 @@ from timeball.client.cli.schedule_files.upload import FileJob, InvalidFile, Uplo
 from timeball.client.definitions.headers import is_call
 from timeball.client.definitions.sensitive import names_in
 from timeball.client.definitions.times import ScheduleWarning
+from timeball.client.runtime.local_zone import local_time_zone
 
 MAX_FILE_BYTES = 256 * 1024 * 1024
 _PROGRESS_FROM = 500
@@ -111,7 +112,7 @@ def import_crontab(
     """
     text = read_text(crontab, "CRONTAB", MAX_FILE_BYTES, errors="surrogateescape")
     entries, notes, left_out, dropped = read_crontab(crontab, text, system=system)
-    time_zone = time_zone or crontab_jobs.local_time_zone()
+    time_zone = time_zone or local_time_zone()
     if time_zone is None and not all(entry.time_zone for entry in entries):
         raise click.UsageError("cannot find this machine's time zone: pass --time-zone")
     name = crontab_jobs.slug(name or Path(crontab).name) or name or "crontab"

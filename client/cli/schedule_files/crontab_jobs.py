@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import os
 import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import count
-from pathlib import Path
 from typing import NamedTuple
 
 from timeball.client import messages
@@ -82,17 +80,6 @@ def slug(text: str) -> str:
     """Reduce text to lower-case letters, digits and hyphens."""
     plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
     return re.sub("[^a-z0-9]+", "-", plain.lower()).strip("-")
-
-
-def local_time_zone() -> str | None:
-    """Return the IANA name of this machine's time zone, or None if it cannot be found."""
-    setting = os.environ.get("TZ", "").removeprefix(":") or "/etc/localtime"
-    if not setting.startswith("/"):
-        return setting
-    if not Path(setting).exists():
-        return "UTC"
-    _, found, name = str(Path(setting).resolve()).partition("/zoneinfo/")
-    return name.removeprefix("posix/").replace("Etc/UTC", "UTC") if found else None
 
 
 def _name(how: Import, command: Command) -> str:

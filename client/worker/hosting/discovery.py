@@ -17,18 +17,22 @@ from typing import Any, TypeAlias
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
-from timeball.client.api.connection import ConnectionSettings, completed
-from timeball.client.api.current import configured_connection
+from timeball.client.api.connection import ConnectionSettings, completed, named_urls, resolve
+from timeball.client.api.current import configured_connection, configured_where
 from timeball.client.errors import TimeballError
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime import django_project
+from timeball.client.runtime.dev_ports import is_dev_worker
 from timeball.client.runtime.logs import printable
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
 from timeball.client.tasks.other_queues import copies_in
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
+from timeball.client.tasks.routing import warn_of_plain_tasks
+from timeball.client.tasks.time_zones import warn_of_machine_zone
 from timeball.client.transport.scopes import ContextValue
+from timeball.client.worker.hosting.dev_worker import dev_connection
 from timeball.client.worker.hosting.hooks import SETTING_UP, Hook, kinds_of
 from timeball.client.worker.hosting.locations import location_of_function, summary
 from timeball.client.worker.hosting.slow_start import explaining_delay
@@ -75,15 +79,25 @@ class Discovered:
     def choose_cluster(self, given: ConnectionSettings) -> ConnectionSettings:
         """Return `given` if it names a cluster, or else the application's or the project's."""
         try:
-            chosen = configured_connection(given)
-        except (TypeError, ValueError) as error:
-            raise WorkerStartError(f"configure(): {error}") from error
-        if chosen is None:
-            chosen = self.connection() if given.is_default and self.connection else given
-        try:
+            chosen = self._cluster_of_application(given)
+            if is_dev_worker():
+                return dev_connection(given, chosen)
             return completed(given, chosen)
         except ValueError as error:
             raise WorkerStartError(str(error)) from None
+
+    def _cluster_of_application(self, given: ConnectionSettings) -> ConnectionSettings:
+        if given.is_default and self.connection and configured_where().urls is None:
+            return self.connection()
+        try:
+            configured = configured_connection(given)
+        except (TypeError, ValueError) as error:
+            raise WorkerStartError(f"configure(): {error}") from error
+        if configured is not None:
+            return configured
+        if given.is_default and named_urls():  # the imports have named it since
+            return resolve(None)
+        return given
 
     def with_django(self, middleware: list[HandlerMiddleware]) -> list[HandlerMiddleware]:
         """Return a worker's middleware, so that it and the apps' may use Django's ORM."""
@@ -151,6 +165,7 @@ def discover(
             raise TypeError(f"expected a task, an app or the name of a module, got {source!r}")
     _add_apps(found)
     found.tasks = _distinct(found.tasks)
+    warn_of_plain_tasks(found.apps, found.tasks)
     if django_project.is_ready():
         from timeball.client.worker.hosting.django_requests import as_requests, close_all
 
@@ -397,6 +412,9 @@ def _distinct(tasks: Iterable[Task[..., Any]]) -> list[Task[..., Any]]:
 
 def periodic_tasks(tasks: Sequence[Task[..., Any]], modules: Sequence[str]) -> PeriodicTasks:
     """Build the declaration. Raises `WorkerStartError` with an invalid task's file and line."""
+    for task in tasks:
+        for options in (task.options, *(each.options for each in task.declared_schedules)):
+            warn_of_machine_zone(options.get("schedule"), task)
     try:
         return PeriodicTasks(tasks, modules)
     except InvalidSchedule as invalid:

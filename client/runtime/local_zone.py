@@ -1,0 +1,23 @@
+"""Finds this machine's time zone."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+
+def local_time_zone() -> str | None:
+    """Return the IANA name of this machine's time zone, or None if it cannot be found."""
+    setting = os.environ.get("TZ", "").removeprefix(":") or "/etc/localtime"
+    if not setting.startswith("/"):
+        return setting
+    if not Path(setting).exists():
+        return "UTC"
+    _, found, name = str(Path(setting).resolve()).partition("/zoneinfo/")
+    return name.removeprefix("posix/").replace("Etc/UTC", "UTC") if found else None
+
+
+def is_local_time_utc() -> bool:
+    """Return whether this machine's clock shows UTC all year, whatever its zone is called."""
+    return time.timezone == time.altzone == 0
