@@ -23,6 +23,13 @@ class _Deadline:
     """None until a request sets it."""
     is_active: bool = True
     """False once the method has ended. A task that it has started still has it in its context."""
+    frozen_ms: int = 0
+    """The total of the freezes that have moved it."""
+
+    def excuse(self, frozen_ms: int) -> None:
+        self.frozen_ms += frozen_ms
+        if self.at_ms is not None:
+            self.at_ms += frozen_ms
 
 
 _CURRENT: ContextVar[_Deadline | None] = ContextVar("timeball_call_deadline", default=None)
@@ -58,6 +65,16 @@ def limit(wanted_ms: int) -> int:
     if deadline.at_ms is None:
         deadline.at_ms = wanted_ms
     return min(wanted_ms, deadline.at_ms)
+
+
+def on_freeze() -> Callable[[int], None]:
+    """Return a function that moves the deadline by a freeze, even if the deadline is hidden."""
+    return (_active() or _Deadline()).excuse
+
+
+def frozen_ms() -> int:
+    """Return the total of the freezes that the method has met."""
+    return (_active() or _Deadline()).frozen_ms
 
 
 def renew() -> None:

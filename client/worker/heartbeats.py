@@ -13,6 +13,7 @@ from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Hold, Instruction, Suspension
 from timeball.client.transport.failover import Backoff
+from timeball.client.transport.freezes import has_missed_heartbeat
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.lease import BEATS_PER_LEASE, IMPORT_MS, IMPORTING_NOTE, NEVER_MS, Lease
 
@@ -28,6 +29,7 @@ WATCH_AFTER_MS = 50
 _WATCH_MS = 10_000
 _ANNOUNCE_STOP_MS = 100
 """Jobs that end within this time need no heartbeat to announce a stop."""
+_NOT_HELD = ("lost", "finished", "unknown")
 
 
 class LeaseKeeper:
@@ -69,6 +71,7 @@ class LeaseKeeper:
         self._denied = denied
         self._loop = asyncio.get_running_loop()
         self._clock = clock_of(self._loop)
+        self._checked_ms = self.now_ms()
         self._beating = False
         self._failures = 0
         self._has_leases = asyncio.Event()
@@ -225,16 +228,25 @@ class LeaseKeeper:
         """Give up the leases whose local deadline has passed."""
         now_ms, frozen = self.now_ms(), []
         for lease in list(self.leases.values()):
+            if self._was_frozen(lease, now_ms):
+                lease.outlast_freeze(now_ms)
             if lease.deadline_ms <= now_ms:
                 if self.holds_timeouts is False or not lease.outlast_timeout(now_ms):
                     self.drop(lease)
-                # In an outage, heartbeats are still tried, and each try moves `beat_due_ms`.
-                if lease.started and now_ms - lease.beat_due_ms > lease.delivery.lease_ms // 2:
+                if lease.in_doubt:
                     frozen.append(lease)
                 lease.expire()
                 self._interrupt(lease)
+        self._checked_ms = now_ms  # last, because the watchdog's thread may be checking too
         if frozen:
             post(self._loop, self._frozen, frozen)
+
+    def _was_frozen(self, lease: Lease, now_ms: int) -> bool:
+        """Whether a freeze has kept a started lease from its heartbeat."""
+        if not lease.started or lease.beat_due_ms == NEVER_MS:  # or the key has been rejected
+            return False
+        unchecked_ms = now_ms - max(self._checked_ms, lease.arrived_ms)
+        return has_missed_heartbeat(unchecked_ms, lease.delivery.lease_ms)
 
     def announce_stop(self) -> None:
         """Say in the heartbeats that this worker cannot outwait a restart of the cluster."""
@@ -279,10 +291,15 @@ class LeaseKeeper:
                 lease.beat_due_ms = self.now_ms() + pause_ms
             return
         self._failures = 0
+        frozen = []
         for lease, beat, response in zip(due, beats, responses, strict=True):
             if not (isinstance(beat, Beat) and beat.buffered):
                 lease.reserved = False
+            if lease.in_doubt and response.verdict in _NOT_HELD:
+                frozen.append(lease)
             self._apply(lease, response, sent_ms)
+        if frozen:
+            post(self._loop, self._frozen, frozen)
         for instruction in {response.instruction for response in responses} - {None}:
             post(self._loop, self._instructed, instruction)
 
@@ -327,7 +344,12 @@ class LeaseKeeper:
     def _apply(self, lease: Lease, response: Heartbeat, sent_ms: int) -> None:
         if lease.delivery.token not in self.leases:
             return
-        if response.verdict in ("lost", "finished", "unknown"):
+        if response.verdict == "lost" and lease.in_doubt:  # its outcome may still be accepted
+            self.drop(lease)
+            lease.expire()
+            self._interrupt(lease)
+            return
+        if response.verdict in _NOT_HELD:
             self.lose(lease, f"the heartbeat returned {response.verdict!r}")
             return
         lease.extend(sent_ms, response.lease_remaining_ms)
@@ -350,7 +372,9 @@ class LeaseKeeper:
         self._wake_ms = NEVER_MS  # so that a thread that changes a lease meanwhile wakes this task
         leases, now_ms = list(self.leases.values()), self.now_ms()
         times = [lease.deadline_ms for lease in leases]
-        if not self._beating:
+        if self._beating:  # a longer sleep would look like a freeze
+            times += [now_ms + lease.delivery.lease_ms // BEATS_PER_LEASE for lease in leases]
+        else:
             times += [min(lease.beat_due_ms, lease.progress_due_ms) for lease in leases]
         self._wake_ms = wake_ms = min(times, default=NEVER_MS)
         with contextlib.suppress(TimeoutError):

@@ -4,7 +4,8 @@ A lease is measured on the worker's monotonic clock from the moment that the cla
 answered heartbeat, was SENT. The cluster counts from a later moment, so a lease never lasts longer
 here than there: at its local deadline it is lost, with or without a network. `timeout_ms` is a
 deadline too, counted from the handler's start for a reserved lease and from the claim for any
-other. The lease may outlast it; see `stopping_handlers`.
+other. The lease may outlast it; see `stopping_handlers`. After a freeze the worker first asks the
+cluster; see `transport/freezes.py`.
 
 The cluster accepts an outcome until it has leased the execution again. So a lease that only runs
 out here has *lapsed*: its handler is asked to stop, but one that ends without noticing is reported.
@@ -60,7 +61,7 @@ class Lease:
 
     __slots__ = (
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "call", "cancellable", "context",
-        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "left_ms",
+        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "in_doubt", "left_ms",
         "limit_ms", "needs_store", "paused_ms", "pauses", "progress_due_ms", "queue", "reserved",
         "slot_taken_s", "start_by_s", "started", "started_wall_ms", "stored_bytes", "task",
         "timed_out",
@@ -97,6 +98,8 @@ class Lease:
         self.cancellable = False
         """Whether cancelling the task would end the handler."""
         self.extended_ms = sent_ms
+        self.in_doubt = False
+        """Whether it may have ended in a freeze, and no heartbeat has been answered since."""
         self.beat_sent_ms = 0
         self.progress_due_ms = NEVER_MS
         self.limit_ms = NEVER_MS
@@ -171,11 +174,22 @@ class Lease:
         self.limit_ms, self.deadline_ms = NEVER_MS, self.extended_ms + self.delivery.lease_ms
         return self.deadline_ms > now_ms
 
+    def outlast_freeze(self, now_ms: int) -> None:
+        """Keep the lease for as long as one heartbeat may take, and make that heartbeat due."""
+        answer_by_ms = now_ms + self.delivery.lease_ms // BEATS_PER_LEASE
+        if self.deadline_ms < answer_by_ms:
+            self.in_doubt = True
+            self.extended_ms = now_ms  # the response to an earlier heartbeat is outdated
+            self.beat_due_ms = now_ms
+            self.deadline_ms = answer_by_ms
+            self._clip_deadline()
+
     def extend(self, sent_ms: int, remaining_ms: int) -> None:
         """Apply the response to a heartbeat. Less than a whole lease ends with the timeout."""
         if sent_ms >= self.extended_ms:  # else a later heartbeat was answered first
             whole_ms = self.delivery.lease_ms
             self.extended_ms = sent_ms
+            self.in_doubt = False
             self.timed_out = self.delivery.timeout_ms > 0 and remaining_ms < whole_ms
             self.deadline_ms = sent_ms + remaining_ms
             self._clip_deadline()

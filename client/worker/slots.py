@@ -283,12 +283,15 @@ class Slots:
             for job in lease.leases():
                 self.report(job, outcome)
             return
+        has_lapsed_unstarted = not lease.started and context.has_lapsed()
         env, is_void = self._env, context.loss is not None and self._is_void(lease, outcome)
         if env.on_outcome is not None:
             env.on_outcome(lease, outcome)
         lease.finished, lease.task, lease.call = True, None, None
         self.finished += 1
-        if is_void:
+        if has_lapsed_unstarted:  # as in a freeze, which the cluster may have shared
+            env.reporter.release(lease)
+        elif is_void:
             env.lost(lease)
         elif not isinstance(outcome, BaseException):
             if context.must_stop and STOP_RAISED_NOTE in context.notes:

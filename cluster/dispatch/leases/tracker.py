@@ -3,6 +3,10 @@
 Deadlines are kept in memory, on the monotonic clock. Each new leader restarts every lease, so time
 without a leader expires nothing. A step of the wall clock has no effect.
 
+Nor does a lease end because the leader's process was frozen, as under `docker pause`, and could
+take no heartbeat. A freeze counts as a tenth of each lease at most, so a dead worker's lease
+expires even if freezes recur. An attempt's timeout counts all of it.
+
 Leases with the same deadline share one timer. A heartbeat only updates a number. When the timer
 fires, a lease that was extended moves to the group of its new deadline.
 
@@ -35,6 +39,9 @@ HELD: Final = frozenset({ExecutionState.LEASED, ExecutionState.RUNNING})
 
 _RUNNING: Final = ExecutionState.RUNNING
 _NO_INSTRUCTION: Final[tuple[None, int]] = (None, 0)
+_MAX_LAG_MS: Final = 500
+"""A tick that comes later than this shows a freeze."""
+_FREEZES_PER_LEASE: Final = 10
 
 
 @mypyc_attr(acyclic=True)
@@ -112,6 +119,13 @@ class Lease:
         end = now_ms + self.lease_ms
         self.deadline_ms = end if self.limit_ms is None else min(end, self.limit_ms)
 
+    def outlast_freeze(self, frozen_ms: int, now_ms: int) -> None:
+        """Move the deadline past a freeze, but no further than a heartbeat would now."""
+        before_ms = self.deadline_ms
+        moved_ms = before_ms + frozen_ms - self.lease_ms // _FREEZES_PER_LEASE
+        self.extend(now_ms)
+        self.deadline_ms = max(before_ms, min(self.deadline_ms, moved_ms))
+
     def name(self) -> tuple[int, int, int]:
         """Return (job, nominal time, token), by which operations identify the lease."""
         return (self.execution.job.id, self.execution.nominal_ms, self.token)
@@ -162,6 +176,9 @@ class LeaseTracker:
         self._state = context.state
         self._timers = context.timers
         self._instruments = context.instruments
+        self._running_ms = context.timers.monotonic_ms()
+        """When this process was last seen to run."""
+        self._max_gap_ms = context.settings.max_sleep_ms + _MAX_LAG_MS
         self._last_inherited_token = max(context.state.leased, default=0)
         """Leases up to this token were granted by earlier leaders, whose responses are unknown."""
         self.extension = RestartExtension()
@@ -279,6 +296,7 @@ class LeaseTracker:
         if execution.state not in HELD or execution.token != token:
             return Heartbeat("lost")
         now_ms = self._timers.monotonic_ms()
+        self._excuse_freeze(now_ms)
         lease = self.hold(execution, now_ms, self._state.log_time_ms)
         if lease.ending or lease.deadline_ms <= now_ms:
             return Heartbeat("lost")  # its end has already been proposed
@@ -345,6 +363,7 @@ class LeaseTracker:
 
         Checks `limit` leases, rounded up to a whole deadline group.
         """
+        self._excuse_freeze(now_ms)
         looked = expired = 0
         while looked < limit:
             fired = self._wheel.advance(now_ms, 1)
@@ -366,6 +385,14 @@ class LeaseTracker:
         if expired:
             self._instruments.count_leases("expired", expired)
         return looked >= limit
+
+    def _excuse_freeze(self, now_ms: int) -> None:
+        """Call this before a deadline is compared with the time."""
+        gap_ms = now_ms - self._running_ms
+        self._running_ms = now_ms
+        if gap_ms > self._max_gap_ms:
+            for lease in self._live.values():
+                lease.outlast_freeze(gap_ms, now_ms)
 
     def any_ends_before(self, at_ms: int) -> bool:
         """Whether the deadline of a live lease is earlier than this."""

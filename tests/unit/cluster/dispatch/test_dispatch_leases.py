@@ -194,7 +194,7 @@ async def test_lease_extension_moves_the_expiry_with_millisecond_precision(world
 
 
 async def test_many_overdue_leases_are_expired_in_bounded_steps(world):
-    await world.lead(2, step=3)
+    await world.lead(2, step=3, max_sleep_ms=30_000, horizon_ms=60_000)  # so that it is no freeze
     await world.create(*(NewJob("q", b"") for _ in range(10)))
     for _ in range(10):
         await world.claim()
