@@ -44,6 +44,8 @@ from timeball.client.messages import BulkAction as BulkAction
 from timeball.client.messages import BulkPreview as BulkPreview
 from timeball.client.messages import CheckpointView as CheckpointView
 from timeball.client.messages import Claimed as Claimed
+from timeball.client.messages import ClusterPause as ClusterPause
+from timeball.client.messages import ClusterPauseChanged as ClusterPauseChanged
 from timeball.client.messages import ClusterView as ClusterView
 from timeball.client.messages import Compaction as Compaction
 from timeball.client.messages import Consistency as Consistency

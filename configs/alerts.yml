@@ -35,6 +35,14 @@ groups:
         annotations:
           summary: "A node of {{ $labels.job }} has not been a voter for 30 minutes."
           description: "A node with a new disk has not caught up. timeball cluster names the node and the cause."
+      - alert: TimeballClusterPaused
+        expr: max by (job) (timeball_cluster_paused) > 0
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster {{ $labels.job }} has been paused for a day."
+          description: "Its jobs are accumulating. Run timeball cluster resume to deliver them."
   - name: timeball-storage
     rules:
       - alert: TimeballDiskSpaceLow

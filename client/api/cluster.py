@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from datetime import timedelta
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, job_id_of, read_call, segment
 from timeball.client.definitions.times import duration_ms
-from timeball.client.errors import InvalidRequest, TimeballError
+from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import OLDEST, Consistency
 from timeball.client.messages.cluster import NO_LEADER_TITLE
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
@@ -194,6 +198,56 @@ class ClusterCalls(BaseClient):
         encoded = None if body is None else encode_request(body)
         path, repeat = f"/v1/cluster/{path}", Repeat.ALWAYS_SAFE
         return await self._call(HttpCall(method, path, messages.Membership, encoded, repeat=repeat))
+
+    @facts.changes(one_deadline=False)
+    async def pause_cluster(
+        self, *, wait: bool | timedelta = False
+    ) -> messages.ClusterPauseChanged:
+        """Stop the deliveries of all queues until `resume_cluster`. Safe to repeat.
+
+        The cluster still accepts jobs, and running jobs go on. Needs the role admin.
+
+        Args:
+            wait: Return only when no job runs. A `timedelta` limits that wait. A job that makes
+                this call counts as running too.
+
+        Raises:
+            TimeoutError: Jobs still run after `wait`. The cluster stays paused.
+            Conflict: The cluster was resumed during the wait, or a node is not upgraded.
+        """
+        if not isinstance(wait, bool | timedelta):
+            raise TypeError(f"wait must be True, False or a timedelta, not {wait!r}")
+        changed = await self._set_cluster_paused("pause")
+        if wait is False:
+            return changed
+        limit_s = math.inf if wait is True else wait.total_seconds()
+        return replace(changed, pause=await self._wait_for_running_jobs(changed.pause, limit_s))
+
+    async def _wait_for_running_jobs(
+        self, pause: messages.ClusterPause | None, limit_s: float
+    ) -> messages.ClusterPause:
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + limit_s
+        while pause is not None:
+            if pause.running == 0:
+                return pause
+            if loop.time() >= deadline_s:
+                raise TimeoutError(
+                    f"the cluster is paused, but {pause.running} of its jobs are still running;"
+                    " `timeball workers running` lists them"
+                )
+            await asyncio.sleep(_POLL_S)
+            pause = (await self.cluster(consistency="strong")).pause
+        raise Conflict("the cluster was resumed while this call waited for its running jobs")
+
+    @facts.changes()
+    async def resume_cluster(self) -> messages.ClusterPauseChanged:
+        """End the cluster's pause. Queues, schedules and jobs keep their own. Safe to repeat."""
+        return await self._set_cluster_paused("resume")
+
+    async def _set_cluster_paused(self, verb: str) -> messages.ClusterPauseChanged:
+        path = f"/v1/cluster/{verb}"
+        return await self._call(HttpCall("POST", path, messages.ClusterPauseChanged, writes=True))
 
     @facts.changes()
     async def repair_time(self) -> messages.TimeRepaired:

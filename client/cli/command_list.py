@@ -47,7 +47,7 @@ SECTIONS = {
     "Operate a cluster": {
         "init": Listed("Write the files of a new secure cluster."),
         "server": Listed("Run one node of a cluster."),
-        "cluster": Listed("Show the status, change the nodes, and back up.", "commands.cluster"),
+        "cluster": Listed("Show status, pause, change nodes, and back up.", "commands.cluster"),
         "config": Listed("Check a configuration file."),
         "apikey": Listed("Create, list and revoke API keys.", "commands.api_keys"),
         "cert": Listed("Issue node certificates, and rotate their authority."),

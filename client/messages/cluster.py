@@ -168,6 +168,24 @@ class NodeProblem(Answer, frozen=True):
     text: str
 
 
+class ClusterPause(Answer, frozen=True):
+    """A pause of the whole cluster, during which no job is delivered."""
+
+    since_at: str
+    running: int | None = None
+    """The jobs that workers run, or have received and may still start. A durable task that only
+    waits does not count, because it cannot go on. Null if the caller may not read the whole
+    cluster."""
+
+
+class ClusterPauseChanged(Answer, frozen=True):
+    """The result of pausing or resuming the cluster."""
+
+    status: Literal["changed", "unchanged"]
+    pause: ClusterPause | None
+    """The pause at the time of the response."""
+
+
 class ClusterView(Answer, frozen=True, kw_only=True):
     """The state of the cluster, as seen by the responding node."""
 
@@ -226,6 +244,8 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     may not read the whole cluster."""
     expiries: tuple[Finding, ...] = ()
     """The API keys in use that expire soon, and an overdue backup."""
+    pause: ClusterPause | None = None
+    """Set while the cluster is paused."""
 
 
 class NodeStatus(Answer, frozen=True, kw_only=True):

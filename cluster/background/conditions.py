@@ -43,6 +43,8 @@ class ConditionObserver:
         """`started_ms` is when this node began to serve."""
         self._services = services
         self._started_ms = started_ms
+        self._paused_ms = 0
+        """When it last found the cluster paused."""
         self._unhealthy_since: dict[int, int] = {}
         self._faulty_since: dict[str, int] = {}
         """By queue, the last check before it had a fault that `_is_immediate`."""
@@ -57,9 +59,15 @@ class ConditionObserver:
         for rule in rules:
             by_kind[rule.definition.condition.kind].append(rule)
         found: dict[str, Found] = {}
-        if self._services.now_ms() - self._started_ms >= WORKERS_KNOWN_MS:
+        now_ms = self._services.now_ms()
+        if now_ms - self._started_ms >= WORKERS_KNOWN_MS:
             found |= await self._schedules(by_kind[notifications.SCHEDULE_OVERDUE])
             found |= await self._queues(by_kind[notifications.QUEUE_STUCK])
+        if self._services.state.cluster_paused_ms:
+            self._paused_ms = now_ms
+        if now_ms - self._paused_ms < CONFIRM_MS:
+            # Maintenance neither raises nor clears an alarm, until the jobs have had time to run.
+            found.clear()
         if of_limits := by_kind[notifications.CLUSTER_NEAR_LIMIT]:
             found |= await self._limits(of_limits)
         return found

@@ -34,7 +34,6 @@ from timeball.cluster.dev.rule_checks import RuleChecks
 from timeball.cluster.dev.single_node_consensus import TERM, SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.server.node import DISPATCH, Node
-from timeball.cluster.services.queues import settings_of
 from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.records import (
     AT_INSTANT,
@@ -45,7 +44,6 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.operations import PauseJob, ResumeJob, RewindLogTime
-from timeball.cluster.state.schema.settings import PAUSED
 from timeball.cluster.wire.ids import encode_execution_id
 from timeball.cluster.wire.timestamps import parse_timestamp
 
@@ -226,7 +224,7 @@ class EmbeddedNode(Node):
 
         def counts(execution: Execution) -> bool:
             queue = execution.job.queue
-            is_served = has_worker(queue) and settings_of(services, queue)[0].state != PAUSED
+            is_served = has_worker(queue) and not services.state.is_paused(queue)
             may_start = is_served and not waits(execution, services.state.level)
             return not execution.is_paused and (execution.due_ms > now_ms or may_start)
 

@@ -69,6 +69,7 @@ class Dispatcher:
         self._scheduler: Scheduler | None = None
         self._workflows: WorkflowDriver | None = None
         self._roster_changes = 0
+        self._cluster_paused_ms = 0
         self._takes_claims = True
         self.restart_extension = RestartExtension()
         self.term: int | None = None
@@ -84,6 +85,7 @@ class Dispatcher:
         """Start serving as leader of `term`, rebuilding everything from the applied state."""
         self.stop()
         self.term, self._roster_changes = term, self._state.roster_changes
+        self._cluster_paused_ms = self._state.cluster_paused_ms
         self._scheduler = Scheduler(self._context, self._wall_clock_ms)
         self._scheduler.leases.extension = self.restart_extension
         self._scheduler.start()
@@ -121,6 +123,10 @@ class Dispatcher:
             if self._roster_changes != self._state.roster_changes:
                 self._roster_changes = self._state.roster_changes
                 self._scheduler.rosters.reload()
+            if self._cluster_paused_ms != self._state.cluster_paused_ms:
+                self._cluster_paused_ms = self._state.cluster_paused_ms
+                if not self._cluster_paused_ms:
+                    self._scheduler.cluster_resumed()
             if self._workflows is not None:
                 self._workflows.check()
             if applied.workers:

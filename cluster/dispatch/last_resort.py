@@ -40,7 +40,6 @@ from timeball.cluster.state.model.workflows import Workflow, WorkflowState
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import CheckpointKind
 from timeball.cluster.state.schema.operations import LetThrough
-from timeball.cluster.state.schema.settings import PAUSED
 
 _MIN_INTERVAL_MS: Final = 5_000
 _WORKING_FACTOR: Final = 120
@@ -248,9 +247,9 @@ class LastResort:
 
     def _waiting(self, queue: str, full: _FullQueue) -> dict[_Group, Execution]:
         """Return the next execution of each group. One that was let through in vain goes last."""
-        configured, gate = self._state.configured.get(queue), self._without_room.gates.get(queue)
-        if configured is not None and configured.settings.state == PAUSED:
+        if self._state.is_paused(queue):
             return {}
+        gate = self._without_room.gates.get(queue)
         found = list(islice(full.refused, _MAX_EXAMINED))
         for line in () if gate is None else gate.ranks.values():
             found += islice(line, _MAX_EXAMINED)

@@ -190,6 +190,11 @@ class Scheduler(SchedulerHooks):
         self.claims.deliver_due(now_ms)
         self._arm(now_ms, monotonic_ms)
 
+    def cluster_resumed(self) -> None:
+        """Serve the claims that have waited during the cluster's pause."""
+        self.limits.cluster_resumed()
+        self._commit.wake()
+
     def _unblock(self, monotonic_ms: int) -> None:
         """Make the executions ready that have waited for room, and have it now."""
         self.limits.push(self.ready.without_room.take_unblocked(monotonic_ms))
@@ -209,6 +214,8 @@ class Scheduler(SchedulerHooks):
             self._firing_to_ms = None
             if self.expirer:
                 self.expirer.advance(log_time_ms, self._settings.step)
+            if self._state.cluster_paused_ms:
+                return  # the state would refuse every claim; see `cluster_resumed`
             room = min(room, self._settings.executions_per_entry)
             for bound in self.claims.bind(now_ms, room):
                 room -= bound[1]

@@ -270,7 +270,7 @@ class Diagnosis:
         """A queue can be stalled without due jobs, if writes are refused again and again."""
         blocked = self._scheduler.ready.without_room
         stalled_ms, due_ms = self._dispatcher.stalled_for_ms(queue), blocked.oldest_due_ms(queue)
-        if (stalled_ms or due_ms) and self._settings(queue).state != PAUSED:
+        if (stalled_ms or due_ms) and not self._state.is_paused(queue):
             cause = Cause.FULL_QUEUE_STALLED if stalled_ms else Cause.QUEUE_FULL
             waited_ms = stalled_ms or self._now_ms - (due_ms or 0)
             yield Delay(cause, waited_ms, bound_of(self._state, queue), blocked.depth(queue))
@@ -451,7 +451,15 @@ def of_settings(state: StateMachine, job: Job, due_ms: int, now_ms: int) -> Dela
     return None if delay.is_backlog or delay.cause is Cause.KEY_AT_RATE else delay
 
 
+def of_cluster_pause(state: StateMachine, now_ms: int) -> Delay | None:
+    """Return the delay of every due job, if the cluster is paused."""
+    paused_ms = state.cluster_paused_ms
+    return Delay(Cause.CLUSTER_PAUSED, max(now_ms - paused_ms, 0)) if paused_ms else None
+
+
 def _of_queue_pause(state: StateMachine, queue: str, due_ms: int, now_ms: int) -> Delay | None:
+    if paused := of_cluster_pause(state, now_ms):
+        return paused
     configured = state.configured.get(queue)
     if configured is None or configured.settings.state != PAUSED:
         return None

@@ -186,6 +186,8 @@ class ScheduleJudge:
 
 def _of_delay(delay: Delay, queue: str) -> tuple[HealthStatus, str]:
     """The text names no limit, because the reader's API key may not have that."""
+    if delay.cause is Cause.CLUSTER_PAUSED:
+        return _STATUSES[delay.severity], delay.describe()
     if delay.cause is Cause.QUEUE_PAUSED:
         return _STATUSES[delay.severity], f"Queue {queue} is paused"
     return _STATUSES[delay.severity], f"{delay.describe()} in queue {queue}"

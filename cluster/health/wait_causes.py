@@ -102,6 +102,11 @@ class Cause(enum.Enum):
     )
 
     # What an operator has asked for.
+    CLUSTER_PAUSED = (
+        "The cluster is paused",
+        "Resume it with `timeball cluster resume`",
+        *_INTENDED,
+    )
     QUEUE_PAUSED = (
         "The queue is paused",
         "Resume it with `timeball queue resume`",

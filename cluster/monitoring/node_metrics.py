@@ -178,6 +178,7 @@ def state_metrics(state: StateMachine) -> Iterator[Metric]:
 def _job_metrics(state: StateMachine) -> Iterator[Metric]:
     memory = state.memory
     yield gauge("feature_level", "The cluster's active feature level", state.level)
+    yield gauge("cluster_paused", "1 while the cluster is paused", bool(state.cluster_paused_ms))
     yield gauge(
         "last_backup_timestamp_seconds",
         "When a backup was last confirmed as stored (Unix time); 0 if none was.",

@@ -25,7 +25,7 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.api_keys import ApiKey, KeyUse
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.declarations import StoreUse
-from timeball.cluster.state.schema.settings import ClusterSettings
+from timeball.cluster.state.schema.settings import PAUSED, ClusterSettings
 from timeball.cluster.state.store import Store
 
 MAX_SCANNED = 10_000
@@ -195,6 +195,18 @@ class StateReader:
     def last_backup_ms(self) -> int:
         """The log time at which a backup was last confirmed; 0 if none was."""
         return self._store.last_backup_ms
+
+    @property
+    def cluster_paused_ms(self) -> int:
+        """The log time since which the cluster is paused; 0 if it is not."""
+        return self._store.cluster_paused_ms
+
+    def is_paused(self, queue: str) -> bool:
+        """Return whether a pause stops a queue's deliveries: its own, or that of the cluster."""
+        if self._store.cluster_paused_ms:
+            return True
+        configured = self._store.configured.get(queue)
+        return configured is not None and configured.settings.state == PAUSED
 
     @property
     def roster_changes(self) -> int:

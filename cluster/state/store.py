@@ -174,6 +174,8 @@ class Store:
         self.audit = AuditLog()
         self.last_backup_ms = 0
         """The log time at which a backup was last confirmed; 0 if none was."""
+        self.cluster_paused_ms = 0
+        """The log time since which the cluster is paused; 0 if it is not."""
         self.erasures = Erasures()
         self.declarations = Declarations()
         self.ended_schedules = EndedSchedules()

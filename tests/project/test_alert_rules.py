@@ -126,6 +126,7 @@ CASES = [
     Case(OLD_BACKLOG, 5, "TimeballBacklogOld", MAIL),
     Case(everywhere("timeball_dead_executions", 2, MAIL), 1, "TimeballDeadLetters", MAIL),
     Case({MISSED: 1}, 0, "TimeballDeadlinesExceeded", MAIL),
+    Case(everywhere("timeball_cluster_paused", 1), 24 * 60, "TimeballClusterPaused"),
     Case(PAUSED, 24 * 60, "TimeballQueuePaused", MAIL),
     Case(everywhere("timeball_parked_timetables", 1), 0, "TimeballTimetableParked"),
     Case(

@@ -88,6 +88,7 @@ _COMMANDS = {
     r"job erase": ADMIN,
     r"deploy apply|dead purge|queue (set|clear-limits)|apikey|notify (put|delete|test)": ADMIN,
     r"cluster (add|backup|compact|confirm-backup|move|remove|repair-time|snapshot|transfer)": ADMIN,
+    r"cluster (pause|resume)": ADMIN,
     r"limits (clear|delete|pause|resume|set)|versions (drain|move|resume)": ADMIN,
     r"workers (quiet|resume|terminate)|store reset": ADMIN,
     r"dead replay|bulk stop|job (move|retry|run-now)|job cancel (--(?!name)|$)": ON_CALL,

@@ -63,6 +63,7 @@ from timeball.cluster.state.schema.operations import (
     RecordVersion,
     ServeQueues,
     SetBudget,
+    SetClusterPaused,
     SetPaused,
     StageLetter,
     UpdateJob,
@@ -242,6 +243,7 @@ def sample_states():
     busy.apply(
         Audited("ops", "pauseQueue", "t", "t", ConfigureQueue("t", -1, QueueChange("paused")), note)
     )
+    busy.apply(SetClusterPaused(True))
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
     others = [durable_state(), limited_state(), requests_state(), copies_state(), erased_state()]
     return [*machines, driver.machine, busy.machine, *others]

@@ -64,7 +64,8 @@ class Site(AsyncExitStack):
 
     async def alarms(self):
         findings = (await self.client.findings()).findings
-        return [one for one in findings if one.subject != "cluster" and one.severity != "info"]
+        of_jobs = [one for one in findings if one.subject != "cluster" or one.cause]
+        return [one for one in of_jobs if one.severity != "info"]
 
     async def notifications(self):
         """Return the messages that a new rule sends."""
@@ -253,6 +254,12 @@ async def key_at_rate(site):
     await site.cluster.advance(23 * HOUR)
     await _complete_all(site)
     return job
+
+
+@scenario
+async def cluster_paused(site):
+    await site.client.pause_cluster()
+    return await site.submit()
 
 
 @scenario

@@ -1,4 +1,4 @@
-"""`timeball cluster`: cluster status, snapshots and log-time repair."""
+"""`timeball cluster`: cluster status, the pause, snapshots and log-time repair."""
 
 from __future__ import annotations
 
@@ -14,13 +14,21 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.cli import health, output
 from timeball.client.cli.commands import backup, members
-from timeball.client.cli.context import CliContext, with_client, with_reading_client
-from timeball.client.cli.options import flag
-from timeball.client.messages import ArchiveView, ClusterView, NodeView, QueueDetails, QueueView
+from timeball.client.cli.context import CliContext, exit_on_error, with_client, with_reading_client
+from timeball.client.cli.options import duration_option, flag
+from timeball.client.messages import (
+    ArchiveView,
+    ClusterPause,
+    ClusterView,
+    NodeView,
+    QueueDetails,
+    QueueView,
+)
 from timeball.client.runtime.logs import printable
 
 _QUEUES_IN_STATUS = 1_000
 MAX_QUEUES = 100_000
+_CAUSES_IN_FULL_QUEUES = ("", "queue_full", "full_queue_stalled", "queue_paused", "cluster_paused")
 
 
 _digest_option = flag("--digest", "Also show a hash of the node's state, to compare replicas.")
@@ -69,9 +77,7 @@ def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) ->
         f"queue {queue.name} is full. {reason.advice}"
         for queue in counts.values()
         for reason in queue.wait_reasons or [queue.wait_reason]
-        if queue.waiting_for_room
-        and reason
-        and reason.cause in ("", "queue_full", "full_queue_stalled", "queue_paused")
+        if queue.waiting_for_room and reason and reason.cause in _CAUSES_IN_FULL_QUEUES
     ]
     if problems := health.problems(view) + full:
         for problem in problems:
@@ -106,6 +112,48 @@ def _leader_counts(
 
 for command in (*members.COMMANDS, *backup.COMMANDS):
     cluster.add_command(command)
+
+
+@cluster.command()
+@flag("--wait", "Return only when no job runs.")
+@duration_option("--timeout", "With --wait, give up after this long. Default: never.", to="wait_ms")
+@with_client
+def pause(cli: CliContext, /, wait: bool, wait_ms: int | None) -> None:
+    """Stop the deliveries of all queues, for maintenance, until `timeball cluster resume`.
+
+    The cluster still accepts jobs, and running jobs go on. Safe to repeat. Exits with 1 if the
+    wait times out, which leaves the cluster paused, or if the cluster is resumed meanwhile.
+    """
+    if wait_ms is not None and not wait:
+        raise click.UsageError("--timeout needs --wait")
+    changed = cli.call(Client.pause_cluster)
+    if wait:
+        if changed.pause is not None and changed.pause.running:
+            output.note(f"Waiting: {_running_text(changed.pause.running)}.")
+        limit = True if wait_ms is None else timedelta(milliseconds=wait_ms)
+        with exit_on_error(TimeoutError):
+            waited = cli.call(lambda client: client.pause_cluster(wait=limit))
+        changed = replace(changed, pause=waited.pause)
+    cli.show(changed, lambda _: f"the cluster is {_pause_text(changed.pause) or 'not paused'}")
+
+
+@cluster.command()
+@with_client
+def resume(cli: CliContext) -> None:
+    """End the cluster's pause. Queues, schedules and jobs keep their own. Safe to repeat."""
+    texts = {"changed": "the cluster is resumed", "unchanged": "the cluster was not paused"}
+    cli.run(Client.resume_cluster, lambda changed: texts[changed.status])
+
+
+def _pause_text(pause: ClusterPause | None) -> str | None:
+    if pause is None:
+        return None
+    text = f"paused since {pause.since_at}"
+    return text if pause.running is None else f"{text}; {_running_text(pause.running)}"
+
+
+def _running_text(jobs: int) -> str:
+    return {0: "no job is running", 1: "1 job is running"}.get(jobs, f"{jobs:,} jobs are running")
 
 
 @cluster.command()
@@ -175,6 +223,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     head = output.key_values(
         ("cluster", view.cluster),
         ("cluster id", view.cluster_id),
+        ("deliveries", _pause_text(view.pause)),
         ("leader", view.leader or "none"),
         ("term", view.term),
         ("responding node", f"{view.node} ({view.role}), version {view.version}{core}"),

@@ -26,11 +26,17 @@ from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
-from timeball.cluster.health.diagnosis import ABSENT_WORKER_CAUSES, Delay, Diagnosis
+from timeball.cluster.health.diagnosis import (
+    ABSENT_WORKER_CAUSES,
+    Delay,
+    Diagnosis,
+    of_cluster_pause,
+)
 from timeball.cluster.health.unhealthy_schedules import Group
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.health.waiting_runs import filling_memory, filling_queues
 from timeball.cluster.history.children import handled_among
+from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.services.named_limits import overridden_settings
 from timeball.cluster.services.queues import settings_of
 from timeball.cluster.services.versions import versions_of
@@ -82,13 +88,22 @@ async def list_findings(call: ApiCall) -> FindingList:
     """Needs no leader: a node that has just started reports on the cluster alone."""
     only_cluster = call.query.choice("subject", ("cluster",)) is not None
     await wait_until_fresh(call.query, call.services.replica)
-    found = list(check_cluster(await node_statuses(call)))
+    found = [*check_cluster(await node_statuses(call)), *_check_pause(call)]
     try:
         found += [] if only_cluster else await _check_jobs(call)
     except Unavailable as error:
         found.append(unchecked("queues, schedules and dead letters", error.detail))
     found.sort(key=lambda finding: get_args(Severity).index(finding.severity))
     return FindingList(found[:MAX_FINDINGS], len(found))
+
+
+def _check_pause(call: ApiCall) -> Iterator[Finding]:
+    """One finding stands for all the queues and schedules that the cluster's pause stops."""
+    if (pause := of_cluster_pause(call.services.state, call.services.now_ms())) is None:
+        return
+    cause, lasted = pause.cause, format_duration(pause.waited_ms)
+    detail = f"{cause.text}. It has lasted {lasted}. {cause.remedy}."
+    yield Finding(pause.severity, "No jobs are delivered", detail, "cluster", cause=cause.label)
 
 
 async def _check_jobs(call: ApiCall) -> list[Finding]:
@@ -151,7 +166,7 @@ def _check_queue(call: ApiCall, name: str, diagnosis: Diagnosis | None) -> list[
 
 
 def _notable_delays(call: ApiCall, queue: str, diagnosis: Diagnosis) -> list[Delay]:
-    delays = diagnosis.of_queue(queue)
+    delays = [x for x in diagnosis.of_queue(queue) if x.cause is not Cause.CLUSTER_PAUSED]
     # A fault that has no count of jobs is not ordinary queueing, however short it is.
     delays = [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
     if delays and not _knows_workers(call):
@@ -177,6 +192,8 @@ async def _check_schedules(call: ApiCall) -> list[Finding]:
     )
     for (queues, status), causes in survey.groups.items():
         for cause, group in causes.items() if all(map(call.may_use, queues)) else ():
+            if cause == Cause.CLUSTER_PAUSED.text:
+                continue
             first, size = groups.get((status, cause), (group.first, 0))
             groups[status, cause] = Group(first, size + group.size)
     found = []

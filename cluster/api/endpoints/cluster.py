@@ -18,7 +18,7 @@ from timeball.cluster.api.calls.consistency import wait_until_fresh
 from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
 from timeball.cluster.api.encoding.handler_results import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.errors.problems import RETRY_MS
-from timeball.cluster.api.writes.admin import record_action, record_on_any_node
+from timeball.cluster.api.writes.admin import Write, record_action, record_on_any_node
 from timeball.cluster.config import NodeSettings
 from timeball.cluster.health.diagnosis import Delay, bound_of
 from timeball.cluster.health.node_health import IN_TOUCH_S
@@ -32,8 +32,10 @@ from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import SetClusterPaused
+from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.snapshot.writer import new_digest
-from timeball.cluster.wire.timestamps import render_optional
+from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
 endpoints = Endpoints("cluster")
 
@@ -58,6 +60,7 @@ MAX_QUEUES_SHOWN = 1_000
     - `security_warning`: the nodes that listen beyond loopback without API keys.
     - `archive.complete_since_at`: set if older history has holes.
     - `last_backup_age_ms`: the time since a backup was last confirmed, or null if none was.
+    - `pause`: set while the cluster is paused.
     - `disk_state`: `plenty`; `low`, so the node does not lead; or `full`, so its journal has
       stopped.
 
@@ -145,7 +148,18 @@ def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.Cluste
         problems=tuple(services.roster.health.problems()) if whole else (),
         last_backup_age_ms=_backup_age_ms(services) if whole else msgspec.UNSET,
         expiries=_expiries(services) if whole else (),
+        pause=_pause_view(call),
     )
+
+
+def _pause_view(call: ApiCall) -> messages.ClusterPause | None:
+    state = call.services.state
+    if not state.cluster_paused_ms:
+        return None
+    running = None
+    if call.may(permissions.READ_CLUSTER):
+        running = sum(counts.leased_to_workers for counts in state.queues.values())
+    return messages.ClusterPause(render_timestamp(state.cluster_paused_ms), running)
 
 
 def _expiries(services: Services) -> tuple[messages.Finding, ...]:
@@ -340,6 +354,42 @@ def is_live_voter(services: Services, peer: PeerStatus) -> bool:
     age_s = peer.last_response_age_s
     votes = peer.standing == "voter" and services.roster.votes(peer.name)
     return peer.connected and votes and age_s is not None and age_s < IN_TOUCH_S
+
+
+@endpoints.post(
+    "/v1/cluster/pause",
+    summary="Pause the cluster: accept jobs, but grant no new leases in any queue",
+    description="""
+    Leases that were granted go on. To wait for them, read `GET /v1/cluster?consistency=strong`
+    until `pause.running` is 0. It then stays 0 until the cluster is resumed.
+    """,
+    permission=permissions.ADMIN_CLUSTER,
+    idempotent=True,
+    replies={200: Reply(messages.ClusterPauseChanged, "The cluster is paused.")},
+    problems=(Conflict,),
+)
+async def pause_cluster(call: ApiCall) -> messages.ClusterPauseChanged:
+    return await _set_paused(call, paused=True)
+
+
+@endpoints.post(
+    "/v1/cluster/resume",
+    summary="End the cluster's pause",
+    description="Queues, schedules and jobs that have a pause of their own stay paused.",
+    permission=permissions.ADMIN_CLUSTER,
+    idempotent=True,
+    replies={200: Reply(messages.ClusterPauseChanged, "The cluster is not paused.")},
+    problems=(Conflict,),
+)
+async def resume_cluster(call: ApiCall) -> messages.ClusterPauseChanged:
+    return await _set_paused(call, paused=False)
+
+
+async def _set_paused(call: ApiCall, *, paused: bool) -> messages.ClusterPauseChanged:
+    call.services.require_level(feature_levels.CLUSTER_PAUSE, "pausing the cluster")
+    status = await Write(call, ChangeStatus).propose(SetClusterPaused(paused))
+    is_changed = status is ChangeStatus.CHANGED
+    return messages.ClusterPauseChanged("changed" if is_changed else "unchanged", _pause_view(call))
 
 
 @endpoints.post(

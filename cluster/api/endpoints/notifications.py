@@ -342,11 +342,12 @@ def _delivery(call: ApiCall, rule: NotificationRule, sent: Sent) -> messages.Not
         state, (message, _) = execution_state(execution), latest_error(services.state, execution)
         error = ": ".join(filter(None, (error_type_of(execution), messages.first_line(message))))
     waited_ms, problem = services.now_ms() - sent.created_ms, ""
+    is_late = waited_ms >= LATE_MS and not services.state.cluster_paused_ms
     if state == "dead":
         problem = f"Its job is dead: {error}"
     elif state == "retry":
         problem = f"Its job failed and is being retried: {error}"
-    elif execution is not None and state == "scheduled" and waited_ms >= LATE_MS:
+    elif execution is not None and state == "scheduled" and is_late:
         queue = execution.job.queue
         problem = f"It has waited for {format_duration(waited_ms)} for a worker of queue {queue}"
     return messages.NotificationDelivery(

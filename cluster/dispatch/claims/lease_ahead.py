@@ -22,8 +22,8 @@ After a recall, or after having claims to spare, a queue keeps its last claim fo
   uses its keys, and no rate of theirs has a burst.
 - At a low rate, the leader requests an entry of its own only at half the lookahead, so the lease
   usually shares an entry with a report.
-- If the job is cancelled or the client disconnects, the lease is released at the due time. The
-  claim is not bound again, because its request id is already recorded.
+- If the job is cancelled, the cluster is paused or the client disconnects, the lease is released at
+  the due time. The claim is not bound again, because its request id is already recorded.
 - While log time is ahead of the leader's clock, nothing is leased ahead.
 """
 
@@ -289,6 +289,7 @@ class LeaseAhead:
         context: Context,
         scheduler: SchedulerHooks,
     ) -> None:
+        self._state = context.state
         self._waiters = waiters
         self._ready = ready
         self._limits = limits
@@ -413,6 +414,10 @@ class LeaseAhead:
 
     def still_wanted(self, leases: list[Lease]) -> list[Lease]:
         """Return the leases that still hold, and release those cancelled or paused meanwhile."""
+        if self._state.cluster_paused_ms:
+            for lease in leases:
+                self._leases.release_undelivered(lease.execution, lease.token)
+            return []
         wanted: list[Lease] = []
         for lease in leases:
             execution = lease.execution

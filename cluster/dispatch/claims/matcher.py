@@ -232,6 +232,8 @@ class ClaimMatcher:
 
     def _has_work(self, request: ClaimRequest) -> bool:
         """Return whether an execution is available for a claim now."""
+        if self._state.cluster_paused_ms:
+            return False
         if not self._ready.has(request.queue, request.offered, request.tasks):
             return False
         limiter = self._limits.limiter(request.queue)

@@ -65,6 +65,8 @@ class QueueLimiter:
 
     def room_for_resumptions(self) -> int:
         """Like `room`, without the rate limit."""
+        if self._state.cluster_paused_ms:
+            return 0
         configured = self._state.configured.get(self.queue)
         if configured is None:
             return _UNBOUNDED
@@ -369,6 +371,10 @@ class QueueLimits:
             self._recheck(limiter, executions)
         if gates.has_work:
             self._run(self._now_ms())
+
+    def cluster_resumed(self) -> None:
+        """Release the queues that had no capacity while the cluster was paused."""
+        self.applied((), list(self._limiters))
 
     def advance(self, now_ms: int) -> bool:
         """Release queues and keys that have capacity by now. Return True if more work remains."""

@@ -18,7 +18,6 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.start_window import MAX_DELIVERY_MS, delivery_ms
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
-from timeball.cluster.state.schema.settings import PAUSED
 
 MAX_UNSTARTED_MS: Final = MAX_LOOKAHEAD_MS + MAX_DELIVERY_MS
 """This long after its grant, a lease that uses a limit has started or will not start."""
@@ -47,5 +46,4 @@ def is_recalled(state: StateMachine, execution: Execution, now_ms: int) -> bool:
         usage = state.limits.usage(limit, key, now_ms)
         if usage.paused or usage.held_until_ms:
             return True
-    configured = state.configured.get(execution.job.queue)
-    return configured is not None and configured.settings.state == PAUSED
+    return state.is_paused(execution.job.queue)

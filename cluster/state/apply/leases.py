@@ -98,7 +98,8 @@ _SMALL_RESULT: Final = 256
 def claim(store: Store, operation: Claim) -> list[int]:
     """Lease the executions that are eligible, and return a token or 0 for each.
 
-    A repeated request id returns the leases that it still holds and grants nothing new.
+    A repeated request id returns the leases that it still holds and grants nothing new. Every
+    lease of a worker is granted here.
     """
     wanted = operation.executions
     request_id = operation.request_id
@@ -112,6 +113,8 @@ def claim(store: Store, operation: Claim) -> list[int]:
         if remembered is not None:
             tokens_by_hold = {(job, nominal_ms): token for job, nominal_ms, token in remembered}
             return [tokens_by_hold.get(hold, 0) for hold in wanted]
+    if store.cluster_paused_ms:
+        return [0] * len(wanted)
     worker, lease_ms = operation.worker[: bounds.MAX_WORKER_CHARS], operation.lease_ms
     reserve = operation.reserve
     token = store.number_tokens(len(wanted))

@@ -195,3 +195,5 @@ DECLARED_MOVES: Final = 19  # a declared schedule takes its record to another qu
 ZONE_CHANGES: Final = 19  # a planned run follows new rules of its time zone
 
 KEY_USES: Final = 19  # the state knows which of the API keys that expire are in use
+
+CLUSTER_PAUSE: Final = 20

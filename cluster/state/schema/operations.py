@@ -136,9 +136,9 @@ class Claim(Operation, frozen=True, tag=3):
 
     The token is 0 if the lease was refused: the execution is not scheduled, is not due within
     `limits.MAX_LOOKAHEAD_MS`, has expired, requires a tag that is not `offered`, or is blocked by
-    its queue's settings. `request_id` deduplicates retries. `reserve` (level 2) grants reserved
-    leases, which the worker may buffer; see `leases`. Unless `tasks` (level 4) is None, a job that
-    has another task is refused too.
+    its queue's settings or the cluster's pause. `request_id` deduplicates retries. `reserve`
+    (level 2) grants reserved leases, which the worker may buffer; see `leases`. Unless `tasks`
+    (level 4) is None, a job that has another task is refused too.
     """
 
     ITEMS = "executions"
@@ -1428,6 +1428,14 @@ class Compact(Operation, frozen=True, tag=204):
     """Tell every node to clear its files of what was deleted so far. Result: the log index."""
 
     LEVEL = feature_levels.COMPACTION
+
+
+class SetClusterPaused(AdminOperation, frozen=True, tag=222):
+    """Pause or resume the deliveries of all queues. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.CLUSTER_PAUSE
+
+    paused: bool
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -405,6 +405,16 @@ class Recorder:
         for operation in (use, key, use, confirm, use, confirm):
             self.apply(self.entries[-1][0] + 1, [operation])
 
+    def record_cluster_pause(self) -> None:
+        """Append claims during a pause and after it. It comes last, since it ends paused."""
+        pause, resume = operations.SetClusterPaused(True), operations.SetClusterPaused(False)
+        jobs = CreateJobs("", [NewJob("maintained", b"")] * 2)
+        self.apply(self.entries[-1][0] + 1, [SetBudget(Budget()), jobs])
+        first, second = self.machine.list_executions(queue="maintained", limit=2).items
+        for switch, one in ((pause, first), (pause, first), (resume, first), (pause, second)):
+            claim = Claim("w0", "", 60_000, [(one.job.id, one.nominal_ms)])
+            self.apply(self.entries[-1][0] + 1, [switch, claim])
+
     def record_declared_tasks(self, count: int) -> None:
         """Append entries that declare, move and remove tasks, some based on outdated state."""
         rng = self.rng
@@ -1345,6 +1355,7 @@ def main() -> None:
     recorder.record_erasures()
     recorder.record_compaction()
     recorder.record_backups()
+    recorder.record_cluster_pause()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

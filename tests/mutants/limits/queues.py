@@ -32,6 +32,22 @@ RULES = (
         ["test_paused_queue_accepts_jobs_but_grants_no_leases"],
     ),
     Mutant(
+        "paused-cluster-grants-leases",
+        "A paused cluster leases nothing.",
+        f"{LEASES}::claim",
+        "if store.cluster_paused_ms:",
+        "if False:",
+        ["test_state_grants_no_claim_that_follows_the_pause"],
+    ),
+    Mutant(
+        "idle-lease-returns-in-a-paused-cluster",
+        "No task that waits in its worker goes on while the cluster is paused.",
+        f"{DURABLE}/idle.py::_admitted_as",
+        "if store.cluster_paused_ms:",
+        "if False:",
+        ["test_idle_lease_stays_idle_until_the_cluster_is_resumed"],
+    ),
+    Mutant(
         "concurrency-is-one-too-many",
         "A queue has at most max_concurrency leases at a time.",
         f"{QUEUES}::admit",

@@ -38,6 +38,7 @@ FEATURES = {
     "deploys": 2,
     "audit": 0,
     "erase": 1,
+    "cluster_pause": 0,
 }
 """Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
 EARLY_PAUSES = "early_pauses"
@@ -72,6 +73,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether jobs have tasks, and claims name some of them."""
     queue_limits: bool = False
     """Whether a client pauses and limits queues."""
+    cluster_pause: bool = False
+    """Whether a client pauses the whole cluster."""
     named_limits: bool = False
     """Whether jobs and steps of all kinds share named limits, and the nodes need API keys."""
     timekeepers: int = 0
@@ -116,7 +119,7 @@ def draw_features(seed: int) -> set[str]:
     """Return the features of a seed. At least one of them submits work."""
     rng = random.Random(f"{seed}/features")
     share = rng.choice([0.2, 0.35, 0.35, 0.5, 0.5, 0.75, 1.0])
-    common = ("members", "archive", "searches")
+    common = ("members", "archive", "searches", "cluster_pause")
     is_mixed_only = random.Random(f"{seed}/mixed only").random() < _MIXED_ONLY
     drawn = {name for name in FEATURES if rng.random() < max(share, 0.6 * (name in common))}
     if is_mixed_only and share < 1:
@@ -147,7 +150,7 @@ def plan(
     nodes, skews_ms, faults = draw_faults(
         seed, length_ms, only, changes="members" in on, leaps=leaps
     )
-    if not only and on - {"archive", "searches"} == {"mixed"}:
+    if not only and on - {"archive", "searches", "cluster_pause"} == {"mixed"}:
         # Outages take much of a run. One node that only restarts gets through far more jobs.
         nodes, skews_ms = 1, [0]
         faults = [Fault(rng.randrange(QUIET_MS, length_ms), "kill", LEADER, "", 200)]
@@ -168,6 +171,7 @@ def plan(
         huge_values=huge_values,
         tasks="tasks" in on,
         queue_limits="queue_limits" in on,
+        cluster_pause="cluster_pause" in on,
         named_limits="named_limits" in on,
         timekeepers=rng.choice([2, 4]) * ("recurring" in on),
         early_pauses=EARLY_PAUSES in on,

@@ -17,6 +17,7 @@ from unittest import mock
 import msgspec
 
 from support.sim.archive import scaled_writes
+from support.sim.checks.cluster_pause import Maintainer
 from support.sim.checks.history import History
 from support.sim.checks.holders import Holders
 from support.sim.checks.named_limits import NamedLimitsChecker
@@ -259,6 +260,8 @@ class Simulation:
             self._submitters.append(EarlyPauser(self._around, f"t{place}", self._new_rng(), place))
         if plan.queue_limits:
             self._submitters.append(Operator(*self._parts("operator")))
+        if plan.cluster_pause:
+            self._submitters.append(Maintainer(*self._parts("maintainer")))
         if plan.named_limits:
             self._submitters.append(LimitsOperator(*self._parts("limits")))
         if plan.administrator:

@@ -77,8 +77,9 @@ async def test_each_way_to_be_stuck_is_reported_everywhere(site, cause):
     assert reason.advice in queue_show(queue)
     (finding,) = await site.alarms()
     assert (finding.cause, finding.severity) == (cause.label, cause.severity)
-    (message,) = await site.notifications()
-    for text in finding.detail, message:
+    messages = await site.notifications()
+    assert len(messages) == (cause is not Cause.CLUSTER_PAUSED), "that pause stops them too"
+    for text in finding.detail, *messages:
         assert text.startswith(reason.text)
         assert cause.remedy in text
     label = {"cause": cause.label}

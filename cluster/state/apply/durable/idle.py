@@ -60,7 +60,9 @@ def set_activity(store: Store, execution: Execution, activity: Activity) -> None
 
 
 def _admitted_as(store: Store, execution: Execution) -> Activity:
-    """Return what the limits of its queue let an idle lease become."""
+    """Return what the cluster's pause and the limits of its queue let an idle lease become."""
+    if store.cluster_paused_ms:
+        return Activity.IDLE
     queue, key = execution.job.queue, execution.job.options.concurrency_key
     configured = store.configured.get(queue)
     if configured is None:

@@ -1,6 +1,7 @@
 /** What surrounds every page: navigation, preferences and the state of the connection. */
 
 import { dialogButton, Overlays } from "../components/actions.js";
+import { pauseNotice } from "../components/cluster-pause.js";
 import { icon, logo } from "../components/icons.js";
 import { empty, notice, PageHeader } from "../components/layout.js";
 import { SearchForm } from "../components/search-box.js";
@@ -70,6 +71,7 @@ export function Shell({ identity }) {
     </header>
     <main ref=${main} tabindex="-1">
       <${ConnectionNotice} cluster=${cluster} />
+      ${cluster?.pause && pauseNotice(cluster.pause)}
       ${!OWN_SEARCH_BOX.includes(page) && html`<${SearchForm} key="search ${page}" />`}
       <${Page} key=${page + useStore(zone)} ...${current} />
     </main>

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
+from support.sim.checks.cluster_pause import PauseChecker
 from support.sim.checks.queues import LimitsChecker
 from support.sim.checks.sizes import sizes_add_up
 from support.sim.checks.states import find_violations
@@ -32,6 +33,7 @@ class Witness(Observer):
         self._place = place
         self._life = place.lives
         self._limits = LimitsChecker()
+        self._pauses = PauseChecker(run.history.counts)
         self._follows_time = False
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
@@ -60,6 +62,7 @@ class Witness(Observer):
         ahead_ms = state.log_time_ms - self._run._true_ms()
         if not self._run.durable.has_leapt(index, ahead_ms) and ahead_ms > self._run._max_skew_ms:
             lines.append(f"log time: it is {ahead_ms} ms ahead of the true time")
+        lines += self._pauses.find_violations(state, index, entry, applied)
         examined = judge.examined
         lines += judge.find_violations(state, index, entry, applied)
         self._run.limited += judge.examined - examined

@@ -1,6 +1,7 @@
 /** The cluster: its members and leader, each node's replication, disk, clock and version, and API keys. */
 
 import { Attention } from "../../components/attention.js";
+import { PauseClusterButton } from "../../components/cluster-pause.js";
 import { Card, facts, loaded, PageHeader } from "../../components/layout.js";
 import { memoryUse } from "../../components/progress.js";
 import { table } from "../../components/table.js";
@@ -16,7 +17,7 @@ import { membersCard } from "./members.js";
 
 export function ClusterPage() {
   return html`
-    <${PageHeader} title="Cluster" />
+    <${PageHeader} title="Cluster"><${PauseClusterButton} /><//>
     ${can("read") && html`<${Attention} subject="cluster" />`}
     ${canOnCluster("read") ? html`<${Nodes} />` : html`<${Members} />`}
     ${canOnCluster("admin") && html`<${ApiKeys} />`}`;

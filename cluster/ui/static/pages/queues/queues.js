@@ -1,5 +1,6 @@
 /** The list of queues, and the page of one queue. */
 
+import { PauseClusterButton } from "../../components/cluster-pause.js";
 import { empty, facts, loaded, PageHeader } from "../../components/layout.js";
 import { memoryUse } from "../../components/progress.js";
 import { rangePicker, StatisticsCharts } from "../../components/statistics.js";
@@ -25,7 +26,7 @@ const NEAR_QUOTA = 0.9;
 export function QueuesPage({ query: { cursor } }) {
   const polled = usePoll(() => getQueues({ limit: 100, cursor }), [cursor]);
   return html`
-    <${PageHeader} title="Queues" />
+    <${PageHeader} title="Queues"><${PauseClusterButton} /><//>
     <div class="card">${loaded(polled, (list) => [queueTable(list.queues, true), pager(list.cursor)])}</div>`;
 }
 
