@@ -47,7 +47,7 @@ from timeball.client.tasks.declared_job import DECLARABLE, undeclarable, without
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.options import check_interval
 from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedule
-from timeball.client.tasks.time_zones import in_zone_of
+from timeball.client.tasks.time_zones import in_zone_of, warn_of_machine_zone
 
 P = ParamSpec("P")
 _NoneInTransaction: TypeAlias = Any
@@ -349,6 +349,7 @@ def _job(
     if isinstance(schedule, At):
         schedule = Union([schedule], overlap="buffer_one")  # no other run may skip its only one
     options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
+    warn_of_machine_zone(options["schedule"], task)
     tags = (*options.get("tags", ()), OWNER_TAG + task_owner(task.name))
     job = NewJob(payload=call, limits=options.get("limits", ()))
     (marked,) = inherit_sensitive([OutgoingCall(task, job)])
