@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
+from datetime import date, timedelta
 from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
@@ -16,7 +17,7 @@ from timeball.client.api.jobs import JobCalls
 from timeball.client.api.queues import QueueWarnings
 from timeball.client.compatibility import older_servers
 from timeball.client.definitions.times import Duration, Time, duration_ms, instant
-from timeball.client.errors import TimeballError
+from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.messages.warnings import warnings_for
 from timeball.client.runtime.mistakes import report_to_test
@@ -165,17 +166,51 @@ class TimetableCalls(JobCalls, QueueWarnings):
 
     @facts.changes()
     async def pause_job(
-        self, job_id: str, *, reason: str = "", until: Time | None = None
+        self, job_id: str, *, reason: str = "", until: Time | timedelta | None = None
     ) -> messages.JobChanged:
         """Stop creating occurrences of a recurring job until it is resumed, or until `until`.
 
         Executions that are already due, leased or waiting for a retry continue. `reason` is shown
-        with the job. A one-time job is paused as by `pause_execution`, and takes no `until`. Raises
-        `NotFound`, or `Conflict` if the job has ended.
+        with the job. A `timedelta` counts from now. A one-time job is paused as by
+        `pause_execution`, and takes no `until`. Raises `NotFound`, or `Conflict` if the job has
+        ended.
         """
-        end = UNSET if until is None else instant(until, "until")
-        request = messages.PauseRequest(reason, end)
+        if isinstance(reason, date | timedelta | int | float):
+            raise TypeError(
+                f"the reason of a pause is a text, got {reason!r}; to give it an end, pass "
+                "a datetime or a timedelta as `until`"
+            )
+        if not isinstance(until, timedelta):
+            end = UNSET if until is None else instant(until, "until")
+            request = messages.PauseRequest(reason, end)
+        elif until > timedelta():
+            request = messages.PauseRequest(reason, for_ms=duration_ms(until, "until"))
+        else:
+            raise InvalidRequest.at("until", "must be in the future")
         return await self._change("POST", f"{job_segment(job_id)}/pause", request)
+
+    @facts.changes()
+    async def skip(self, job_id: str, at: Time) -> messages.JobChanged:
+        """Skip the next run of a recurring job, which is at `at`. A repeat changes nothing.
+
+        Raises as `skip_next` does, and `Conflict` if `at` is neither the next time nor skipped.
+        """
+        if at is None:
+            raise TypeError(
+                "skip needs the time of the next run, got None; a schedule has no next time while "
+                "it is paused, or once it has no run left"
+            )
+        request = messages.SkipRequest(instant(at, "at"))
+        return await self._change("POST", f"{job_segment(job_id)}/skip", request)
+
+    @facts.changes()
+    async def unskip(self, job_id: str) -> messages.JobChanged:
+        """Undo all skips of a recurring job whose times have yet to come.
+
+        Raises `NotFound`, or `Conflict` if the job is one-time or has ended.
+        """
+        path = f"/v1/jobs/{job_segment(job_id)}/unskip"
+        return await self._call(HttpCall("POST", path, messages.JobChanged))
 
     @facts.changes()
     async def skip_next(self, job_id: str) -> messages.JobChanged:

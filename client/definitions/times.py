@@ -76,7 +76,12 @@ def instant(value: Time, field: str) -> str | int:
         except OverflowError:
             raise InvalidRequest.at(field, "the year must be 1970 to 9999") from None
     if isinstance(value, date | timedelta):
-        remedy = "a date has no time of day" if isinstance(value, date) else "for a delay use After"
+        if isinstance(value, date):
+            remedy = "a date has no time of day"
+        elif field.endswith("schedule.time"):
+            remedy = "for a delay use After"
+        else:
+            remedy = "add it to datetime.now(UTC)"
         raise InvalidRequest.at(field, f"expected an aware datetime, got {value!r}; {remedy}")
     if isinstance(value, int | float) and math.isfinite(value):
         if hint := epoch_seconds_hint(value):

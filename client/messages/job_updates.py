@@ -93,7 +93,7 @@ class JobPut(JobOptions, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class JobChanged(Answer, frozen=True, omit_defaults=True):
-    """The response to an update, put, pause or resume of a job."""
+    """The response to an update, put, pause, resume or skip of a job."""
 
     status: ChangeStatusName
     job_id: str
@@ -109,6 +109,8 @@ class JobChanged(Answer, frozen=True, omit_defaults=True):
     """After an update of a schedule: the former values of the options that now have their defaults,
     and under `exclude` the exclusions that are gone.
     """
+    skipped_times: tuple[str, ...] = ()
+    """The coming times that its skips leave out."""
 
 
 class PauseRequest(Request, frozen=True):
@@ -117,10 +119,15 @@ class PauseRequest(Request, frozen=True):
     reason: Annotated[str, Meta(max_length=500)] = ""
     until: Instant | UnsetType | None = UNSET
     """Only for a recurring job: it resumes by itself at this time."""
+    for_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | UnsetType = UNSET
+    """In place of `until`: it resumes this long after now, by the cluster's clock."""
 
 
 class SkipRequest(Request, frozen=True):
-    """The optional body of a request to skip the next run. It has no fields."""
+    """The optional body of a request to skip the next run."""
+
+    at: Instant | UnsetType = UNSET
+    """The nominal time of that run. If it is skipped already, the request changes nothing."""
 
 
 class ResumeRequest(Request, frozen=True):

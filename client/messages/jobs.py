@@ -244,6 +244,8 @@ class TimetableView(Answer, frozen=True):
     """How many of its next times are to be skipped."""
     given_name: str | None = None
     """The name that `put_schedule` gave it, such as `ann@example.com`."""
+    skipped_times: tuple[str, ...] = ()
+    """The coming times that its skips leave out."""
 
 
 class KeyView(Answer, frozen=True):

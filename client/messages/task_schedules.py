@@ -58,6 +58,8 @@ class TaskScheduleView(Answer, frozen=True):
     """Set if the schedule's `overlap` is only the nearest rule. In Python, that is always exact."""
     resumes_at: str | None = None
     """When its pause ends by itself."""
+    skipped_times: tuple[str, ...] = ()
+    """The coming times that its skips leave out."""
 
     def __post_init__(self) -> None:
         use_exact_schedule(self)

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.sensitive import names_in
-from timeball.client.messages import JobTriggered, MissedInPause, TaskScheduleView, Time, Timetable
+from timeball.client.messages import (
+    JobChanged,
+    JobTriggered,
+    MissedInPause,
+    TaskScheduleView,
+    Time,
+    Timetable,
+)
 from timeball.client.tasks.envelope import envelope_of
 
 
@@ -26,6 +33,7 @@ class _Schedule:
         self.paused: bool = view.paused
         self.resumes_at: datetime | None = _time_of(view.resumes_at)
         self.next_at: datetime | None = _time_of(view.next_at)
+        self.skipped: list[datetime] = list(map(datetime.fromisoformat, view.skipped_times))
 
     def __repr__(self) -> str:
         state = "paused" if self.paused else f"next at {self.next_at}"
@@ -46,21 +54,20 @@ class _Schedule:
         )
         return {name: decoded.get(name, value) for name, value in call.args.items()}
 
-    async def _pause(self, reason: str, until: Time | None) -> None:
+    async def _pause(self, reason: str, until: Time | timedelta | None) -> None:
         # A replay recognises a stored pause by its keywords, also one from before `until` existed.
         end = {} if until is None else {"until": until}
-        changed = await self._client.pause_job(self.job_id, reason=reason, **end)
-        self.paused, self.next_at = True, None
-        self.resumes_at = _time_of(changed.resumes_at)
-
-    async def _skip_next(self) -> None:
-        changed = await self._client.skip_next(self.job_id)
-        self.next_at = _time_of(next(iter(changed.next_fires), None))
+        self._update(await self._client.pause_job(self.job_id, reason=reason, **end))
+        self.paused = True
 
     async def _resume(self, missed: MissedInPause) -> None:
-        changed = await self._client.resume_job(self.job_id, missed=missed)
-        self.resumes_at = None
-        self.paused, self.next_at = False, _time_of(next(iter(changed.next_fires), None))
+        self._update(await self._client.resume_job(self.job_id, missed=missed))
+        self.paused = False
+
+    def _update(self, changed: JobChanged) -> None:
+        self.next_at = _time_of(next(iter(changed.next_fires), None))
+        self.resumes_at = _time_of(changed.resumes_at)
+        self.skipped = list(map(datetime.fromisoformat, changed.skipped_times))
 
 
 class SyncTaskSchedule(_Schedule):
@@ -72,6 +79,7 @@ class SyncTaskSchedule(_Schedule):
     Attributes:
         name: The name that the put gave.
         next_at: The time of the next run in UTC, without jitter; None while it is paused.
+        skipped: The coming times that its skips leave out, in UTC.
         paused: Whether it is paused.
         resumes_at: When its pause ends by itself, or None.
         schedule: Its `Cron`, `Every` or `Union`.
@@ -79,17 +87,31 @@ class SyncTaskSchedule(_Schedule):
         job_id: The id of its recurring job.
     """
 
-    def pause(self, reason: str = "", *, until: Time | None = None) -> None:
-        """Start no further runs before `resume` or `until`. One that is due or running goes on."""
+    def pause(self, reason: str = "", *, until: Time | timedelta | None = None) -> None:
+        """Start no further runs before `resume` or `until`. One that is due or running goes on.
+
+        A `timedelta` counts from now.
+        """
         run_sync(self._pause(reason, until))
 
     def resume(self, missed: MissedInPause = "skip") -> None:
         """End a pause. With "catch_up", the schedule treats the pause like an outage."""
         run_sync(self._resume(missed))
 
+    def skip(self, at: Time) -> None:
+        """Skip the run at `at`, which is `next_at`. A second call with that time does nothing.
+
+        Raises `Conflict` for a time that is neither the next one nor in `skipped`.
+        """
+        self._update(run_sync(self._client.skip(self.job_id, at)))
+
     def skip_next(self) -> None:
         """Skip the run at `next_at`, which moves on. It does not count towards `max_runs`."""
-        run_sync(self._skip_next())
+        self._update(run_sync(self._client.skip_next(self.job_id)))
+
+    def unskip(self) -> None:
+        """Undo all skips, so that the times in `skipped` get their runs."""
+        self._update(run_sync(self._client.unskip(self.job_id)))
 
     def trigger(self) -> JobTriggered:
         """Run it once now, even if it is paused. The status is "skipped" if `overlap` forbids."""
@@ -99,17 +121,31 @@ class SyncTaskSchedule(_Schedule):
 class TaskSchedule(_Schedule):
     """Like `SyncTaskSchedule`, from `aget_schedule` or `alist_schedules`. Await its methods."""
 
-    async def pause(self, reason: str = "", *, until: Time | None = None) -> None:
-        """Start no further runs before `resume` or `until`. One that is due or running goes on."""
+    async def pause(self, reason: str = "", *, until: Time | timedelta | None = None) -> None:
+        """Start no further runs before `resume` or `until`. One that is due or running goes on.
+
+        A `timedelta` counts from now.
+        """
         await self._pause(reason, until)
 
     async def resume(self, missed: MissedInPause = "skip") -> None:
         """End a pause. With "catch_up", the schedule treats the pause like an outage."""
         await self._resume(missed)
 
+    async def skip(self, at: Time) -> None:
+        """Skip the run at `at`, which is `next_at`. A second call with that time does nothing.
+
+        Raises `Conflict` for a time that is neither the next one nor in `skipped`.
+        """
+        self._update(await self._client.skip(self.job_id, at))
+
     async def skip_next(self) -> None:
         """Skip the run at `next_at`, which moves on. It does not count towards `max_runs`."""
-        await self._skip_next()
+        self._update(await self._client.skip_next(self.job_id))
+
+    async def unskip(self) -> None:
+        """Undo all skips, so that the times in `skipped` get their runs."""
+        self._update(await self._client.unskip(self.job_id))
 
     async def trigger(self) -> JobTriggered:
         """Run it once now, even if it is paused. The status is "skipped" if `overlap` forbids."""

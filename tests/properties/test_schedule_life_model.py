@@ -12,6 +12,9 @@ pytestmark = pytest.mark.slow
 MONTHLY = {"plan": "monthly", "immediately": True}
 SOON, LATER = ("wait", 9, True), ("wait", 70, True)
 NOTICE, NEW_CARD = ("edit", "until", 6, "put"), ("edit", "card", 1, "put")
+RETURN = ("edit", "until", None, "put")
+WEEKLY = ("edit", "plan", "weekly", "put")
+SKIP = ("skip", "next")
 KNOWN = {
     "edit": (MONTHLY, [SOON, NEW_CARD]),
     "withdrawn notice": (MONTHLY, [SOON, NOTICE, ("edit", "until", None, "outbox")]),
@@ -20,6 +23,9 @@ KNOWN = {
     "paid instalments": (MONTHLY | {"start": 0, "max_runs": 2}, [LATER, NEW_CARD]),
     "leading clock": (MONTHLY | {"start": 3}, [SOON, ("edit", "start", 0.02, "put")]),
     "outage": ({"plan": "weekly", "catch_up": "all"}, [("outage", 40)]),
+    "return after a pause": (MONTHLY, [("pause", None), NOTICE, SOON, RETURN]),
+    "skip, new plan and undo": (MONTHLY, [SKIP, ("skip", "skipped"), WEEKLY, ("unskip",)]),
+    "skip during a notice": (MONTHLY, [SKIP, NOTICE, ("wait", 2, True), RETURN]),
 }
 
 

@@ -21,6 +21,7 @@ from timeball.client.cli.commands.timetables import (
     resume,
     skip,
     trigger,
+    unskip,
 )
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.execution_views import masked, show_sensitive_option
@@ -409,5 +410,5 @@ def _jobs_table(view: JobView) -> output.Row:
 
 
 _BULK = (bulk.run_now, bulk.retry, bulk.move, erase)
-for _command in (pause, resume, skip, trigger, backfill, explain, *_BULK):
+for _command in (pause, resume, skip, unskip, trigger, backfill, explain, *_BULK):
     job.add_command(_command)

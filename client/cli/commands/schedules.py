@@ -10,7 +10,14 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands import deploy
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
-from timeball.client.cli.commands.timetables import fires_table, pause, resume, skip, trigger
+from timeball.client.cli.commands.timetables import (
+    fires_table,
+    pause,
+    resume,
+    skip,
+    trigger,
+    unskip,
+)
 from timeball.client.cli.context import CliContext, limit_option, with_client
 from timeball.client.cli.execution_views import masked
 from timeball.client.cli.forecast import format_forecast
@@ -53,7 +60,7 @@ def _taking_a_name(command: click.Command) -> click.Command:
 
 for _command in (apply, import_crontab, export):
     schedule.add_command(_command)
-for _command in (pause, resume, skip, trigger):
+for _command in (pause, resume, skip, unskip, trigger):
     schedule.add_command(_taking_a_name(_command))
 schedule.add_command(
     click.Command(
@@ -126,7 +133,7 @@ def _schedules_table(view: ScheduleView) -> output.Row:
         if view.state == "active"
         else _stopped(view),
         "last outcome": _last_outcome(view),
-        output.NOTES: [_summary(view), *_cause(view)],
+        output.NOTES: [_summary(view), *_skips(view), *_cause(view)],
     }
 
 
@@ -143,6 +150,11 @@ def _summary(view: ScheduleView) -> str:
     if view.job.step_count:
         what = f"a workflow of {view.job.step_count:,} steps"
     return f"{view.description}: {what}" if what else view.description
+
+
+def _skips(view: ScheduleView) -> list[str]:
+    times = () if view.job.timetable is None else view.job.timetable.skipped_times
+    return [f"Skips {', '.join(times)}"] if times else []
 
 
 def _cause(view: ScheduleView) -> list[str]:

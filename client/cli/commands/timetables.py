@@ -43,11 +43,23 @@ def pause(cli: CliContext, job_id: str, reason: str, until: Time | None) -> None
 
 
 @click.command()
+@option("--at", "The time of that run (ISO 8601 or epoch ms). A repeat does nothing.", TIMESTAMP)
 @with_client
 @with_job_id
-def skip(cli: CliContext, job_id: str) -> None:
-    """Skip the next run of a recurring job. Repeat it to skip more."""
-    cli.run(lambda client: client.skip_next(job_id), format_change)
+def skip(cli: CliContext, job_id: str, at: Time | None) -> None:
+    """Skip the next run of a recurring job. Without --at, each repeat skips one more."""
+    if at is None:
+        cli.run(lambda client: client.skip_next(job_id), format_change)
+    else:
+        cli.run(lambda client: client.skip(job_id, at), format_change)
+
+
+@click.command()
+@with_client
+@with_job_id
+def unskip(cli: CliContext, job_id: str) -> None:
+    """Undo all skips of a recurring job whose times have yet to come."""
+    cli.run(lambda client: client.unskip(job_id), format_change)
 
 
 @click.command()
@@ -108,6 +120,7 @@ def format_change(response: JobChanged) -> str:
         ("status", response.status),
         ("version", response.version),
         ("resumes", response.resumes_at),
+        ("skips", list(response.skipped_times) or None),
         ("next fires", response.next_fires),
     )
 
@@ -135,6 +148,7 @@ def describe_timetable(
         ("paused", None if paused is None else f"since {paused.since_at}{reason}"),
         ("resumes", view.resumes_at),
         ("runs to skip", view.skips or None),
+        ("skips", list(view.skipped_times) or None),
         ("parked", view.parked),
         ("recurrence", "ended" if view.ended else None),
         ("planned until", view.planned_at),

@@ -1,9 +1,9 @@
-"""Endpoints that change existing jobs: put by name, update, cancel, pause and resume."""
+"""Endpoints that change existing jobs: put by name, update, cancel, pause, resume and skip."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -39,13 +39,13 @@ from timeball.cluster.api.errors.rejections import (
     no_such_job,
     version_mismatch,
 )
+from timeball.cluster.api.parsing.edit_warnings import edit_warnings
 from timeball.cluster.api.parsing.edited_payloads import with_references
 from timeball.cluster.api.parsing.job_changes import (
     CHANGE_STATUSES,
     replacement,
     require_own_name,
     require_same_keys,
-    zone_warnings,
 )
 from timeball.cluster.api.parsing.job_options import parse_changed_options
 from timeball.cluster.api.parsing.jobs import parse_retry_policy
@@ -65,7 +65,7 @@ from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task, split_app, task_after_update
 from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.views.jobs import marked_call, render_next_fires
-from timeball.cluster.api.views.schedules import render_reset
+from timeball.cluster.api.views.schedules import render_reset, render_skipped
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.api.writes.schedule_puts import parse_put
 from timeball.cluster.api.writes.scheduled_workflows import check_update, parse_steps
@@ -75,6 +75,7 @@ from timeball.cluster.history.children import unfinished_children
 from timeball.cluster.history.lookups import find_job, with_archived
 from timeball.cluster.http.messages import Request
 from timeball.cluster.search.arguments import with_declared_mark
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.schema import feature_levels, operations
@@ -82,7 +83,7 @@ from timeball.cluster.state.schema.bounds import MAX_SKIPS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
 from timeball.cluster.wire.ids import api_names
-from timeball.cluster.wire.timestamps import parse_timestamp, render_optional
+from timeball.cluster.wire.timestamps import parse_timestamp, render_optional, render_timestamp
 
 endpoints = Endpoints("jobs")
 
@@ -108,6 +109,7 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
     An edit with a future `until` is accepted even if it leaves no run. Until then, the next put
     goes on with the schedule's anchor, count of runs and previous success, and in the same job if
     that has unfinished runs. With `of_task`, so does any later put with the same `start`.
+    `warnings` says if what an edit keeps stops the definition from running as written.
 
     A put gets 409 if the existing job has another queue, partition key or concurrency key, or would
     gain or lose its `steps`.
@@ -156,7 +158,7 @@ async def _put(
     name, workflow = call.request.parameters["name"], await parse_steps(call, body)
     if call.named_job(name) is None:
         require_own_name(call, name, body.queue)
-    put = parse_put(call, name, body, workflow)
+    put = parse_put(call, name, body, workflow, only_new=only_new)
     write.context = "\n".join(put.warnings)
     return await write.propose(operations.PutJob(name, put.job, only_new, put.own_job))
 
@@ -284,7 +286,7 @@ def _parse_change(
         require_level_of(services, plan)
         if plan.timetable is not None:
             given["timetable"] = plan.timetable
-            warnings += zone_warnings(job, plan.timetable)
+            warnings += edit_warnings(job, plan.timetable, now_ms)
         elif plan.first_ms:
             given["first_ms"] = plan.first_ms
         else:
@@ -391,8 +393,8 @@ async def _executions_of(call: ApiCall, job_id: int, *, archived: bool) -> list[
     summary="Pause a job",
     description="""
     A recurring job's occurrence that is not due yet is withdrawn, and its other executions
-    continue. With `until`, the job resumes by itself and skips the times before that. A second
-    pause changes nothing unless its `until` differs. The job's version does not change.
+    continue. With `until` or `for_ms`, the job resumes by itself and skips the times before that. A
+    second pause changes nothing unless its end differs. The job's version does not change.
 
     For a one-time job, this pauses its execution. A job that has ended gets 409.
     """,
@@ -408,15 +410,14 @@ async def pause_job(call: ApiCall) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.PauseRequest = call.body()
     operation = operations.PauseJob(call.accessible_id(parse_job_id(call.request)), body.reason)
-    if body.until is None or body.until is msgspec.UNSET:
+    if not _has_end(body):
         return await _pause_or_resume_job(call, operation, body.reason)
     call.services.require_level(feature_levels.TIMED_PAUSES, "a pause with `until`")
     call.require_limits_of(call.job(operation.job))  # as for a resume
-    until_ms, write = parse_timestamp(body.until, "until"), Write(call, Changed)
+    write = Write(call, Changed)
 
     async def attempt() -> Changed:
-        if until_ms <= call.services.now_ms():
-            raise InvalidRequest.at("until", "must be in the future")
+        until_ms = _end_of_pause(body, call.services.now_ms())
         if (await call.find_job()).recurrence is None:
             raise InvalidRequest.at("until", "is for recurring jobs: reschedule a one-time job")
         return await write.propose(msgspec.structs.replace(operation, until_ms=until_ms))
@@ -424,15 +425,32 @@ async def pause_job(call: ApiCall) -> HandlerResult:
     return _render_change(call, await write.run(attempt), body)
 
 
+def _has_end(pause: messages.PauseRequest) -> bool:
+    return pause.until not in (None, msgspec.UNSET) or pause.for_ms is not msgspec.UNSET
+
+
+def _end_of_pause(pause: messages.PauseRequest, now_ms: int) -> int:
+    if pause.until is None or pause.until is msgspec.UNSET:
+        assert pause.for_ms is not msgspec.UNSET
+        return now_ms + pause.for_ms
+    if pause.for_ms is not msgspec.UNSET:
+        raise InvalidRequest.at("for_ms", "cannot be combined with `until`")
+    until_ms = parse_timestamp(pause.until, "until")
+    if until_ms <= now_ms:
+        raise InvalidRequest.at("until", "must be in the future")
+    return until_ms
+
+
 @endpoints.post(
     "/v1/jobs/{job_id}/skip",
     summary="Skip the next run of a recurring job",
     description="""
-    The next time that is not due yet gets no run, and does not count toward `max_runs`. Each
-    further request skips one more, up to 100. After an edit, the new schedule's next time is
-    skipped. The job's version does not change.
+    The next time that is not due yet gets no run, and does not count toward `max_runs`. Without
+    `at`, each further request skips one more, up to 100. After an edit, the new schedule's next
+    time is skipped. The job's version does not change.
 
-    A job that is one-time or paused, or has no run left, gets 409.
+    A job that is one-time or paused, or has no run left, gets 409. So does an `at` that is neither
+    the first of the job's `next_fires` nor among its `skipped_times`.
     """,
     permission=permissions.OPERATE_OR_SUBMIT,
     tag="timetables",
@@ -443,20 +461,81 @@ async def pause_job(call: ApiCall) -> HandlerResult:
     problems=(Conflict,),
 )
 async def skip_next(call: ApiCall) -> HandlerResult:
+    body: messages.SkipRequest = call.body()
+    services = call.services
+    if body.at is msgspec.UNSET:
+        services.require_level(feature_levels.SKIP_NEXT, "skipping a run")
+        return await _change_skips(call, body, lambda job: _skip_one_more(job, services.now_ms()))
+    services.require_level(feature_levels.EXACT_SKIPS, "skipping a run by its time")
+    at_ms = parse_timestamp(body.at, "at")
+    await services.confirm_current()  # the answer to a repeat does not go through the log
+    return await _change_skips(call, body, lambda job: _skip_at(services, job, at_ms))
+
+
+@endpoints.post(
+    "/v1/jobs/{job_id}/unskip",
+    summary="Undo the skips of a recurring job",
+    description="""
+    All of its `skipped_times` get their runs after all. The job's version does not change. A job
+    that is one-time or has ended gets 409.
+    """,
+    permission=permissions.OPERATE_OR_SUBMIT,
+    tag="timetables",
+    idempotent=True,
+    replies={200: _CHANGED},
+    problems=(Conflict,),
+)
+async def unskip(call: ApiCall) -> HandlerResult:
+    call.services.require_level(feature_levels.EXACT_SKIPS, "undoing a skip")
+    call.require_limits_of(call.job(parse_job_id(call.request)))  # as for a resume
+    return await _change_skips(call, messages.SkipRequest(), lambda job: operations.Unskip(job.id))
+
+
+async def _change_skips(
+    call: ApiCall,
+    body: messages.SkipRequest,
+    operation_for: Callable[[Job], operations.AdminOperation | None],
+) -> HandlerResult:
+    """Propose the operation, if one is needed, and choose it again while it is outdated."""
     reject_conditions(call.request)
-    body, write = call.body(), Write(call, Changed)
-    call.services.require_level(feature_levels.SKIP_NEXT, "skipping a run")
+    write = Write(call, Changed)
 
     async def attempt() -> Changed:
         for _ in range(_SKIP_TRIES):
             job = await call.find_job()
-            _require_next_run(job, call.services.now_ms())
-            changed = await write.propose(operations.SkipNext(job.id))
+            if (operation := operation_for(job)) is None:
+                return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
+            changed = await write.propose(operation)
             if changed.status is not ChangeStatus.OUTDATED:
                 return changed
         raise Overloaded(f"job {job.id} has past times to handle: retry later", retry_after_ms=200)
 
     return _render_change(call, await write.run(attempt), body)
+
+
+def _skip_one_more(job: Job, now_ms: int) -> operations.SkipNext:
+    _require_next_run(job, now_ms)
+    return operations.SkipNext(job.id)
+
+
+def _skip_at(services: Services, job: Job, at_ms: int) -> operations.SkipNext | None:
+    """Return the operation that skips this time and no other; None if it is skipped already."""
+    recurrence = job.recurrence
+    if recurrence is None or recurrence.ended:
+        return operations.SkipNext(job.id, (job.version, 0, 0))  # the state refuses it
+    now_ms = services.now_ms()
+    at = render_timestamp(at_ms)
+    if at in render_skipped(job, now_ms):
+        return None
+    _require_next_run(job, now_ms)
+    coming = render_next_fires(job, (), now_ms, 1)
+    if coming != [at]:
+        instead = f"which is at {coming[0]}" if coming else "whose time is not known yet"
+        raise Conflict(f"job {job.id} can only skip its next run, {instead}, and not one at {at}")
+    run = services.state.execution(job.id, at_ms)
+    if run is not None and not is_planned(run, now_ms):
+        raise Conflict(f"the run of job {job.id} at {at} has begun or ended: too late to skip it")
+    return operations.SkipNext(job.id, (job.version, recurrence.planned_ms, recurrence.skips))
 
 
 def _require_next_run(job: Job, now_ms: int) -> None:
@@ -530,7 +609,7 @@ async def _pause_or_resume_job(
 )
 async def pause_execution(call: ApiCall) -> messages.PauseChanged:
     body: messages.PauseRequest = call.body()
-    if body.until not in (None, msgspec.UNSET):
+    if _has_end(body):
         raise InvalidRequest.at("until", "is for recurring jobs, not for one execution")
     return await _set_paused(call, True, body.reason)
 
@@ -601,7 +680,15 @@ def _render_change(
         lacks = queue_lacks(services, job)
     resumes_at = render_optional(job.recurrence.resume_ms) if job and job.recurrence else None
     message = messages.JobChanged(
-        status, str(changed.job), changed.version, fires, warnings, lacks, resumes_at, reset or {}
+        status=status,
+        job_id=str(changed.job),
+        version=changed.version,
+        next_fires=fires,
+        warnings=warnings,
+        queue_lacks=lacks,
+        resumes_at=resumes_at,
+        reset=reset or {},
+        skipped_times=() if job is None else render_skipped(job, services.now_ms()),
     )
     etag = named_etag_of(changed.job, changed.version) if named else etag_of(changed.version)
     if status == "created":

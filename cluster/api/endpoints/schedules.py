@@ -124,7 +124,7 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
         history = history_status(call, str(error))
     now_ms = services.now_ms()
     executions = services.state.executions_of(job)
-    timetable, upcoming, health = timetable_view(job, executions), [], None
+    timetable, upcoming, health = timetable_view(job, executions, now_ms), [], None
     if job.state is JobState.ACTIVE:
         health = health_view(services.schedule_health(job))
         try:

@@ -12,6 +12,7 @@ from timeball.cluster.api.views.schedules import (
     render_exact,
     render_fires,
     render_overlap,
+    render_skipped,
     render_timetable,
 )
 from timeball.cluster.api.writes.task_schedules.lookups import (
@@ -120,4 +121,5 @@ def _view(call: ApiCall, job: Job) -> messages.TaskScheduleView:
         app_queue=deployment_of(call.services.state, job),
         exact_overlap=render_overlap(timetable),
         resumes_at=render_optional(job.recurrence.resume_ms),
+        skipped_times=render_skipped(job, call.services.now_ms()),
     )

@@ -9,7 +9,7 @@ from timeball.client.errors import PermissionDenied
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.errors.rejections import change_error, conflict_at
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import definitions, feature_levels, operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.wire.ids import api_names
@@ -32,22 +32,6 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
     pairs["steps"] = (job.options.workflow, options.pop("workflow"))
     pairs |= {name: (getattr(job.options, name), value) for name, value in options.items()}
     return [name for name, (before, after) in pairs.items() if before != after]
-
-
-def zone_warnings(job: Job | None, new: definitions.Timetable | None) -> list[str]:
-    """Warn if a job's new schedule falls back to UTC, as it does if the time zone is left out."""
-    former = _zones(None if job is None else job.timetable)
-    if not former or "UTC" in former or _zones(new) != {"UTC"}:
-        return []
-    return [
-        f"schedule.time_zone: this moves the schedule from {', '.join(sorted(former))} to UTC, "
-        "the default. To keep the time zone, set the schedule again with it"
-    ]
-
-
-def _zones(timetable: definitions.Timetable | None) -> set[str]:
-    rules = () if timetable is None else timetable.rules
-    return set(filter(None, map(definitions.zone_of, rules)))
 
 
 def require_same_keys(call: ApiCall, job: Job, new: operations.NewJob) -> None:

@@ -100,6 +100,24 @@ def job_of_call(
     return CalledJob(job, debounced, [skipped] if definition.has_hooks else [])
 
 
+def argument_errors(task: TaskDeclaration, call: dict[str, Any]) -> list[messages.FieldError]:
+    """Return how the arguments of a call do not fit its task, as far as the declaration tells."""
+    args = call.get("args", {})
+    # Only the task's code can restore a value of a type that its annotation does not give.
+    if not isinstance(args, dict) or call.get("types") or django_call(args):
+        return []
+    try:
+        definition, schema = _compiled(task.definition)
+    except ValueError:  # its schema is invalid
+        return []
+    try:
+        if not definition.refusal:
+            schema.checked(args)
+    except InvalidRequest as error:
+        return list(error.errors)
+    return []
+
+
 class EditedKeys(NamedTuple):
     """The limits and the batch key of a job with other arguments, and warnings for the caller."""
 

@@ -18,6 +18,7 @@ from timeball.cluster.api.views.schedules import (
     render_exact,
     render_fires,
     render_overlap,
+    render_skipped,
     render_timetable,
 )
 from timeball.cluster.http.messages import Format
@@ -111,7 +112,7 @@ def job_view(
         next_fires=render_next_fires(job, executions, now_ms, fires),
         execution_counts=counts,
         version=job.version,
-        timetable=None if job.recurrence is None else timetable_view(job, executions),
+        timetable=None if job.recurrence is None else timetable_view(job, executions, now_ms),
         idempotency=None if key is None else _key_view(key),
         expires_at=render_expiry(options.expires_ms),
         step_count=0 if options.workflow is None else options.workflow.step_count,
@@ -160,7 +161,9 @@ def _key_view(key: IdempotencyKey) -> messages.KeyView:
     )
 
 
-def timetable_view(job: Job, executions: Sequence[Execution]) -> messages.TimetableView:
+def timetable_view(
+    job: Job, executions: Sequence[Execution], now_ms: int
+) -> messages.TimetableView:
     """Render the status of a timetable."""
     recurrence, paused = job.recurrence, None
     assert recurrence is not None
@@ -181,6 +184,7 @@ def timetable_view(job: Job, executions: Sequence[Execution]) -> messages.Timeta
         resumes_at=render_optional(recurrence.resume_ms),
         skips=recurrence.skips,
         given_name=name_given(job) if home_of(job) else None,
+        skipped_times=render_skipped(job, now_ms),
     )
 
 

@@ -176,6 +176,16 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
     return _render_from(timetable, planned_ms, coming) if planned_ms > after_ms else []
 
 
+def render_skipped(job: Job, now_ms: int) -> tuple[str, ...]:
+    """Render the coming times that a job's skips leave out, as far as they are known."""
+    recurrence = job.recurrence
+    if recurrence is None or recurrence.ended or not recurrence.skips:
+        return ()
+    after_ms, _ = upcoming(job, recurrence, now_ms, 0)
+    skipped, _ = times_to_skip(recurrence, after_ms)
+    return tuple(map(render_timestamp, skipped))
+
+
 def times_to_skip(recurrence: Recurrence, after_ms: int) -> tuple[list[int], int | None]:
     """Return the known times after `after_ms` that `skip_next` leaves out, and the one after."""
     times = [recurrence.skipping_ms] if recurrence.skipping_ms else []

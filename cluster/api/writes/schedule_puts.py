@@ -14,7 +14,7 @@ from timeball.client import messages
 from timeball.client.definitions.job_names import schedule_job_name
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.errors.rejections import conflict_at
-from timeball.cluster.api.parsing.job_changes import zone_warnings
+from timeball.cluster.api.parsing.edit_warnings import edit_warnings
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.schedules import NO_FUTURE_TIME
 from timeball.cluster.api.writes.task_schedules.following import Following
@@ -43,11 +43,18 @@ class SchedulePut(NamedTuple):
 
 
 def parse_put(
-    call: ScopedCall, name: str, body: messages.JobPut, workflow: StoredWorkflow | None
+    call: ScopedCall,
+    name: str,
+    body: messages.JobPut,
+    workflow: StoredWorkflow | None,
+    *,
+    only_new: bool = False,
 ) -> SchedulePut:
     """Convert a single put whose steps are `workflow`, or raise the error that refuses it."""
     require_replaceable(call, name, workflow)
-    put = PutParser(call).parse(name, body, workflow, restarts=body.of_task is None)
+    put = PutParser(call).parse(
+        name, body, workflow, restarts=body.of_task is None, only_new=only_new
+    )
     if put.over is not None:
         raise put.over
     return put
@@ -76,6 +83,7 @@ class PutParser:
         workflow: StoredWorkflow | None,
         *,
         restarts: bool,
+        only_new: bool = False,
         prefix: str = "",
         app: str = "",
         moved: Job | None = None,
@@ -83,6 +91,7 @@ class PutParser:
         """Convert one put. With `restarts`, even an identical one starts an ended schedule again.
 
         `prefix` and `app` are as in `JobParser.build`. With `moved`, it edits that job's schedule.
+        With `only_new`, as in `PutJob`, even an identical one creates a job.
         """
         call, services, fields = self._call, self._call.services, asdict(body)
         del fields["steps"], fields["of_task"]
@@ -94,7 +103,9 @@ class PutParser:
             if workflow is not None:
                 new = replace(new, options=replace(new.options or NO_OPTIONS, workflow=workflow))
             new = Following(services).for_put(call, name, new, body.of_task)
-            warnings = [*(parsed.warnings or ()), *zone_warnings(job, new.timetable)]
+            warnings = list(parsed.warnings or ())
+            if moved is None or new.timetable != former:  # a move alone is no edit
+                warnings += edit_warnings(job, new.timetable, services.now_ms())
             if job is None:
                 warnings += _twin_warnings(call, name, new, body.of_task)
             return SchedulePut(new, warnings, parsed.over)
@@ -109,7 +120,7 @@ class PutParser:
         has_records = services.state.level >= SCHEDULE_RECORDS
         if finished is not None:
             goes_on = takes_up(put.job, finished, services.now_ms(), own_job)
-            repeat = _as_repeat(put.job, finished, own_job)
+            repeat = None if only_new else _as_repeat(put.job, finished, own_job)
             if repeat is not None and ((goes_on and has_records) or not restarts):
                 return SchedulePut(repeat, [], None, is_repeat=True)
             if not goes_on:

@@ -58,6 +58,7 @@ from timeball.cluster.state.schema.operations import (
     ResumeJob,
     SkipNext,
     TriggerJob,
+    Unskip,
 )
 from timeball.cluster.state.schema.results import (
     AdvanceResult,
@@ -296,13 +297,49 @@ def skip_next(store: Store, operation: SkipNext) -> Changed:
     if isinstance(found, ChangeStatus):
         return Changed(found)
     assert job is not None
-    is_behind = job.timetable_advances and job.next_advance_ms <= store.log_time_ms
-    if is_behind or not found.moves or found.skips >= bounds.MAX_SKIPS:
+    if _is_behind(store, job) or not found.moves or found.skips >= bounds.MAX_SKIPS:
+        return Changed(ChangeStatus.OUTDATED, job.id, job.version)
+    if operation.seen is not None and not _is_as_seen(store, job, found, operation.seen):
         return Changed(ChangeStatus.OUTDATED, job.id, job.version)
     store.unplan(job)
     if _withdraw_planned(store, found):
         found.skipping_ms = found.planned_ms
     found.skips += 1
+    store.plan(job)
+    store.touched.append(job)
+    store.events.of_job(job, EventKind.JOB_UPDATED)
+    return Changed(ChangeStatus.CHANGED, job.id, job.version)
+
+
+def _is_behind(store: Store, job: Job) -> bool:
+    return job.timetable_advances and job.next_advance_ms <= store.log_time_ms
+
+
+def _is_as_seen(store: Store, job: Job, recurrence: Recurrence, seen: tuple[int, int, int]) -> bool:
+    """Return whether a skip would still leave out the time that the leader saw as the next."""
+    if seen != (job.version, recurrence.planned_ms, recurrence.skips):
+        return False
+    planned = recurrence.live.get(recurrence.planned_ms)
+    # Once the planned run is leased, a first skip would fall on the time after it.
+    return recurrence.skips > 0 or (planned is not None and is_planned(planned, store.log_time_ms))
+
+
+def unskip(store: Store, operation: Unskip) -> Changed:
+    """Take back a timetable's skips. The planner then plans the first of their times again."""
+    job = store.job_to_change(operation.job)
+    found = find_timetable(job)
+    if isinstance(found, ChangeStatus):
+        return Changed(found)
+    assert job is not None
+    if not found.skips:
+        return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
+    if _is_behind(store, job):
+        return Changed(ChangeStatus.OUTDATED, job.id, job.version)
+    store.unplan(job)
+    if found.skipping_ms:
+        reset_to_present(store, found, found.offset_ms)
+    # A skipped time that passed just before a pause has yet to get its outcome.
+    found.skips = 1 if found.skipping_ms else 0
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_UPDATED)

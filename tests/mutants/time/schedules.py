@@ -19,6 +19,14 @@ RULES = (
         [MODEL, "test_thirty_missed_days_run_in_order"],
     ),
     Mutant(
+        "concurrent-skips-add-up",
+        "Requests that name the same time skip one run.",
+        f"{TIMETABLES}::_is_as_seen",
+        "seen != (job.version, recurrence.planned_ms, recurrence.skips)",
+        "False",
+        ["test_requests_that_saw_the_same_time_skip_it_once"],
+    ),
+    Mutant(
         "new-zone-rules-double-a-run",
         "A planned run follows new rules of its time zone.",
         f"{CATCHUP}::adjustment",

@@ -6,12 +6,19 @@ from datetime import UTC, datetime, timedelta
 
 from support.schedule_life.model import CRON, STEPS
 from timeball import App, Cron, Every, Retry
-from timeball.client import InvalidRequest, NotFound, Worker, messages
+from timeball.client import Conflict, InvalidRequest, NotFound, Worker, messages
 from timeball.client.definitions.times import normalized
 from timeball.client.tasks import schedule_lookups, schedules
 
 NAME = "default.ann"
 RETRY = Retry(max_attempts=100)
+OBSTACLES = {
+    "pause": "has been paused since",
+    "runs": "count towards `max_runs`",
+    "immediate run": "`immediately` starts no run",
+    "skips": "keeps its skips",
+}
+"""The words by which each warning about a schedule's record is known."""
 
 
 def _release(name, **options):
@@ -47,6 +54,7 @@ class Driver:
         self.cluster, self.client, self.kind = cluster, cluster.client(), kind
         self.job_id, self._leases = "", []
         self._release, self._declared, self._numbered = 0, None, 0
+        self._warnings = []
 
     @property
     def _task(self):
@@ -55,22 +63,46 @@ class Driver:
     async def put(self, definition, way):
         """Return whether it was accepted. `way` is "put", "outbox" or "update"."""
         schedule, card = _schedule(definition), definition.card
+        self._warnings = []
         try:
             if way == "update":
                 payload = self._task.envelope(card) if self.kind == "task" else _payload(card)
-                await self.client.update_job(self.job_id, schedule=schedule, payload=payload)
+                result = await self.client.update_job(
+                    self.job_id, schedule=schedule, payload=payload
+                )
+                self._warnings = result.warnings
             elif way == "outbox":
                 job = schedules._job(self._task, schedule, (card,), {})
                 return await self._send_row(messages.JobPut(**job))
             elif self.kind == "task":
-                self.job_id = (await self._task.aput_schedule("ann", schedule, card)).job_id
+                result = await self._task.aput_schedule("ann", schedule, card)
+                self.job_id = result.job_id
+                self._warnings = result.warnings
             else:
                 result = await self._put_job(schedule=schedule, payload=_payload(card), retry=RETRY)
                 self.job_id = result.job_id or self.job_id
+                self._warnings = [result.detail] if self.kind == "declared" else result.warnings
                 return result.status != "refused"
         except InvalidRequest:
             return False
         return True
+
+    @property
+    def warnings(self):
+        """The parts of the record that the latest put has warned of."""
+        return {part for part, words in OBSTACLES.items() if words in " ".join(self._warnings)}
+
+    async def skip(self, at):
+        """Return the status, or None if it was refused."""
+        with suppress(Conflict):
+            return (await self.client.skip(self.job_id, at)).status
+        return None
+
+    async def skipped(self):
+        if self.kind == "task":
+            return (await self._task.aget_schedule("ann")).skipped
+        timetable = (await self.client.job(self.job_id)).timetable
+        return list(map(datetime.fromisoformat, timetable.skipped_times))
 
     async def _put_job(self, **job):
         if self.kind == "plain":
@@ -95,6 +127,7 @@ class Driver:
         row = messages.OutboxRow(f"{self._numbered:016}", schedule=change)
         sent = await self.client.send_outbox_rows([row], seen_index=seen.applied_index)
         self.job_id = (await self.client.find_schedules(of_task)).place.job_id
+        self._warnings = sent.results[0].warnings
         return sent.results[0].status == "accepted"
 
     async def delete(self, way):

@@ -1,8 +1,9 @@
 """The five rules of a schedule's life (docs/reference/cron.md), without any code of the product."""
 
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from itertools import count
+from itertools import count, islice
 
 from dateutil.relativedelta import relativedelta
 
@@ -66,6 +67,10 @@ class Record:
             if time > self.handled and has_begun:
                 yield time
 
+    def skipped_and_next(self):
+        """Return the times that the skips fall on, and the one after them."""
+        return list(islice(self.times(), self.skips + 1))
+
     @property
     def is_used_up(self):
         return self.runs >= (self.definition.max_runs or self.runs + 1)
@@ -113,15 +118,37 @@ class Record:
         self.line.append(run)
 
 
+def _obstacles(before, after, now):
+    """Return the parts of a record that keep an edit's definition from running as written."""
+    old, new = before.definition, after.definition
+    if old == new or (before.has_job and replace(old, card=new.card) == new):
+        return set()
+    found = set()
+    if before.is_paused and old.until and old.until < now:
+        found.add("pause")
+    if after.is_used_up:
+        found.add("runs")
+    elif new.immediately and not before.has_job:
+        found.add("immediate run")
+    meant = replace(before, definition=replace(old, until=None)).skipped_and_next()
+    times = after.skipped_and_next()
+    has_moved = any(x.date() != y.date() for x, y in zip(meant, times, strict=False))
+    if has_moved and any(time > now for time in times[: after.skips]):
+        found.add("skips")
+    return found
+
+
 class Model:
     """One name's schedules. `kind` is "task", "declared", "file" or "plain".
 
-    `decided_by` lists the rules from 2 on, each time that one has decided something.
+    `decided_by` lists the rules from 2 on, each time that one has decided something. `warnings`
+    has the parts of the record that the latest put has to warn of.
     """
 
     def __init__(self, kind, now):
         self.kind, self.now = kind, now
         self.record, self.rounds, self.decided_by = None, [], []
+        self.warnings = set()
 
     @property
     def has_job(self):
@@ -130,6 +157,7 @@ class Model:
     def put(self, new):
         """Return whether it must be accepted."""
         record, now = self.record, self.now
+        self.warnings = set()
         if record and record.has_ended(now):
             if new == record.definition and self.kind != "plain":
                 return True
@@ -140,9 +168,11 @@ class Model:
         if record is None:
             return self._begin(new)
         rule = None if record.has_job else 3 if record.has_ended(now) else 2
+        before = copy(record)
         if rule:
             record.handled = now
         record.define(new, now)
+        self.warnings = _obstacles(before, record, now)
         if rule or not any(time > now for time in record.times()):
             self.decided_by.append(rule or 2)
         elif new.immediately and new.start and abs(new.start - now) <= CLOCK_ERROR:
@@ -170,6 +200,28 @@ class Model:
 
     def skip_next(self):
         self.record.skips += 1
+
+    def skip(self, at):
+        """Return the status, or None if it must be refused."""
+        if at in self.skipped:
+            return "unchanged"
+        if at != self.next_at:
+            return None
+        self.skip_next()
+        return "changed"
+
+    def unskip(self):
+        self.record.skips = 0
+
+    @property
+    def skipped(self):
+        times = self.record.skipped_and_next()[: self.record.skips]
+        return [time for time in times if time > self.now]
+
+    @property
+    def next_at(self):
+        times = self.record.skipped_and_next()[self.record.skips :]
+        return times[0] if times and not self.record.is_paused else None
 
     def pause(self, until):
         self.record.is_paused, self.record.resumes_at = True, until

@@ -20,8 +20,11 @@ def _step(name, *choices):
     return st.tuples(st.just(name), *map(st.sampled_from, choices))
 
 
-def stories(*, new_options=True):
-    """Each is a kind of schedule, its first definition, and steps: methods of `Telling`."""
+def stories(*, new_options=True, exact_skips=True):
+    """Each is a kind of schedule, its first definition, and steps: methods of `Telling`.
+
+    `new_options` needs feature level 19, and `exact_skips` level 20.
+    """
     overlaps = ["skip", "allow", "buffer_one", "cancel_running", *["buffer_all"] * new_options]
     values = {
         "plan": [*STEPS, CRON],
@@ -43,6 +46,9 @@ def stories(*, new_options=True):
         _step("pause", [None, *[5, 25] * new_options]),
         *map(_step, ["resume", "trigger", "compact", "deploy", *["skip_next"] * new_options]),
     ]
+    if new_options and exact_skips:
+        steps += [_step("skip", ["next"]), _step("skip", ["next", "skipped", "other"])]
+        steps += [_step("unskip"), _step("pause_for", [5, 25])]
     return st.tuples(
         st.sampled_from(["task", "task", "declared", "file", "plain"]),
         st.fixed_dictionaries({name: st.sampled_from(each) for name, each in values.items()}),
@@ -82,6 +88,8 @@ class Telling:
         await getattr(self, step[0])(*step[1:])
         await self._pass(MINUTE)
         self._compare("has a job", await self.driver.has_job(), self.model.has_job)
+        if self.model.has_job:
+            self._compare("skipped", await self.driver.skipped(), self.model.skipped)
 
     def _compare(self, what, actual, expected):
         if actual != expected:
@@ -105,6 +113,7 @@ class Telling:
         is_accepted = await self.driver.put(new, self._possible(way))
         if self.model.put(new):
             self._compare("accepted", is_accepted, True)
+            self._compare("warnings", self.driver.warnings, self.model.warnings)
 
     def _possible(self, way):
         can_update = self.model.has_job and self.model.kind != "declared"
@@ -151,6 +160,11 @@ class Telling:
             self.model.pause(until)
             await self.client.pause_job(self.driver.job_id, **({"until": until} if days else {}))
 
+    async def pause_for(self, days):
+        if self.model.has_job:
+            self.model.pause(self.model.now + days * DAY)
+            await self.client.pause_job(self.driver.job_id, until=days * DAY)
+
     async def resume(self):
         if self.model.has_job:
             self.model.resume(self.model.now)
@@ -161,6 +175,17 @@ class Telling:
         if self.model.has_job and not (record.is_paused or record.skips):
             self.model.skip_next()
             await self.client.skip_next(self.driver.job_id)
+
+    async def skip(self, which):
+        if self.model.has_job:
+            named = {"next": [self.model.next_at], "skipped": self.model.skipped, "other": []}
+            at = next(filter(None, named[which]), self.model.now + DAY)
+            self._compare("skip", await self.driver.skip(at), self.model.skip(at))
+
+    async def unskip(self):
+        if self.model.has_job:
+            self.model.unskip()
+            await self.client.unskip(self.driver.job_id)
 
     async def trigger(self):
         if self.model.has_job:

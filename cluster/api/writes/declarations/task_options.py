@@ -1,6 +1,7 @@
 """Gives the jobs of a schedule file what their declared tasks say, when the file is applied.
 
 Each gets its task's `on_end`. With `task_options`, it gets every option that it does not state.
+Arguments that the task would refuse get a warning only, because its next version may take them.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
-from timeball.cluster.api.parsing.task_calls import keys_of_call
+from timeball.cluster.api.parsing.task_calls import argument_errors, keys_of_call
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.writes.task_schedules.lookups import definition_in, lineage_of
 from timeball.cluster.state.schema.declarations import TaskDeclaration
@@ -66,6 +67,11 @@ class TaskOptions:
                 self.warnings.append(f"{field}: {problem}; {remedy}")
             return work
         packed = pack_at_level(self._call.services.state.level, payload, f"{prefix}payload")
+        if task.queue == work.queue or not has_queue:  # else it may be another program's
+            self.warnings += [
+                f"{prefix}{error.field}: task {name!r} would refuse this call: {error.detail}"
+                for error in argument_errors(task, payload)
+            ]
         options = _options_of(task, packed)
         if given is None:
             return self._with_reaction(work, task, options, prefix)

@@ -11,21 +11,26 @@ import { notice } from "./layout.js";
 
 /** @import {View} from "../lib/html.js" */
 
-const TOAST_MS = { good: 5_000, bad: 15_000 };
+const TOAST_MS = { good: 5_000, warning: 60_000, bad: 15_000 };
 
-const toasts = new Store(/** @type {{text: string, tone: "good" | "bad"}[]} */ ([]));
+const toasts = new Store(/** @type {{text: string, tone: keyof typeof TOAST_MS}[]} */ ([]));
 /** The open dialog is kept outside the page, so that a live update cannot remove it. */
 const dialog = new Store(/** @type {View} */ (null));
 route.subscribe(() => dialog.set(null));
 
 /**
  * @param {string} text
- * @param {"good" | "bad"} [tone]
+ * @param {keyof typeof TOAST_MS} [tone]
  */
 export function toast(text, tone = "good") {
   const added = { text, tone };
   toasts.set([...toasts.value.slice(-2), added]);
   setTimeout(() => toasts.set(toasts.value.filter((one) => one !== added)), TOAST_MS[tone]);
+}
+
+/** @param {{warnings?: string[]}} response */
+export function showWarnings({ warnings }) {
+  if (warnings?.length) toast(warnings.map((text) => `${text}.`).join(" "), "warning");
 }
 
 /** @param {View} content A `Dialog`, or null to close the open one. */

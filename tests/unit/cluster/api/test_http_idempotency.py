@@ -56,6 +56,7 @@ async def writes(api):
         "pause": ("POST", f"{job}/pause", None, {}),
         "resume": ("POST", f"{paused}/resume", None, {}),
         "skip": ("POST", f"{job}/skip", None, {}),
+        "unskip": ("POST", f"{job}/unskip", None, {}),
         "cancel": ("POST", f"{job}/cancel", None, {}),
         "delete": ("DELETE", job, None, {}),
         "backfill": ("POST", f"{job}/backfill", past, {}),
@@ -117,6 +118,15 @@ async def test_repeated_skip_leaves_out_one_run(api):
     assert (await api.request("GET", job)).body["timetable"]["skips"] == 1
 
 
+async def test_repeated_unskip_does_not_undo_a_later_skip(api):
+    api.log.apply(RaiseLevel(feature_levels.RECEIPTS, feature_levels.EXACT_SKIPS))
+    job = f"/v1/jobs/{await api.create(HOURLY)}"
+    await send(api, ("POST", f"{job}/unskip", None, {}))
+    await api.request("POST", f"{job}/skip")
+    await send(api, ("POST", f"{job}/unskip", None, {}))
+    assert (await api.request("GET", job)).body["timetable"]["skips"] == 1
+
+
 async def test_repeated_drain_of_a_version_does_not_undo_a_later_resume(api):
     api.log.apply(RaiseLevel(feature_levels.RECEIPTS, feature_levels.PINNED_RUNS))
     all_writes = await writes(api)
@@ -140,6 +150,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         "/v1/jobs/{job_id}/rerun",  # a request id, like a create; see test_rerun
         *("/v1/messages", "/v1/requests"),  # a message id; see test_durable_messages
         "/v1/cluster/compact",  # a repeat only compacts again
+        *("/v1/cluster/pause", "/v1/cluster/resume"),  # receipts; see test_cluster_pause
         "/v1/cluster/repair-time",  # a repeat finds nothing left to repair
         # A repeat finds the members and the leader as it wants them.
         *("/v1/cluster/members", "/v1/cluster/members/{name}", "/v1/cluster/transfer"),

@@ -1,4 +1,4 @@
-/** Pauses, resumes, skips, triggers and backfills a schedule. */
+/** Pauses, resumes, skips, unskips, triggers and backfills a schedule. */
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
 import { choice, field } from "../../components/forms.js";
@@ -136,17 +136,25 @@ function pauseDialog(jobs) {
 
 /** @param {Api.JobView} job */
 export function skipDialog(job) {
+  // An interval that counts from the end of a run has no next time while that runs.
+  const at = job.next_fires.at(0);
   async function submit() {
     /** @type {Api.JobChanged} */
-    const { next_fires } = await send("POST", path`v1/jobs/${job.job_id}/skip`);
+    const { next_fires } = await send("POST", path`v1/jobs/${job.job_id}/skip`, { at });
     const next = next_fires.length ? ` The next is at ${dateTime(next_fires[0])}.` : "";
     return `Skipped a run of ${nameOf(job)}.${next}`;
   }
-  const run = job.next_fires.length ? `run at ${dateTime(job.next_fires[0])}` : "next run";
+  const run = at ? `run at ${dateTime(at)}` : "next run";
   return formDialog(
     { title: `Skip the next run of ${nameOf(job)}`, confirm: "Skip", submit },
-    html`<p>The ${run} will not take place. You cannot undo this.</p>`,
+    html`<p>The ${run} will not take place. Until then, you can undo this.</p>`,
   );
+}
+
+/** @param {Api.JobView} job */
+export async function unskip(job) {
+  await send("POST", path`v1/jobs/${job.job_id}/unskip`);
+  return `${nameOf(job)} no longer skips a run.`;
 }
 
 /** @param {Api.JobView[]} jobs */

@@ -1,8 +1,8 @@
 /** Creates a named schedule for a task. */
 
-import { formDialog } from "../../components/actions.js";
+import { formDialog, showWarnings } from "../../components/actions.js";
 import { field } from "../../components/forms.js";
-import { ApiError, get, messageOf, path, sendingOnce } from "../../lib/api.js";
+import { ApiError, get, path, sendingOnce } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
 import { jobOf, TaskFields } from "../tasks/new-job.js";
@@ -41,7 +41,8 @@ export function createDialog() {
       throw taken ? new Error(`A schedule named ${name} exists: choose another name.`) : error;
     });
     navigate(href("schedules", created.job_id));
-    return [`Created schedule ${name}.`, ...(created.warnings ?? []).map(messageOf)].join(" ");
+    showWarnings(created);
+    return `Created schedule ${name}.`;
   }
   return formDialog(
     { title: "New schedule", confirm: "Create schedule", wide: true, submit },

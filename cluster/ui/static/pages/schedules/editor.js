@@ -1,6 +1,6 @@
 /** Edits a recurring schedule beside a live preview. */
 
-import { formDialog } from "../../components/actions.js";
+import { formDialog, showWarnings } from "../../components/actions.js";
 import {
   checkbox,
   choice,
@@ -128,13 +128,14 @@ export function editDialog(job, schedule) {
   async function submit(values) {
     const condition = { "If-Match": `"${job.version}"` };
     /** @type {Api.JobChanged} */
-    const { status } = await send(
+    const changed = await send(
       "PATCH",
       path`v1/jobs/${job.job_id}`,
       { schedule: buildSchedule(values) },
       condition,
     );
-    return status === "unchanged" ? "Nothing was changed." : `Saved schedule ${nameOf(job)}.`;
+    showWarnings(changed);
+    return changed.status === "unchanged" ? "Nothing was changed." : `Saved schedule ${nameOf(job)}.`;
   }
   const owner = ownerOf(job);
   const update = isPutByTask(job.tags) ? "put_schedule of its name" : "apply or import of its file";

@@ -1,6 +1,6 @@
 /** The page of one schedule: its settings, its next runs, and what became of the past ones. */
 
-import { dialogButton } from "../../components/actions.js";
+import { actionButton, dialogButton } from "../../components/actions.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { ago, badge, link, timestamp, toneOf } from "../../components/values.js";
@@ -14,7 +14,7 @@ import { dateTime, zoneName } from "../../lib/time.js";
 import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
 import { payloadDetails } from "../tasks/arguments.js";
-import { backfillDialog, nameOf, quickControls, skipDialog } from "./controls.js";
+import { backfillDialog, nameOf, quickControls, skipDialog, unskip } from "./controls.js";
 import { CATCH_UP, editDialog, OVERLAP, ownerOf, scheduleOf } from "./editor.js";
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
 import { fireList } from "./preview.js";
@@ -45,6 +45,8 @@ export function SchedulePage({ id, query }) {
           quickControls(data.job),
           scheduleState(data.job) === "active" &&
             dialogButton("Skip next run", "", () => skipDialog(data.job)),
+          Boolean(data.job.timetable?.skips) &&
+            actionButton("Undo skips", "", () => unskip(data.job)),
           can("submit", data.job.queue) &&
             !data.job.exact_schedule?.after_end &&
             dialogButton("Backfill", "", () => backfillDialog(data.job)),
@@ -71,6 +73,7 @@ function scheduleState({ state, timetable }) {
 function details({ job, explained, schedule }, at) {
   const { paused, resumes_at, parked, runs, skipped, missed, coalesced } = explained.timetable;
   const past = explained.past.filter(({ fate }) => fate !== "planned");
+  const skips = explained.timetable.skipped_times ?? [];
   const { health } = explained;
   const afterEnd = schedule.type === "interval" && schedule.after_end;
   const waits = afterEnd && job.state === "active" && !paused && !parked;
@@ -80,6 +83,7 @@ function details({ job, explained, schedule }, at) {
     ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
     ${trouble && notice(toneOf(health.status) === "bad" ? "bad" : "warning", trouble)}
     ${paused && notice("warning", html`<strong>Paused since ${dateTime(paused.since_at)}.</strong> ${resumes_at && `It resumes at ${dateTime(resumes_at)}. `}${paused.reason && `Reason: ${paused.reason}`}`)}
+    ${skips.length > 0 && notice("info", html`<strong>It skips ${plural(skips.length, "run")}:</strong> ${skips.map((at) => dateTime(at)).join("; ")}`)}
     <div class="card body">
       ${facts([
         ["Queue", link("queues", job.queue)],

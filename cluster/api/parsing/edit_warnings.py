@@ -1,0 +1,151 @@
+"""Says where an edit of a schedule has another effect than its definition suggests.
+
+An edit keeps the schedule's record, so an old pause, count of runs, immediate run or skip may keep
+the new definition from running as written. Every put and update gets its warnings here.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.messages.schedule_list import TASK_OWNER_PREFIX
+from timeball.cluster.schedule.calendar_intervals import DAY_MS
+from timeball.cluster.schedule.errors import TimetableError
+from timeball.cluster.schedule.timetable import time_after
+from timeball.cluster.schedule.zones import zone
+from timeball.cluster.state.model.records import Job, Recurrence
+from timeball.cluster.state.model.schedule_migration import runs_of
+from timeball.cluster.state.model.schedule_records import has_ended
+from timeball.cluster.state.model.timetables import is_planned
+from timeball.cluster.state.schema.definitions import At, Timetable, zone_of
+from timeball.cluster.wire.timestamps import render_timestamp
+
+_SKIPS_SHOWN: Final = 3
+
+
+def edit_warnings(job: Job | None, new: Timetable | None, now_ms: int) -> list[str]:
+    """Return the warnings of giving a job this timetable. The job may be a finished one's copy."""
+    if job is None or job.recurrence is None or new is None:
+        return []
+    record = job.recurrence
+    if new == record.timetable and not record.ended:
+        return []
+    obstacles = (
+        _outlived_pause(job, record, now_ms),
+        _used_runs(job, record, new, now_ms) or _spent_immediate_run(job, record, new, now_ms),
+        _moved_skips(record, new, now_ms),
+    )
+    name = repr(record.name) if record.name else f"job {job.id}"
+    warnings = [f"schedule: {name} {text}" for text in obstacles if text]
+    return _zone_warnings(record.timetable, new) + warnings
+
+
+def _outlived_pause(job: Job, record: Recurrence, now_ms: int) -> str:
+    """Only its pause has kept the schedule from ending, so the caller may take it for a new one."""
+    former = record.timetable
+    is_over = 0 < former.until_ms < now_ms or all(
+        isinstance(rule, At) and rule.times_ms[-1] < now_ms for rule in former.rules
+    )
+    if not (record.paused_ms and is_over):
+        return ""
+    reason = f" ({messages.clip(record.pause_reason, 80)!r})" if record.pause_reason else ""
+    end = render_timestamp(record.resume_ms) if record.resume_ms else "you resume it"
+    return (
+        f"has been paused since {render_timestamp(record.paused_ms)}{reason}, so it has not ended, "
+        f"and nothing runs until {end}. {_new_round(job)}"
+    )
+
+
+def _used_runs(job: Job, record: Recurrence, new: Timetable, now_ms: int) -> str:
+    runs = runs_of(record) if record.ended else record.made
+    planned = record.live.get(record.planned_ms)
+    if planned is not None and is_planned(planned, now_ms):  # the edit withdraws it
+        runs -= 1
+    if not 0 < new.max_runs <= runs:
+        return ""
+    return (
+        f"will not run again, because its earlier runs ({runs}) count towards `max_runs` "
+        f"({new.max_runs}). {_new_round(job)}"
+    )
+
+
+def _spent_immediate_run(job: Job, record: Recurrence, new: Timetable, now_ms: int) -> str:
+    """A finished schedule is not listed, so a put that takes it up looks like a create."""
+    if not (record.ended and new.immediately):
+        return ""
+    why = "has the same `start`" if has_ended(job, now_ms) else "comes before its `until`"
+    return (
+        f"continues its earlier round, because this put {why}, so `immediately` starts no run. "
+        f"{_new_round(job)}. To continue without this warning, leave `immediately` out"
+    )
+
+
+def _new_round(job: Job) -> str:
+    owner = messages.owner_of(job.options.tags)
+    if owner and not owner.startswith(TASK_OWNER_PREFIX):  # a file or code cannot delete and put
+        return "To begin a new round, give the schedule another name"
+    return "To begin a new round, call `delete_schedule` or cancel its job, and put it again"
+
+
+def _moved_skips(record: Recurrence, new: Timetable, now_ms: int) -> str:
+    """Skips are a count. They keep their meaning if they, and the run after, keep their days."""
+    if not record.skips:
+        return ""
+    present_ms = now_ms - record.offset_ms
+    former = replace(record.timetable, until_ms=0)
+    before = _times_from(former, _position(record, present_ms), record.skips + 1)
+    # A finished schedule has used up no skip since its last time.
+    from_ms = present_ms if record.ended and not record.after_end else _position(record, present_ms)
+    after = _times_from(new, from_ms, record.skips + 1)
+    skipped = [time_ms for time_ms in after[: record.skips] if time_ms > present_ms]
+    pairs = zip(before, after, strict=False)
+    if not skipped or all(_day(former, old_ms) == _day(new, new_ms) for old_ms, new_ms in pairs):
+        return ""
+    times = ", ".join(map(render_timestamp, skipped[:_SKIPS_SHOWN]))
+    if len(skipped) > _SKIPS_SHOWN:
+        times += f" and {len(skipped) - _SKIPS_SHOWN} more"
+    return (
+        f"keeps its skips, which now leave out {times}. To undo them, call `unskip`, or run "
+        "`timeball schedule unskip`"
+    )
+
+
+def _position(record: Recurrence, present_ms: int) -> int:
+    """Return the time after which the record's skips count."""
+    if record.after_end:
+        return record.passed_ms
+    return min(record.planned_ms, present_ms)
+
+
+def _times_from(timetable: Timetable, after_ms: int, count: int) -> list[int]:
+    times: list[int] = []
+    with suppress(TimetableError):  # a parked schedule must be editable
+        while len(times) < count and (next_ms := time_after(timetable, after_ms)) is not None:
+            times.append(next_ms)
+            after_ms = next_ms
+    return times
+
+
+def _day(timetable: Timetable, time_ms: int) -> int:
+    """Return the number of a time's day in the timetable's zone."""
+    offset_s = zone(timetable.time_zone or "UTC").offset(time_ms // 1_000)
+    return (time_ms + offset_s * 1_000) // DAY_MS
+
+
+def _zone_warnings(former: Timetable, new: Timetable) -> list[str]:
+    """Warn if a schedule falls back to UTC, as it does if the time zone is left out."""
+    zones = _zones(former)
+    if not zones or "UTC" in zones or _zones(new) != {"UTC"}:
+        return []
+    return [
+        f"schedule.time_zone: this moves the schedule from {', '.join(sorted(zones))} to UTC, "
+        "the default. To keep the time zone, set the schedule again with it"
+    ]
+
+
+def _zones(timetable: Timetable) -> set[str]:
+    return set(filter(None, map(zone_of, timetable.rules)))
