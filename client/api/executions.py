@@ -287,7 +287,8 @@ class ExecutionCalls(StoreCalls):
     async def _check_waits(self, targets: list[messages.WaitTarget]) -> messages.ReadyWaits:
         call = read_call("/v1/waits/check", messages.ReadyWaits, {"seen_index": self.seen_index})
         body = encode_request(messages.WaitCheck(targets))
-        return await self._call(call._replace(method="POST", body=body, lane=Lane.POLLS))
+        call = call._replace(method="POST", body=body, lane=Lane.POLLS, has_fallback=True)
+        return await self._call(call)
 
     async def _diagnose(self, execution_id: str) -> bool:
         """Log a fault that holds up an execution. Return False if too many waits are asking."""

@@ -121,6 +121,8 @@ class HttpCall(NamedTuple, Generic[T]):
     """The store's barrier before the objects that it refers to were checked."""
     spare_ms: int = 0
     """How long it may queue for a connection in addition to its time limit; see `Send`."""
+    has_fallback: bool = False
+    """Whether the caller can do without the route, so that a proxy's 404 is not retried."""
 
 
 class Send(NamedTuple):
@@ -260,6 +262,8 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         if failure is None:
             assert isinstance(reply, Reply)
             raise _rejection_error(with_key_hint(error, policy), reply, state.attempts, call)
+        if failure is FailureKind.NO_ROUTE and call.has_fallback:
+            raise error
         if pause_ms := state.plan_retry(reply, failure, error):
             yield Pause(pause_ms)
             state.now_ms = policy.now_ms()

@@ -87,6 +87,38 @@ def test_each_wait_ends_on_time_whichever_others_come_and_go(kit, seed, is_older
     kit.run(scenario())
 
 
+def test_waits_fall_back_at_once_behind_a_proxy_that_lacks_their_route(kit):
+    async def no_route(_):
+        return kit.Answer(404, b"<h1>Not Found</h1>", content_type="text/html")
+
+    async def scenario():
+        async with kit.peers(1) as [peer], Client(peer.url) as client:
+            ids, began_s = serve(kit, peer, [1] * 20), now_s()
+            peer.usual[CHECK] = no_route
+            views = await asyncio.gather(*(client.wait(x, wait_ms=10_000) for x in ids))
+            assert {view.state for view in views} == {"succeeded"}
+            assert (now_s() < began_s + 1.5, len(peer.to(CHECK))) == (True, 1)
+
+    kit.run(scenario())
+
+
+def test_passing_404_of_a_proxy_for_a_waits_own_poll_is_retried(kit):
+    async def scenario():
+        async with kit.peers(1) as [peer], Client(peer.url) as client:
+            [name], began_s = serve(kit, peer, [1]), now_s()
+            read = peer.usual[f"/v1/executions/{name}"]
+
+            async def missing_at_first(seen):
+                if now_s() < began_s + 2:
+                    return kit.Answer(404, b"<h1>Not Found</h1>", content_type="text/html")
+                return await read(seen)
+
+            peer.usual[f"/v1/executions/{name}"] = missing_at_first
+            assert (await client.wait(name, wait_ms=10_000)).state == "succeeded"
+
+    kit.run(scenario())
+
+
 def test_unknown_id_fails_only_its_own_wait(kit):
     async def scenario():
         async with kit.peers(1) as [peer], Client(peer.url) as client:
