@@ -3,12 +3,18 @@
 A thread keeps its database connections for `CONN_MAX_AGE`, and drops broken ones before and after
 every task. An async task's synchronous calls share one thread, whose connections are closed when
 the task ends. A task's cache connections are closed when it ends.
+
+Under a bare `Worker`, that thread is the one that the program's own async code uses, so all async
+tasks share it. Their transactions then never overlap, which SQLite would refuse.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import pickle
+import threading
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -16,18 +22,26 @@ import django
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.apps import apps
 from django.core.cache import caches
-from django.db import close_old_connections, connections, reset_queries
+from django.db import Error, close_old_connections, connections, reset_queries
 
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler, HandlerSpec
-from timeball.client.middleware import Handle
+from timeball.client.middleware import Handle, HandlerMiddleware
 from timeball.client.runtime.django_project import SETTINGS_VARIABLE
 from timeball.client.tasks import Task
 
 
-def as_requests(tasks: list[Task[..., Any]]) -> list[Task[..., Any]]:
+def as_requests(tasks: list[Task[..., Any]], share_thread: bool = False) -> list[Task[..., Any]]:
     """Return copies of the tasks whose handlers manage Django's connections."""
-    return [_managed(task) for task in tasks]
+    return [_managed(task, share_thread) for task in tasks]
+
+
+def with_connections(
+    middleware: list[HandlerMiddleware], share_thread: bool
+) -> list[HandlerMiddleware]:
+    """Return a worker's middleware, preceded by one that closes the connections that it opens."""
+    around = _around_shared if share_thread else around_middleware
+    return middleware if not middleware or around in middleware else [around, *middleware]
 
 
 async def around_middleware(context: ExecutionContext, call_next: Handle) -> object:
@@ -40,17 +54,23 @@ async def around_middleware(context: ExecutionContext, call_next: Handle) -> obj
                 await sync_to_async(close_all)()
 
 
-def _managed(task: Task[..., Any]) -> Task[..., Any]:
+async def _around_shared(context: ExecutionContext, call_next: Handle) -> object:
+    return await _await_shared(call_next, context)
+
+
+def _managed(task: Task[..., Any], share_thread: bool = False) -> Task[..., Any]:
     function, run_in = task.handling
-    if isinstance(function, _ProcessHandler) or getattr(function, "func", None) in (_await, _call):
+    wrapper = getattr(function, "func", None)
+    if isinstance(function, _ProcessHandler) or wrapper in (_await, _await_shared, _call):
         return task
     managed = task.with_options()
     if run_in == "process":
         managed.handling = HandlerSpec(_ProcessHandler(function), run_in)
+    elif run_in == "loop":
+        around = _await_shared if share_thread else _await
+        managed.handling = HandlerSpec(partial(around, function), run_in)
     else:
-        managed.handling = HandlerSpec(
-            partial(_await if run_in == "loop" else _call, function), run_in
-        )
+        managed.handling = HandlerSpec(partial(_call, function), run_in)
     return managed
 
 
@@ -74,6 +94,62 @@ async def _await(function: Handler, context: ExecutionContext) -> object:
             return await function(context)
         finally:
             await sync_to_async(close_all)()
+
+
+async def _await_shared(function: Handler, context: ExecutionContext) -> object:
+    try:
+        _submit(_shared.enter)
+        await asyncio.sleep(0)  # so that this call is queued before the task's own
+        return await function(context)
+    finally:
+        _submit(_shared.leave)
+
+
+def _submit(function: Callable[[], None]) -> None:
+    """Queue a call for the shared thread. Waiting would delay tasks that do not need the thread."""
+    call = asyncio.create_task(sync_to_async(function)())
+    _submitted.add(call)
+    call.add_done_callback(_submitted.discard)
+
+
+class _SharedConnections(threading.local):
+    """Closes the connections of a shared thread, but none that other code may have a cursor of."""
+
+    def __init__(self) -> None:
+        self._running = 0
+        self._of_program: set[str] = set()
+        """The aliases of the connections that were open before the running tasks began."""
+
+    def enter(self) -> None:
+        reset_queries()
+        opened = [x for x in connections.all(initialized_only=True) if x.connection is not None]
+        for connection in opened:
+            if not connection.in_atomic_block and _is_broken(connection):
+                connection.close()
+        if not self._running:
+            self._of_program = {x.alias for x in opened if x.connection is not None}
+        self._running += 1
+
+    def leave(self) -> None:
+        self._running -= 1
+        if not self._running:
+            for connection in connections.all(initialized_only=True):
+                if connection.alias not in self._of_program:
+                    connection.close()
+        caches.close_all()  # each task has its own
+
+
+_shared = _SharedConnections()
+_submitted: set[asyncio.Task[None]] = set()
+"""The event loop holds only weak references to its tasks."""
+
+
+def _is_broken(connection: Any) -> bool:
+    try:
+        connection.cursor().close()  # SQLite's `is_usable` checks nothing
+    except Error:
+        return True
+    return not connection.is_usable()
 
 
 def close_all() -> None:

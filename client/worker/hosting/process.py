@@ -75,6 +75,7 @@ class HostedWorker(Worker):
     """The worker of a program. It logs its readiness, and `WorkerProcess` handles its signals."""
 
     _probe: Probe | None = None
+    _shares_django_thread = False
     until_empty = False
     """Whether it stops when its queues are empty. Set it before the start."""
     says_that_it_waits = False
