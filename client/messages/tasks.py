@@ -112,6 +112,12 @@ class TaskList(Answer, frozen=True):
     applied_index: int
 
 
+class OtherFleet(Answer, frozen=True):
+    """The workers of one queue that run an app, and give its task another queue than the caller."""
+
+    workers: int
+
+
 class NewTaskJob(Request, frozen=True, kw_only=True, omit_defaults=True):
     """A call of a declared task. `args` is a map of its arguments by name.
 

@@ -14,6 +14,7 @@ from timeball.client.messages.base import (
     Answer,
     Limit,
     NamedQueue,
+    QueueName,
     Request,
     RequestId,
     Token,
@@ -21,7 +22,7 @@ from timeball.client.messages.base import (
 )
 from timeball.client.messages.durable import Durable
 from timeball.client.messages.jobs import NewJob
-from timeball.client.messages.options import MAX_OFFERED, Batch, Tag, TaskNames
+from timeball.client.messages.options import MAX_OFFERED, Batch, Tag, TaskName, TaskNames
 from timeball.client.messages.workflows import NewStep, StepContext
 
 
@@ -390,6 +391,8 @@ class ServedQueue(Request, frozen=True, kw_only=True, omit_defaults=True):
     apps: Annotated[tuple[Tag, ...], Meta(max_length=MAX_WORKER_APPS)] = ()
     code: Annotated[str, Meta(max_length=32)] = ""
     """These three are as in its claims."""
+    own_queues: dict[TaskName, QueueName] = msgspec.field(default_factory=dict)
+    """For each of `tasks` that has another queue in the worker's code, that queue."""
 
 
 class StoreProblem(Request, frozen=True):

@@ -45,6 +45,8 @@ class Presence:
         self.host = ""
         self.version = ""
         self.concurrency = 0
+        self.own_queues: dict[str, str] | None = None
+        """See `ServedQueue`. None until it has described itself in this term."""
 
 
 class WorkerRegistry:

@@ -10,7 +10,7 @@ from typing import cast
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.errors import InvalidRequest, NotFound, Unavailable
 from timeball.client.messages.validation import explain
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
@@ -29,7 +29,7 @@ from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Attempt, Execution
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
+from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS, MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.operations import (
     QUIET,
     TERMINATE,
@@ -47,6 +47,7 @@ from timeball.cluster.wire.query import (
     count_fitting,
     encode_cursor,
     number_parameter,
+    text_filter,
 )
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
@@ -68,6 +69,11 @@ _AFTER = number_parameter(
     "after", range(messages.MAX_INDEX + 1), "The `applied_index` of the previous response.", 0
 )
 _WAIT = number_parameter("wait_ms", range(60_001), "How long to wait.", 0)
+_APP = text_filter("app", 1, messages.MAX_TAG, "Only the workers of this app.")
+_TASK = text_filter("task", 1, messages.MAX_TASK_NAME, "Only the workers that have this task.")
+_OWN_QUEUE = text_filter(
+    "own_queue", 1, MAX_QUEUE_CHARS, "The task's queue in the caller's code. Default: this queue."
+)
 
 
 @endpoints.get(
@@ -117,6 +123,40 @@ async def list_workers(call: ApiCall) -> messages.WorkerList:
     if fitting < len(views):
         cursor = views[fitting - 1].name
     return messages.WorkerList(views[:fitting], cursor)
+
+
+@endpoints.get(
+    "/v1/queues/{queue}/other-fleet",
+    summary="Count a queue's workers whose code gives a task another queue than the caller's",
+    description="""
+    Such workers belong to another tenant or region that runs the same app, or to another release.
+    A new leader responds with 503 until the queue's workers have described themselves.
+    """,
+    permission=permissions.READ_OR_SUBMIT,
+    kind="leader",
+    parameters=(_APP, _TASK, _OWN_QUEUE),
+    replies={200: Reply(messages.OtherFleet, "The number of those workers.")},
+)
+async def get_other_fleet(call: ApiCall) -> messages.OtherFleet:
+    queue = call.request.parameters["queue"]
+    call.require_access(queue)
+    call.services.require_queue(queue)
+    app, task = call.query.text(_APP), call.query.text(_TASK) or ""
+    own_queue = call.query.text(_OWN_QUEUE) or queue
+    registry = call.services.dispatcher.workers()
+    present = registry.of_queue(queue)
+    workers = [one for one in present if _runs(one.profile, app, task)]
+    is_unknown = any(one.profile is UNKNOWN for one in present)  # busy, so it sends no claims
+    is_undescribed = any(one.own_queues is None for one in workers)
+    if task and not registry.is_complete and (is_unknown or is_undescribed):
+        raise Unavailable("the leader is new, and does not know this queue's workers yet")
+    own_queues = [(one.own_queues or {}).get(task, queue) for one in workers]
+    return messages.OtherFleet(sum(each != own_queue for each in own_queues))
+
+
+def _runs(profile: Profile, app: str | None, task: str) -> bool:
+    has_task = not task or profile.tasks is None or task in profile.tasks
+    return has_task and (app is None or app in profile.app_names)
 
 
 @endpoints.get(
@@ -188,6 +228,7 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
         entries.append(entry := registry.heard(name, served.queue, 0))
         entry.host, entry.version = body.host, body.version
         entry.concurrency = served.concurrency or 0
+        entry.own_queues = {x: served.own_queues[x] for x in served.tasks if x in served.own_queues}
         known = entry.profile  # a worker of an earlier release says the rest only in its claims
         tags, apps = frozenset(served.tags) or known.tags, frozenset(served.apps) or known.apps
         if (

@@ -31,7 +31,7 @@ GRANTED = {
     "|sendRequest|getReply"
     "|listTasks|(enqueue|preview)Task|findTaskSchedules"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
-    "|getWaitReason|checkWaits"
+    "|getWaitReason|checkWaits|getOtherFleet"
     "|getStore|getCluster|getDescription|getIdentity",
     "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend|decline)Executions|"
     "declareTasks|getQueueSlots|"
@@ -40,7 +40,7 @@ GRANTED = {
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|checkDeclarations|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
-    "|findTaskSchedules|checkWaits"
+    "|findTaskSchedules|checkWaits|getOtherFleet"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|WaitReason|Delivery|Queue|QueueSlots|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings|forecastSchedules"
