@@ -31,7 +31,7 @@ from timeball.client.transport.failover import (
     FailureKind,
     Nodes,
 )
-from timeball.client.transport.outage import Outage
+from timeball.client.transport.outage import Outage, remedy
 
 T = TypeVar("T")
 
@@ -188,12 +188,12 @@ class Policy(NamedTuple):
     """The value of the `Authorization` header."""
     breaker: Breaker | None = None
     """Set if the client has a failover wait."""
-    may_be_dev: bool = True
-    """Whether the URLs may be those of `timeball dev`, which an error then suggests."""
+    remedy: str = remedy(may_be_dev=True)
+    """What an error advises if no node has ever responded."""
 
     def outage(self, began_ms: int, deadline_ms: int) -> Outage:
         """Return a record for the failed attempts of one call."""
-        return Outage(self.nodes, began_ms, deadline_ms, self.seen.value > 0, self.may_be_dev)
+        return Outage(self.nodes, began_ms, deadline_ms, self.seen.value > 0, self.remedy)
 
 
 Steps = Generator[Send | Pause, Reply | NoReply | None, T]
