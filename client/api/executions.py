@@ -25,6 +25,7 @@ from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.transport import guards
 from timeball.client.transport.flow import HttpCall, Lane, encode_request
+from timeball.client.transport.freezes import WaitLimit, frozen_ms
 
 T = TypeVar("T")
 
@@ -135,7 +136,13 @@ class ExecutionCalls(StoreCalls):
             )
 
         view = await self._following(execution_id, poll)
-        return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
+        return await self._load_result(view, self._deadline_after_wait(by_ms))
+
+    def _deadline_after_wait(self, by_ms: int) -> int:
+        """Return the deadline for what follows a wait that was to end by `by_ms`."""
+        now_ms = self._policy.now_ms()
+        ended_ms = now_ms if call_deadline.frozen_ms() else min(by_ms, now_ms)
+        return ended_ms + self.timeout_ms
 
     @facts.reads(of_handle=True)
     async def wait_reason(
@@ -234,35 +241,42 @@ class ExecutionCalls(StoreCalls):
         A wait that `diagnoses` logs once what holds up its execution, if that is a fault.
         """
         now_ms = self._policy.now_ms
-        by_ms = now_ms() + duration_ms(wait_ms, "wait_ms")
+        limit = WaitLimit(now_ms() + duration_ms(wait_ms, "wait_ms"))
         if guards.BEFORE_WAIT and wait_ms:
             guards.before_wait()
         polls, shared, early_returns = self._long_polls.get(), self._shared_waits(), 0
-        until_ms = now_ms() + QUIET_WAIT_MS if diagnoses else by_ms
+        quiet_until_ms = now_ms() + QUIET_WAIT_MS if diagnoses else None
         while True:
-            if until_ms <= now_ms() < by_ms:
+            if quiet_until_ms is not None and quiet_until_ms <= now_ms():
                 has_asked = await self._diagnose(target.execution_id)
-                until_ms = by_ms if has_asked else now_ms() + QUIET_WAIT_MS
+                quiet_until_ms = None if has_asked else now_ms() + QUIET_WAIT_MS
+            until_ms = limit.by_ms if quiet_until_ms is None else quiet_until_ms
+            round_began_ms = now_ms()
+            frozen_before_ms = call_deadline.frozen_ms()
             with shared.own_polls.reserve() if shared else nullcontext(True) as has_own_poll:
                 if shared and not has_own_poll and now_ms() < until_ms:
                     wait = await shared.wait(target, until_ms, self._check_waits)
                     call_deadline.renew()
                     if wait.execution is not None:
                         return cast("T", wait.execution)
-                    if not wait.is_released and until_ms < by_ms:
+                    if not wait.is_released and until_ms < limit.by_ms:
                         continue
                 call = read_call(path, response_type, {**query, "seen_index": self.seen_index})
                 with polls.reserve() if has_own_poll else nullcontext(False) as may_wait:
                     began_ms = now_ms()
-                    call = self._prepare_poll(call, began_ms, until_ms, by_ms, may_wait)
+                    call = self._prepare_poll(call, began_ms, until_ms, limit.by_ms, may_wait)
                     view = await self._call(call)
-            if has_ended(view) or now_ms() >= by_ms:
+            limit.excuse(now_ms() - round_began_ms, call_deadline.frozen_ms() - frozen_before_ms)
+            if has_ended(view) or now_ms() >= limit.by_ms:
                 return view
             early_returns = 0 if 0 < call.wait_ms <= now_ms() - began_ms else early_returns + 1
             if early_returns or now_ms() < until_ms:
                 with polls.pause(early_returns) as pause_ms:
-                    pause_ms = max(0, min(pause_ms, by_ms - now_ms()))
+                    pause_ms = max(0, min(pause_ms, limit.by_ms - now_ms()))
+                    began_ms = now_ms()
                     await call_deadline.hidden_from(self._pause(pause_ms))
+                    took_ms = now_ms() - began_ms
+                    limit.excuse(took_ms, frozen_ms(took_ms, pause_ms))
             call_deadline.renew()  # the process may have been stopped beyond it
 
     def _prepare_poll(
@@ -273,7 +287,10 @@ class ExecutionCalls(StoreCalls):
         # A wait that was rounded up must not extend the deadline.
         response_ms = min(self.timeout_ms, _MIN_RESPONSE_MS)
         call_deadline.limit(max(by_ms + self.timeout_ms, now_ms + response_ms))
-        return call._replace(lane=Lane.WAITS, spare_ms=max(0, by_ms - now_ms - call.wait_ms))
+        spare_ms = max(0, by_ms - now_ms - call.wait_ms)
+        return call._replace(
+            lane=Lane.WAITS, spare_ms=spare_ms, on_freeze=call_deadline.on_freeze()
+        )
 
     def _held_for(self, call: HttpCall[T], wait_ms: int) -> HttpCall[T]:
         """Make a read a long poll of up to about `wait_ms`."""
@@ -288,7 +305,7 @@ class ExecutionCalls(StoreCalls):
         call = read_call("/v1/waits/check", messages.ReadyWaits, {"seen_index": self.seen_index})
         body = encode_request(messages.WaitCheck(targets))
         call = call._replace(method="POST", body=body, lane=Lane.POLLS, has_fallback=True)
-        return await self._call(call)
+        return await self._call(call._replace(on_freeze=call_deadline.on_freeze()))
 
     async def _diagnose(self, execution_id: str) -> bool:
         """Log a fault that holds up an execution. Return False if too many waits are asking."""

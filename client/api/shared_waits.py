@@ -17,6 +17,7 @@ from timeball.client.api import call_deadline
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, ExecutionView, ReadyWaits, WaitTarget
 from timeball.client.transport.call_state import Quota
+from timeball.client.transport.freezes import frozen_ms
 from timeball.client.transport.gates import Signal
 from timeball.client.transport.injected import raise_if_injected
 
@@ -60,7 +61,7 @@ class SharedWaits:
         self._unshared_until_ms = -math.inf
 
     async def wait(self, target: WaitTarget, until_ms: int, check: Check) -> Wait:
-        """Return when the wait is released, or at `until_ms`."""
+        """Return when the wait is released, at `until_ms`, or after a freeze."""
         wait = Wait(target, self._signal(), self._now_ms() < self._unshared_until_ms)
         if wait.is_released:
             return wait
@@ -68,9 +69,13 @@ class SharedWaits:
             self._join(wait)
             while not wait.is_released and (left_ms := until_ms - self._now_ms()) > 0:
                 pause_ms = self._pause_ms() if wait is self._checker else left_ms
-                if pause_ms > 0 and await wait.signal.wait(min(pause_ms, left_ms) / 1_000):
-                    continue
-                if pause_ms < left_ms:
+                began_ms = self._now_ms()
+                sleep_ms = max(0, min(pause_ms, left_ms))
+                is_woken = sleep_ms > 0 and await wait.signal.wait(sleep_ms / 1_000)
+                if excused_ms := frozen_ms(self._now_ms() - began_ms, sleep_ms):
+                    call_deadline.on_freeze()(excused_ms)
+                    break
+                if not is_woken and pause_ms < left_ms:
                     await self._check_all(check)
         finally:
             self._leave(wait)

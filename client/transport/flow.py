@@ -31,6 +31,7 @@ from timeball.client.transport.failover import (
     FailureKind,
     Nodes,
 )
+from timeball.client.transport.freezes import frozen_ms
 from timeball.client.transport.outage import Outage, remedy
 
 T = TypeVar("T")
@@ -123,6 +124,8 @@ class HttpCall(NamedTuple, Generic[T]):
     """How long it may queue for a connection in addition to its time limit; see `Send`."""
     has_fallback: bool = False
     """Whether the caller can do without the route, so that a proxy's 404 is not retried."""
+    on_freeze: Callable[[int], None] | None = None
+    """Gets each time in ms by which a freeze has moved the deadline."""
 
 
 class Send(NamedTuple):
@@ -166,6 +169,8 @@ class Reply(NamedTuple):
     """The URL of the leader that the node forwarded the request to, if it did."""
     queued_ms: int = 0
     """How much of `Send.spare_ms` the attempt has used."""
+    waited_ms: int = 0
+    """How long it has waited for its turn, before `Send.timeout_ms` began."""
 
 
 class NoReply(NamedTuple):
@@ -174,6 +179,7 @@ class NoReply(NamedTuple):
     failure: FailureKind
     cause: str
     queued_ms: int = 0
+    waited_ms: int = 0
 
 
 class Policy(NamedTuple):
@@ -239,7 +245,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     call's `wait_ms`. A node that hangs uses at most half of the total. An error response is raised
     as its exception. When the time runs out, this raises `Unavailable` or `Overloaded` if nothing
     was applied, and `OutcomeUnknown` if something may have been. A failover wait shortens both
-    limits.
+    limits. A freeze of this process extends them; see `freezes`.
     """
     began_ms = policy.now_ms()
     breaker = None if call.lane is Lane.LEASES or call.node else policy.breaker
@@ -247,8 +253,12 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         yield from probing(policy, breaker, timeout_ms)
     state = _Retries(call, policy, breaker, began_ms, timeout_ms, attempt_timeout_ms)
     while True:
-        reply = yield state.next_send()
+        reply = yield (send := state.next_send())
         assert reply is not None, "a Send is answered with a Reply or NoReply"
+        if isinstance(reply, Reply) or reply.failure is not FailureKind.UNREACHABLE:
+            # Otherwise it may be late because a lookup of the host's name has blocked.
+            limit_ms = min(reply.waited_ms + send.timeout_ms, reply.queued_ms + send.left_ms)
+            state.excuse_freeze(limit_ms)
         if isinstance(reply, Reply):
             state.learn(reply)
             if 200 <= reply.status < 300:
@@ -266,6 +276,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
             raise error
         if pause_ms := state.plan_retry(reply, failure, error):
             yield Pause(pause_ms)
+            state.excuse_freeze(pause_ms)
             state.now_ms = policy.now_ms()
 
 
@@ -286,6 +297,7 @@ class _Retries:
         attempt_timeout_ms: int,
     ) -> None:
         self._call, self._policy, self._breaker = call, policy, breaker
+        self._began_ms = now_ms
         self.now_ms = now_ms
         """When the current attempt began."""
         self._spare_ms = call.spare_ms
@@ -333,6 +345,19 @@ class _Retries:
             len(self._nodes.urls) == 1,
             self._spare_ms,
         )
+
+    def excuse_freeze(self, limit_ms: int) -> None:
+        """Move the deadline by a freeze in the step that has ended, which had this limit."""
+        call, now_ms = self._call, self._policy.now_ms()
+        if not (excused_ms := frozen_ms(now_ms - self.now_ms, limit_ms)):
+            return
+        if call.writes and now_ms >= self._began_ms + MAX_REPEAT_MS:
+            return  # the cluster may have forgotten its request id
+        self.attempts.deadline_ms += excused_ms
+        if call.prefer.startswith("wait="):  # the time that is left may not suffice to wait again
+            self._headers = {name: x for name, x in self._headers.items() if name != "Prefer"}
+        if call.on_freeze is not None:
+            call.on_freeze(excused_ms)
 
     def learn(self, reply: Reply) -> None:
         """Record what a response says about the cluster."""
