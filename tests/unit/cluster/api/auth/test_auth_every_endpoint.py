@@ -218,7 +218,7 @@ CALLERS = [
     if caller == "owner" or re.fullmatch(ONLY_FOR_PEOPLE, endpoint.id)
 ]
 UNDONE_FIRST = {
-    "resume(Job|Execution|Queue)": "pause",
+    "resume(Job|Execution|Queue|Cluster)": "pause",
     "resumeWorker": "quiet",
     "resumeVersion": "drain",
 }
