@@ -31,6 +31,7 @@ CANCELLED = "$cancelled-"  # these calls were cancelled
 CUT_SHORT = "$interrupted"  # the job was cancelled during its first checkpoint
 ORDER = "$order"  # also a prefix: the order in which the task has seen concurrent outcomes
 FIRST = "$first-"  # the winner of a `run.first`
+LEFT = "$left-"  # a replay has left a loop at a receive that had timed out
 REPEATS = "$repeats-"  # a name is used again with other arguments
 EXACT = "$exact-"  # hashes of the arguments that a call's hash leaves out
 TRIED = "$tried-"  # a call has used its idempotency key, and has raised

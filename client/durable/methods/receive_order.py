@@ -4,7 +4,8 @@ Only its place identifies a receive (see `places`). `differences` judges two cas
 
 - It reaches a stored receive without a call that preceded it, and after one that did not.
   Either difference alone only causes a warning, because a loop over live data has the same effect.
-  If both calls belong to its question (see `receive_questions`), it is refused with any code.
+  If both calls belong to its question (see `receive_questions`), it is refused with any code,
+  unless it is the only receive of its name and they look like the two branches of an `if`.
 - A branch has a new effect between two of its stored receives of one name. That looks the same as
   the code after the second receive, once the first is removed. An effect is a call, a change or the
   task's result. New stream items are held back instead, since their number may vary.
@@ -13,6 +14,9 @@ Only its place identifies a receive (see `places`). `differences` judges two cas
   So is an effect that replaces the action on the first message, as "pay bob" does "pay alice".
   So is any effect, if a loop has made that action under its stored name with other arguments.
   A loop that has only waited between those receives goes on: it may end when live data changes.
+  So may a loop whose receive has timed out, but it must not then return to a later stored answer.
+
+    $left-…    a replay has left a loop at a receive of this name that had timed out
 
 Another branch may lag, so each is compared only with its own calls. While a handler has no other,
 the order of the table is its own. That also covers the receives which have recorded no place.
@@ -47,7 +51,8 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.threads import PoolWork, running_branch
-from timeball.client.messages.internal_records import ENQUEUED, is_internal
+from timeball.client.messages import digest_of
+from timeball.client.messages.internal_records import ENQUEUED, LEFT, is_internal
 from timeball.client.runtime.running import IN_POOL
 
 _PREVIOUS: ContextVar[tuple[object, str]] = ContextVar("timeball_seen", default=(None, ""))
@@ -88,6 +93,8 @@ class ReceiveOrder:
         self._table, self._index, self._questions = table, table.positions, Questions(table)
         self._with_lost_step: set[str] = set()
         """The stored receives whose question has lost a step."""
+        self._left: set[str] = set()
+        """The `$left-` records that this call of the handler has queued."""
         receives = (x for x in table.delivered.values() if x.kind == "receive")
         own = {unnumbered(x.name): x for x in receives if not is_internal(x.name)}
         self._last = {name: _Stored(x.name, place_of(x)) for name, x in own.items()}
@@ -174,6 +181,7 @@ class ReceiveOrder:
         if not (takes_message(call) and self._differences.is_checked):
             return
         self._check_question(call)
+        self._check_return(call)
         if self._furthest[0] > index and self._is_alone():
             while self._steps and self._steps[-1] in self._made:
                 self._steps.pop()
@@ -205,11 +213,13 @@ class ReceiveOrder:
 
     def _check_question(self, call: DurableCall) -> None:
         last = self._last[call.scoped_name].name
-        lost, gained = self._questions.compare(call, self._previous(), last, self._is_alone())
-        if lost and gained:
-            what = _describe(call.name, f"followed {lost!r}, but now follows {gained!r}")
-            self._differences.refuse(what, _REMEDY)
-        if lost:
+        change = self._questions.compare(call, self._previous(), last, self._is_alone())
+        if change.lost and change.gained:
+            how = f"followed {change.lost!r}, but now follows {change.gained!r}"
+            if change.is_other_item or last != call.scoped_name:
+                self._differences.refuse(_describe(call.name, how), _REMEDY)
+            self._doubt(call.name, how)
+        if change.lost:
             self._with_lost_step.add(call.name)
         changes, at = self._context.started_work, self._index
         if (
@@ -220,6 +230,23 @@ class ReceiveOrder:
         ):
             what = _describe(call.name, "now follows the enqueue or message of a later one")
             self._differences.refuse(what, _REMEDY)
+
+    def _check_return(self, call: DurableCall) -> None:
+        """Refuse a loop that had seemed to end at a timeout, but has gone on with another item."""
+        record, index = _left_record(call.scoped_name), self._index[call.name]
+        has_left = record in self._left or self._index.get(record, -1) > index
+        if not has_left or self._has_no_answer(call.name):
+            return
+        # The record stays when the live data comes back, and the replay then skips nothing.
+        has_lost_step = any(self._index[x] < index for x in self._table.unmade_calls())
+        has_other_arguments = bool(self._differences.with_other_arguments)
+        if has_lost_step or has_other_arguments or self._has_lost_change(call.name):
+            what = _describe(call.name, "now follows another action on an earlier timeout")
+            self._differences.refuse(what, _REMEDY)
+
+    def _has_no_answer(self, receive: str) -> bool:
+        stored = self._stored.get(receive)
+        return stored is not None and stored.status == "timed_out"
 
     def _has_lost_change(self, receive: str) -> bool:
         skipped = self._context.enqueues().unmatched_records()
@@ -279,7 +306,14 @@ class ReceiveOrder:
             taken, last = self._latest[name], self._last[name].name
             where = "" if self._decision.user_line() else taken.line
             what = _describe(taken.name, f"now leads to {effect} before the stored {last!r}")
-            self._judge_for(taken.name, effect, new_call)(f"{where}{where and ': '}{what}", _REMEDY)
+            what = f"{where}: {what}" if where else what
+            judge = self._judge_for(taken.name, effect, new_call)
+            if judge == self._differences.refuse and self._has_no_answer(taken.name):
+                self._differences.doubt(what, _REMEDY)
+                self._left.add(record := _left_record(name))
+                self._table.add_value_fact(record, name)
+            else:
+                judge(what, _REMEDY)
             self._taken.pop(name, None)
             self._streams.release_all()
 
@@ -310,6 +344,10 @@ class ReceiveOrder:
 
 def _describe(receive: str, change: str) -> str:
     return f"the stored receive {receive!r} {change}, so its message may answer another question"
+
+
+def _left_record(scoped_name: str) -> str:
+    return LEFT + digest_of(scoped_name)
 
 
 def _has_ended(branch: object) -> bool:

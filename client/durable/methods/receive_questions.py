@@ -37,6 +37,8 @@ class Change(NamedTuple):
 
     lost: str = ""
     gained: str = ""
+    is_other_item: bool = False
+    """Some lost and gained steps look like a loop's, as "ask A" and "ask B" do."""
 
 
 class _Seen(NamedTuple):
@@ -99,7 +101,8 @@ class Questions:
         is_in_order = is_alone or (gained and ORDER in stored)  # see `sequencer`
         if not (is_in_order or any(each.position < positions[last] for each in gained)):
             lost = [x for x in lost if mark_of(x.name) == was.previous]  # other branches may lag
-        return Change(_latest_with_effect(lost), _latest_with_effect(gained))
+        is_other_item = _are_alike(lost, gained, call.scoped_name.removesuffix(call.given_name))
+        return Change(_latest_with_effect(lost), _latest_with_effect(gained), is_other_item)
 
     def _gained(
         self, first_seen: int, position: float, previous: str, is_alone: bool
@@ -177,10 +180,32 @@ def actions_on(table: CheckpointTable, receive: str) -> list[str]:
     return list(takewhile(lambda name: unnumbered(name) != unnumbered(receive), later))
 
 
+def _are_alike(lost: Sequence[Checkpoint], gained: Sequence[_Seen], scope: str) -> bool:
+    """Whether two steps begin with the same word, or have different ids. `scope` is left out."""
+    first_words: list[set[str]] = []
+    ids: list[set[str]] = []
+    for steps in (lost, gained):
+        names = [
+            unnumbered(x.name).removeprefix(scope) for x in steps if x.kind in KINDS_WITH_EFFECTS
+        ]
+        names += [name.rpartition("/")[2] for name in names]
+        first_words.append({word for name in names for word in _words(name)[:1]})
+        ids.append({part for name in names for part in _parts(name) if not _is_word(part)})
+    return bool(first_words[0] & first_words[1] or (ids[0] - ids[1] and ids[1] - ids[0]))
+
+
 def _shape(name: str) -> tuple[str, int]:
     words = re.split(r"[ :-]", name.rpartition("/")[2])
     return words[0], len(words)
 
 
 def _words(name: str) -> list[str]:
-    return [x for x in re.split(r"[\W_]+", name) if len(x) > 1 and x.isalpha()]
+    return list(filter(_is_word, _parts(name)))
+
+
+def _parts(name: str) -> list[str]:
+    return re.findall(r"[^\W_]+", name)
+
+
+def _is_word(part: str) -> bool:
+    return len(part) > 1 and part.isalpha()

@@ -40,6 +40,14 @@ from timeball.client.messages.internal_records import CODE, REFUSED_CODE, is_int
 _GOES_ON = "The replay goes on with what is stored"
 _OTHER_SOURCE = "The task's code has changed (to decide that yourself, give the task `revision=1`)"
 _OTHER_REVISION = "The task's `revision` has changed"
+_ROLL_BACK = (
+    "If a deploy has caused this, roll it back, or keep the old code for runs in flight with "
+    "run.patched or a pinned task"
+)
+_READ_IN_CHECKPOINT = (
+    "The task's code is the same, so read the live data in a checkpoint, or guard the change of a "
+    "library or a setting with run.patched"
+)
 
 
 class Differences:
@@ -95,10 +103,7 @@ class Differences:
         """Fail the attempt, also if the task or a framework catches the error."""
         if self._has_recorded and self.has_other_code:  # another branch has made the last call
             self._keep_old_code(REFUSED_CODE)
-        advice = (
-            "If a deploy has caused this, roll it back, or keep the old code for runs in flight "
-            "with run.patched or a pinned task"
-        )
+        advice = _READ_IN_CHECKPOINT if self.has_same_code else _ROLL_BACK
         self._decision.fail(CheckpointMismatch(". ".join(filter(None, (what, advice, remedy)))))
 
     def warn(self, what: str, remedy: str) -> None:

@@ -50,6 +50,7 @@ from timeball.client.messages.internal_records import (
     DEADLINE,
     ENQUEUED,
     LEARNED,
+    LEFT,
     ORDER,
     PATCH,
     REFUSED_CODE,
@@ -345,7 +346,7 @@ class CheckpointTable:
         if not ((is_due or is_outdated) and has_progress(list(self.stored))):
             return
         for name in list(self._due):
-            if not name.startswith((PATCH, REFUSED_CODE)):  # the others matter only if it goes on
+            if not name.startswith((PATCH, REFUSED_CODE, LEFT)):  # others matter only if it goes on
                 self.unqueue(name)
         with suppress(Exception):  # the task's own error matters more
             if is_due:
