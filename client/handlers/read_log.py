@@ -5,26 +5,24 @@ task had asked by then. It is used only once the cluster no longer finds the job
 
     the call                                          gets
     a read that the task had made before its wait     the latest answer
-    a further read, and the job had ended by then     that answer too
+    the first `state()` of a job that it saw end      that state
     a change, such as a cancel or a message           what it gets from a job that has ended
-    a further lookup of a job that it was polling     `NotFound`, with which such a loop ends
-    any other read                                    `JobExpired`, since the outcome is unknown
+    a new lookup or read                              `NotFound`, with which a polling loop ends
+
+A read is new once the replay has made its latest stored call. Before that, the log may lack its
+count: `Snooze` resets the counts, and earlier releases did not count every read.
 
 A refusal that a wait has followed stands too, because the key or the job that caused it may expire.
 See `start_over` for the exceptions. The log answers nothing about an id that one run has both found
 and missed, because that task asks several clusters.
 
-    $learned-…    answers by key; a later record replaces those whose answers it takes over,
-                  and an empty one closes the log
-
-A record is opaque text, so that the cluster does not take a copied reference for a stored value.
+    $learned-…    answers by key (see `messages.learned`); a later record replaces those whose
+                  answers it takes over, and an empty one closes the log
 """
 
 from __future__ import annotations
 
-import base64
 import threading
-import zlib
 from collections import Counter
 from collections.abc import (
     AsyncGenerator,
@@ -38,7 +36,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 from msgspec.msgpack import decode, encode
@@ -49,9 +47,10 @@ from timeball.client.api.facts import LOGGED, JobExpired, Read, Send, as_logged,
 from timeball.client.definitions.sensitive import names_in
 from timeball.client.errors import NotFound
 from timeball.client.handlers.durable_methods import INSIDE
-from timeball.client.messages import Checkpoint, Problem
+from timeball.client.messages import Checkpoint, Problem, learned
 from timeball.client.messages.durable import INTERRUPTED
 from timeball.client.messages.internal_records import ENQUEUED, HANDLES_KEY, LEARNED, is_internal
+from timeball.client.messages.learned import StoredAnswer
 from timeball.client.runtime.running import calling_execution
 
 KEEP_IT = (
@@ -63,8 +62,12 @@ _MAX_COUNTED = 100_000
 _POLL_LOOKUPS = 4
 """A task that looks a job up this often without using it only asks whether the job exists."""
 _SMALL_RECORD_BYTES = 4 * 1024
+_INLINE_BYTES = 32 * 1024
+"""A record with more than this in answers may be moved to an object store."""
 _FINAL_STATES = ("succeeded", "cancelled", "skipped")  # a dead letter may be replayed
 _REFUSED, _MISSED, _ELSEWHERE = "refused ", "missed ", " elsewhere"
+_GONE = "gone "
+"""Before a key: its answer has the number of the first read that was new, and found no job."""
 _AS_ENDED: Mapping[str, Callable[[str], object]] = {
     "cancel": lambda x: messages.JobCancelled(job_id_of(x), "finished"),
     "cancel_workflow": lambda x: messages.WorkflowChanged(x, "unchanged"),
@@ -85,32 +88,29 @@ _NEED_LIVE_JOB = (
 )
 
 
-class _Answer(NamedTuple):
-    asked: int
-    """How often the task had made the read."""
-    is_final: bool
-    value: bytes
-
-
 class ReadLog:
     """The answers of one call of a handler, and of the earlier runs. Any thread may use it."""
 
     def __init__(self, checkpoints: Iterable[Checkpoint]) -> None:
-        self._records: dict[str, dict[str, _Answer]] = {}
-        self._earlier: dict[str, _Answer] = {}
+        self._records: dict[str, dict[str, StoredAnswer]] = {}
+        self._earlier: dict[str, StoredAnswer] = {}
         self._asked: Counter[str] = Counter()
         self._lookups: Counter[str] = Counter()
         """By job, the lookups since the task last read or changed it."""
-        self._unstored: dict[str, _Answer] = {}
+        self._unstored: dict[str, StoredAnswer] = {}
         self._growing: dict[str, tuple[int, _Items]] = {}
         """The iterators that have advanced since the last record."""
         self._awaited: dict[str, str] = {}
         """By execution, the final state that a stored wait has seen."""
         self.is_closed = False
         """Whether it stores no more, because the task's own checkpoints have needed the room."""
+        self._latest_call = ""
+        """The name of the task's latest stored call."""
         self._lock = threading.Lock()
         has_waited = False
         for each in reversed(list(checkpoints)):
+            if not (self._latest_call or is_internal(each.name)):
+                self._latest_call = each.name
             has_waited |= each.kind != "value" and not is_internal(each.name)
             if each.name.startswith(LEARNED) and each.value:
                 answers = _unpacked(each.value, has_waited)
@@ -166,9 +166,8 @@ class ReadLog:
 
     def _number_of(self, read: Read) -> int | None:
         """A replay skips checkpoints, and a call that is part of another needs no own answer."""
-        is_part = LOGGED.get() is calling_execution() and not read.is_constant
         is_full = len(self._asked) >= _MAX_COUNTED and read.key not in self._asked
-        if is_part or is_full or INSIDE.get():
+        if _is_part(read) or is_full or INSIDE.get():
             return None
         if not read.is_constant:
             self.note_use(read.id)
@@ -192,11 +191,19 @@ class ReadLog:
         is_reply = isinstance(value, messages.RequestView) and value.status == "replied"
         state = value if isinstance(value, str) else getattr(value, "state", "")
         with suppress(TypeError, ValueError, OverflowError):  # a test double may return anything
-            self._keep(key, _Answer(number, is_reply or state in _FINAL_STATES, encode(value)))
+            self._keep(key, StoredAnswer(number, is_reply or state in _FINAL_STATES, encode(value)))
 
     def _recall(self, read: Read, number: int | None, error: NotFound) -> bytes:
         if read.id + _ELSEWHERE in self._earlier:
             raise error
+        if _is_part(read) and read.what != "state":  # `cancel` asks for the state
+            raise error  # the call that it is part of recalls its own answer, unless that is new
+        if self._is_new(read, number):
+            if number is not None and _GONE + read.key not in self._latest:
+                self._add(_GONE + read.key, number, True)
+            if read.kind is bool:
+                raise NotFound(str(error)) from None  # `is_own` takes `JobExpired` for a yes
+            raise _expired(read.id, error) from None
         if read.what == "state" and read.id in self._awaited:
             return encode(self._awaited[read.id])
         answer = self._earlier.get(read.key)
@@ -216,6 +223,21 @@ class ReadLog:
             raise _expired(read.id, error) from None
         raise error
 
+    def _is_new(self, read: Read, number: int | None) -> bool:
+        """Whether the task asks the cluster about a job that it knew, and replays no read."""
+        if _is_part(read) or not self.knows(read.id):
+            return False
+        if read.what == "row" or (read.what == "state" and number == 1):
+            return False
+        if number is None:
+            return INSIDE.get() is not None  # a checkpoint's function is never replayed
+        if (answer := self._earlier.get(read.key)) and number <= answer.asked:
+            return False
+        if gone := self._earlier.get(_GONE + read.key):
+            return number >= gone.asked
+        durable = calling_execution().durable
+        return not self._latest_call or (durable is not None and self._latest_call in durable.made)
+
     def _was_polling(self, given: str) -> bool:
         if self._lookups[job_id_of(given)] >= _POLL_LOOKUPS:
             return True
@@ -227,10 +249,10 @@ class ReadLog:
             if growing := self._growing.pop(key, None):
                 self._add(key, growing[0], (growing[1].encoded, growing[1].is_whole))
 
-    def _keep(self, key: str, answer: _Answer) -> None:
+    def _keep(self, key: str, answer: StoredAnswer) -> None:
         with self._lock:
             old = self._latest.get(key)
-            if old and old.value == answer.value and (old.is_final or old.asked >= answer.asked):
+            if old and old.value == answer.value and old.asked >= answer.asked:
                 return
             growth = len(answer.value) - (len(old.value) if old else -len(key))
             if len(answer.value) <= MAX_ANSWER_BYTES and self._bytes + growth <= MAX_BYTES:
@@ -305,7 +327,7 @@ class ReadLog:
             changed = {}
             for key, each in self._latest.items():
                 if key.startswith(_REFUSED) and each.value:
-                    changed[key] = _Answer(0, False, b"")
+                    changed[key] = StoredAnswer(0, False, b"")
                 elif is_snooze and each.asked and not each.is_final:
                     changed[key] = each._replace(asked=0)
             self._latest |= changed
@@ -327,12 +349,22 @@ class ReadLog:
             ]
             for name in dropped:
                 keys |= dict.fromkeys(self._records.pop(name))
-            records = {new_name(): x for x in _split({key: self._latest[key] for key in keys})}
+            answers = {key: self._latest[key] for key in keys}
+            parts = list(_split(answers))
+            if _size(answers) > _INLINE_BYTES and (index := learned.index_of(answers)):
+                self._latest |= index
+                parts.append(index)
+            records = {new_name(): part for part in parts}
             self._records |= records
             *_, last = records
             return [
-                (name, _packed(x), dropped if name == last else []) for name, x in records.items()
+                (name, learned.packed(x), dropped if name == last else [])
+                for name, x in records.items()
             ]
+
+
+def _is_part(read: Read) -> bool:
+    return LOGGED.get() is calling_execution() and not read.is_constant
 
 
 def _expired(given: str, error: NotFound) -> JobExpired:
@@ -350,12 +382,12 @@ def _state_seen_by(wait: Checkpoint) -> str:
     return "succeeded" if wait.status == "done" else ""
 
 
-def _size(answers: Mapping[str, _Answer]) -> int:
+def _size(answers: Mapping[str, StoredAnswer]) -> int:
     return sum(len(key) + len(each.value) for key, each in answers.items())
 
 
-def _split(answers: Mapping[str, _Answer]) -> Iterator[dict[str, _Answer]]:
-    record: dict[str, _Answer] = {}
+def _split(answers: Mapping[str, StoredAnswer]) -> Iterator[dict[str, StoredAnswer]]:
+    record: dict[str, StoredAnswer] = {}
     size = 0
     for key, each in answers.items():
         if record and size + _size({key: each}) > MAX_ANSWER_BYTES:
@@ -365,13 +397,9 @@ def _split(answers: Mapping[str, _Answer]) -> Iterator[dict[str, _Answer]]:
     yield record
 
 
-def _packed(answers: Mapping[str, _Answer]) -> str:
-    return base64.b64encode(zlib.compress(encode(answers), 1)).decode()
-
-
-def _unpacked(text: str, has_waited: bool) -> dict[str, _Answer]:
+def _unpacked(text: str, has_waited: bool) -> dict[str, StoredAnswer]:
     """A retry makes a refused request again, unless a wait has followed the refusal."""
-    answers = decode(zlib.decompress(base64.b64decode(text)), type=dict[str, _Answer])
+    answers = learned.unpacked(text)
     for key in [key for key in answers if key.startswith(_REFUSED)]:
         if (refusal := answers.pop(key)).is_final or has_waited:
             answers[key] = refusal._replace(is_final=True)

@@ -73,7 +73,7 @@ class Erasure(Answer, frozen=True, kw_only=True):
     """The ids of executions, workflows and ended schedules."""
     unfinished: list[NotErased]
     """These keep their values, and those of their steps, parents and children. Erase again when
-    they have ended."""
+    they have ended. A run that has only read an erased job is named once: erase it by its id."""
     uncertain: list[NotErased]
     """These stay, and may have the values: later steps of a workflow, and what has the argument in
     another case, inside another argument, or where the filter cannot read it. Erase them by id."""

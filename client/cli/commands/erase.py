@@ -81,7 +81,8 @@ def _format(erasure: Erasure, verb: str) -> str:
     if erasure.unfinished:
         lines += [
             "The following keep their values, and those of related jobs.",
-            "Cancel, retry or purge them, or let them end, and then erase again:",
+            "Cancel, retry or purge them, or let them end, and then erase again.",
+            "Erase a run that has only read an erased job by its id:",
             _listed(erasure.unfinished),
         ]
     if erasure.uncertain:

@@ -56,6 +56,7 @@ async def preview_erase(call: ApiCall) -> messages.ErasePage:
     matches = Matches(call, selection, plan)
     next_after = await matches.add_page(position)
     await plan.add_reports()
+    await plan.add_readers()
     return messages.ErasePage(
         ids=plan.ids(),
         unfinished=list(plan.unfinished.values()),

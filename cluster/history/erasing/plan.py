@@ -5,6 +5,7 @@
     keeps it for now   an unfinished parent, descendant or workflow; a dead parent; a failed
                        workflow whose retry would run steps that have nothing to do with it
     named as uncertain the later steps of its workflow
+    named as unfinished a run that has a copy of its outcome (see `readers`); it goes nonetheless
 
 A record is listed after those that are found through it, so an interrupted erase can be repeated.
 """
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 from timeball.client.messages import STORED_MARK, NotErased
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
+from timeball.cluster.history.erasing.readers import readers_of
 from timeball.cluster.history.erasing.records import Record, find_all, of_archive, of_memory
 from timeball.cluster.history.erasing.selection import Selection
 from timeball.cluster.history.erasing.steps import Step, add_later, has_unrelated_failure
@@ -45,6 +47,8 @@ class Plan:
         self._call, self._selection = call, selection
         self._ids: dict[str, None] = {}
         self._reports: list[str] = []
+        self._one_shots: set[str] = set()
+        """The job ids of the executions in `_ids` that are no runs of a schedule."""
         self._quoted: dict[str, dict[str, int]] = {}
         """For each task of reactions, the ids that one may quote, and from which time on."""
         self._parents: dict[tuple[int, int], Execution | None] = {}
@@ -131,6 +135,12 @@ class Plan:
                 await self.add_execution(record)
             self._reports[:0] = self._ids
         self._ids = matches
+
+    async def add_readers(self) -> None:
+        """Name the unfinished executions that keep a copy of what was added."""
+        if ids := self.ids():
+            async for reader in readers_of(self._call, set(ids), self._one_shots):
+                self._keep(reader)
 
     async def _add_family(self, record: Record) -> None:
         family, level = [record], [record]
@@ -235,6 +245,8 @@ class Plan:
     def _add(self, execution: Execution) -> None:
         job, text = execution.job, _id_of(execution)
         self._ids[text] = None
+        if job.recurrence is None:
+            self._one_shots.add(str(job.id))
         self._note_values(_encode((job.stored(None), execution.stored())))
         if has_failed(execution) or len(execution.attempts) > 1:  # it may have been replayed
             self._expect(_NOTIFICATIONS, text, job.created_ms)

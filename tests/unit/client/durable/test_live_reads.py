@@ -98,10 +98,8 @@ async def test_a_task_that_polls_learns_from_its_lookup_that_the_job_is_gone(sno
     assert await result_of(watch, days=8) == "gone"
 
 
-@pytest.mark.parametrize(
-    ("use", "expected"), [("", "gone"), ("result", "kept"), ("cancel", "kept")]
-)
-async def test_a_loop_that_only_looks_a_job_up_ends_when_it_is_gone(use, expected):
+@pytest.mark.parametrize("use", ["", "result", "cancel"])
+async def test_a_loop_that_looks_a_job_up_ends_when_it_is_gone(use):
     @hourly
     async def watch(given: str) -> str:
         for pause in 3 * HOUR, HOUR, HOUR, LONG, HOUR:
@@ -114,7 +112,7 @@ async def test_a_loop_that_only_looks_a_job_up_ends_when_it_is_gone(use, expecte
                 await getattr(job, use)()
         return "kept"
 
-    assert await result_of(watch, days=8) == expected
+    assert await result_of(watch, days=8) == "gone"
 
 
 async def test_a_lookup_outlasts_a_snooze():

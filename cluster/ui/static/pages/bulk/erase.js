@@ -120,7 +120,7 @@ function previewText(found) {
         html`${plural(found.values.size, "value")} will stay in the object store until a worker's clean-up. To delete them at once, use <code>timeball job erase</code> instead.`,
       )
     }
-    ${leftOver(found, found.unfinished, "The following keep their values, and those of related jobs. Erase again when they have ended.")}
+    ${leftOver(found, found.unfinished, "The following keep their values, and those of related jobs. Erase again when they have ended. Erase a run that has only read an erased job by its id.")}
     ${leftOver(found, found.uncertain, "The following stay, and may have the values too. They follow an erased step, or the argument is inside another one, unreadable or in another case.")}`;
 }
 
