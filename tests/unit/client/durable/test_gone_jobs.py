@@ -160,3 +160,18 @@ async def test_reads_that_an_earlier_release_has_not_counted_replay_as_they_were
         await cluster.client().erase_jobs(job.id)
         await run.send_message("go")
         assert await run.result() == "ann@example.com"
+
+
+async def test_a_branch_replays_its_reads_while_another_has_made_the_latest_call():
+    @once
+    async def reader(given: str) -> str:
+        run = current_execution()
+        _, seen = await asyncio.gather(run.receive("go"), result_twice(given))
+        return seen
+
+    async with serving(reader) as cluster:
+        run = await reader.aenqueue((job := await sign_up.aenqueue(7)).id)
+        await cluster.advance(hours=1)
+        await cluster.client().erase_jobs(job.id)
+        await run.send_message("go")
+        assert await run.result() == "ann@example.com"
