@@ -83,6 +83,8 @@ _NEED_LIVE_JOB = (
     "end_sleep",
     "pause_job",
     "resume_job",
+    "skip",
+    "unskip",
     "trigger_job",
     "backfill_job",
 )
