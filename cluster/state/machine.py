@@ -266,6 +266,7 @@ _RULES: Final[dict[type, Rule]] = {
     operations.PauseJob: timetables.pause_job,
     operations.ResumeJob: timetables.resume_job,
     operations.SkipNext: timetables.skip_next,
+    operations.Unskip: timetables.unskip,
     operations.AdjustTimetables: timetables.adjust_timetables,
     operations.TriggerJob: timetables.trigger_job,
     operations.BackfillJob: timetables.backfill_job,

@@ -167,6 +167,7 @@ DRAINING_FOLLOW_UPS: Final = 17  # a draining queue takes the follow-ups of its 
 
 COMPACTION: Final = 18  # and a queue's retention in memory
 NEEDED_HISTORY: Final = 19  # it spares what a replay needs, and dead letters if set below level 18
+FAILED_STEP_LIMITS: Final = 20  # a failed workflow expires by the queues of its failed steps
 OLD_LETTERS: Final = 19  # every node knows the cursor of a search in those that left the archive
 ENDED_GO_FIRST: Final = 19  # for the budget, ended schedules leave before keys and dead letters
 

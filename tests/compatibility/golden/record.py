@@ -1138,6 +1138,10 @@ class Recorder:
         if not recurring:
             return PutJob("nightly", self.job())
         job = rng.choice(recurring if rng.random() < 0.9 else jobs)
+        if self.machine.level >= feature_levels.EXACT_SKIPS and rng.random() < 0.2:
+            job = rng.choice([one for one in recurring if one.timetable_advances] or recurring)
+            seen = (job.version, job.planned_ms, rng.choice([0, 0, 1]))
+            return rng.choice([operations.SkipNext(job.id, seen), operations.Unskip(job.id)])
         if self.machine.level >= feature_levels.SKIP_NEXT and rng.random() < 0.3:
             job = rng.choice([one for one in recurring if one.timetable_advances] or [job])
             later = operations.Adjustment(job.id, job.version, job.planned_ms, job.planned_ms + 50)
