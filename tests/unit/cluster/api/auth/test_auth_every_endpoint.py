@@ -27,7 +27,7 @@ GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "holdLimit|declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job|skipNext"
-    "|(pause|resume|continue)Execution"
+    "|(pause|resume|continue)Execution|unskip"
     "|sendRequest|getReply"
     "|listTasks|(enqueue|preview)Task|findTaskSchedules"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
@@ -53,6 +53,7 @@ GRANTED = {
 GRANTED["operate"] = GRANTED["read"] + (
     "|replay(Matching)?Dead|(start|stop)Bulk|endSleep|(pause|drain|resume)Queue|skipNext"
     "|(cancel|delete|pause|resume)Job|(pause|resume|continue)Execution|(cancel|retry)Workflow"
+    "|unskip"
 )
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
@@ -264,6 +265,8 @@ async def changing_sample(nodes, endpoint):
     for pattern, verb in UNDONE_FIRST.items():
         if re.fullmatch(pattern, endpoint.id):
             await nodes.admin(method, path.replace("resume", verb))
+    if endpoint.id == "unskip":
+        await nodes.admin(method, path.replace("unskip", "skip"))
     for pattern, fields in CHANGES.items():
         if re.fullmatch(pattern, endpoint.id):
             body |= fields
