@@ -250,6 +250,7 @@ class SyncClient:
     declare_tasks = blocking(Client.declare_tasks)
     enqueue_task = blocking(Client.enqueue_task)
     tasks = iterating(Client.tasks)
+    other_fleet = blocking(Client.other_fleet)
     pause_queue = blocking(Client.pause_queue)
     drain_queue = blocking(Client.drain_queue)
     resume_queue = blocking(Client.resume_queue)

@@ -107,6 +107,14 @@ class TaskRoute:
         fitting = tuple(sorted(name for name in self._tasks if len(name) <= MAX_TASK_NAME))
         return fitting if len(fitting) <= MAX_CLAIMED_TASKS else ()
 
+    @property
+    def own_queues(self) -> dict[str, str]:
+        """The field of `ServedQueue`: the queues of the tasks that are only copies in this one."""
+        queues = {
+            x: self._tasks[x].declared_options.get("queue", "default") for x in self.claimable
+        }
+        return {name: queue for name, queue in queues.items() if queue != self._queue}
+
     @classmethod
     def by_queue(cls, tasks: Sequence[Task[..., Any]]) -> dict[str, TaskRoute]:
         """Return a route per queue. Raises ValueError if two tasks of a queue share a name."""

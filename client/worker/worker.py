@@ -99,6 +99,8 @@ class Worker:
         ValueError: An option is out of range, or a queue has two handlers.
     """
 
+    _shares_django_thread = True
+
     def __init__(
         self,
         client: Client | None = None,
@@ -206,9 +208,8 @@ class Worker:
         if django_project.has_models() and uses_network(self.client):  # a test lends its own
             from timeball.client.worker.hosting import django_requests
 
-            runnable = django_requests.as_requests(runnable)
-            if middleware and django_requests.around_middleware not in middleware:
-                middleware.insert(0, django_requests.around_middleware)
+            runnable = django_requests.as_requests(runnable, self._shares_django_thread)
+            middleware = django_requests.with_connections(middleware, self._shares_django_thread)
         for queue, route in TaskRoute.by_queue(runnable).items():
             self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
         unpinned = [x.name for x in served if x.options.get("pin") and x.app and not x.app.version]
