@@ -55,6 +55,7 @@ from timeball.client.transport.flow import (
 )
 from timeball.client.transport.guards import Route
 from timeball.client.transport.http import AsyncTransport, SyncTransport
+from timeball.client.transport.outage import remedy
 from timeball.client.transport.scopes import PerLoop, PerProcess
 
 _ONE_TIME = (type(None), At, After)
@@ -153,10 +154,11 @@ class Client(
         reads_environment = transport is None and not isinstance(urls, ConnectionSettings)
         wait_ms = resolve_failover_wait(failover_wait_ms, use_environment=reads_environment)
         breaker = Breaker(wait_ms) if wait_ms else None
-        may_be_dev = settings.is_default or (settings.may_be_dev and not wait_ms)
+        may_be_dev = settings.may_be_dev and not wait_ms
+        advice = remedy(may_be_dev=may_be_dev, is_default=settings.is_default)
         route = Route(
             transport or AsyncTransport(connections, settings.trust, nodes.preferred),
-            Policy(nodes, backoff, rng, now_ms, SeenIndex(), authorization, breaker, may_be_dev),
+            Policy(nodes, backoff, rng, now_ms, SeenIndex(), authorization, breaker, advice),
             surroundings or Environment(),
         )
         super().__init__(settings, route, timeout_ms, attempt_timeout_ms, read_your_writes)

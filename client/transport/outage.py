@@ -18,8 +18,17 @@ def drop_frames(error: errors.Unavailable) -> None:
     error.__traceback__ = None
 
 
-def remedy(may_be_dev: bool) -> str:
-    """Say what to do about a cluster that has never responded."""
+def remedy(*, may_be_dev: bool, is_default: bool = False) -> str:
+    """Say what to do about a cluster that has never responded.
+
+    Only a program without an address hears of a directory. Any other would split its jobs.
+    """
+    if is_default:
+        return (
+            "no address is set. Name a directory, which needs no server: "
+            'configure(default="dir:data/jobs") in code, or TIMEBALL_URLS=dir:data/jobs for a '
+            "command. Or start a local cluster with `timeball dev`"
+        )
     if may_be_dev:
         return "start a local cluster with `timeball dev`, or check the URLs (TIMEBALL_URLS)"
     return "check that the nodes run, the network to them, and the URLs (TIMEBALL_URLS)"
@@ -29,13 +38,13 @@ class Outage:
     """Follows the failed attempts of one call. It says nothing once any node has responded."""
 
     def __init__(
-        self, nodes: Nodes, began_ms: int, deadline_ms: int, was_connected: bool, may_be_dev: bool
+        self, nodes: Nodes, began_ms: int, deadline_ms: int, was_connected: bool, remedy: str
     ) -> None:
         self._nodes = nodes
         self._notice_ms = began_ms + _NOTICE_AFTER_MS
         self._deadline_ms = deadline_ms
         self._was_connected = was_connected
-        self._may_be_dev = may_be_dev
+        self._remedy = remedy
         self._untried = set(nodes.urls)
         self._is_silent = True
         self._lacks_route = False
@@ -63,7 +72,7 @@ class Outage:
     def _advice(self) -> str:
         if self._untried or not self._is_silent:
             return ""
-        advice = remedy(self._may_be_dev)
+        advice = self._remedy
         if self._lacks_route:
             advice = "another server responds 404, so check the URLs and any proxy's route"
         elif self._was_connected:

@@ -47,7 +47,7 @@ async def log_readiness(session: Session, name: str, cluster: ConnectionSettings
                     name,
                     ", ".join(cluster.urls),
                     why_not_ready(session),
-                    remedy(cluster.may_be_dev),
+                    remedy(may_be_dev=cluster.may_be_dev, is_default=cluster.is_default),
                 )
     if not session.stopping:
         log.info("worker %s is ready (process %d)", name, os.getpid())
