@@ -47,8 +47,8 @@ def stories(*, new_options=True, exact_skips=True):
         *map(_step, ["resume", "trigger", "compact", "deploy", *["skip_next"] * new_options]),
     ]
     if new_options and exact_skips:
-        steps += [_step("skip", ["next"]), _step("skip", ["next", "skipped", "other"])]
-        steps += [_step("unskip"), _step("pause_for", [5, 25])]
+        steps += [_step("skip", ["next", "skipped", "other"]), _step("skip_twice"), _step("unskip")]
+        steps += [_step("pause_for", [5, 25]), _step("leave_and_return", [2, 9], [False, True])]
     return st.tuples(
         st.sampled_from(["task", "task", "declared", "file", "plain"]),
         st.fixed_dictionaries({name: st.sampled_from(each) for name, each in values.items()}),
@@ -181,6 +181,16 @@ class Telling:
             named = {"next": [self.model.next_at], "skipped": self.model.skipped, "other": []}
             at = next(filter(None, named[which]), self.model.now + DAY)
             self._compare("skip", await self.driver.skip(at), self.model.skip(at))
+
+    async def skip_twice(self):
+        await self.skip("next")
+        await self.skip("skipped")
+
+    async def leave_and_return(self, days, is_paused):
+        """A customer gives six days' notice, and signs up again before or after they are over."""
+        steps = [("edit", "until", 6, "put"), ("wait", days, True), ("edit", "until", None, "put")]
+        for step in [*[("pause", None)] * is_paused, *steps]:
+            await self.take(step)
 
     async def unskip(self):
         if self.model.has_job:

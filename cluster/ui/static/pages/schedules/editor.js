@@ -135,7 +135,9 @@ export function editDialog(job, schedule) {
       condition,
     );
     showWarnings(changed);
-    return changed.status === "unchanged" ? "Nothing was changed." : `Saved schedule ${nameOf(job)}.`;
+    return changed.status === "unchanged"
+      ? "Nothing was changed."
+      : `Saved schedule ${nameOf(job)}.`;
   }
   const owner = ownerOf(job);
   const update = isPutByTask(job.tags) ? "put_schedule of its name" : "apply or import of its file";
