@@ -1,6 +1,6 @@
 """A page that starts the agent, shows its words as they come, and asks for its approvals.
 
-Run `timeball dev`, `timeball worker tasks` and `uvicorn app:app`; see ../README.md.
+Run `timeball worker tasks` and `uvicorn app:app`; see ../README.md.
 """
 
 import json

@@ -5,10 +5,11 @@ import os
 from pydantic_ai import Agent, UsageLimits
 from scripted import model as scripted_model
 
-from timeball import App, current_execution
+from timeball import App, configure, current_execution
 from timeball.client.agents import uses_durable_calls
 from timeball.client.agents.pydantic_ai import Durable
 
+configure(default="dir:data/jobs")  # unless TIMEBALL_URLS names another address
 app = App("agent")
 
 agent = Agent(

@@ -8,10 +8,11 @@ from database import Sale, sessions
 from pydantic import BaseModel, Field
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from timeball import App, NonRetryable, TaskRun, current_execution, on_startup
+from timeball import App, NonRetryable, TaskRun, configure, current_execution, on_startup
 
 PRICES = {"tea": 350, "coffee": 420}
 
+configure(default="dir:data/jobs")  # unless TIMEBALL_URLS names another address
 jobs = App("cafe", queue="orders")
 job_session: ContextVar[AsyncSession] = ContextVar("job_session")
 

@@ -5,8 +5,9 @@ from collections.abc import Iterator
 
 from database import Text, app, db
 
-from timeball import App, TaskRun, current_execution, on_startup
+from timeball import App, TaskRun, configure, current_execution, on_startup
 
+configure(default="dir:data/jobs")  # unless TIMEBALL_URLS names another address
 jobs = App("texts")
 
 

@@ -210,8 +210,9 @@ def test_the_readmes_first_example_runs_in_a_new_environment(origin, built, tmp_
     commands = (ROOT / "README.md").read_text("utf-8").split("```sh\n")[1].partition("```")[0]
     commands = commands.replace("'.[server]'", f"-q 'timeball[server] @ {source}'")
     _, name, text = next(samples.steps(ROOT / "README.md"))
-    samples.save({name: text}, shop := tmp_path / "shop")
-    script = f'{commands}test "$VIRTUAL_ENV" = "$PWD/.venv"\npython -W error {name} 2>&1'
+    ending = text.replace("app.run()", "app.run(until_empty=True)")  # in place of Ctrl-C
+    samples.save({name: ending}, shop := tmp_path / "shop")
+    script = f'{commands}test "$VIRTUAL_ENV" = "$PWD/.venv"\npython -W error {name}'
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     pins = (ROOT / "constraints.txt").as_uri()  # pip splits the variable at spaces
     done = run("sh", "-ec", script, cwd=shop, PATH=path, PIP_CONSTRAINT=pins)
@@ -220,7 +221,7 @@ def test_the_readmes_first_example_runs_in_a_new_environment(origin, built, tmp_
 
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:
     samples.save(samples.files_of(ROOT / "README.md"), tmp_path)
-    shown = {"hello.py": "sent to ann\n", "approve.py": "payment 7, approved by Ann\n"}
+    shown = {"hello.py": "sent to bob\n", "orders.py": "payment 7, approved by Ann\n"}
     port = free_dev_port()
     command = [installed.parent / "timeball", "dev", "tasks", "--base-port", str(port)]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}

@@ -16,6 +16,7 @@ PAGES = {
     if "```python" in page.read_text("utf-8")
 }
 WITH_SERVICES = {
+    "README.md": "tests/integration/directory/test_readme.py",
     "docs/guides/django.md": "tests/integration/apps/test_web_guide.py",
     "docs/guides/hooks.md": "tests/integration/apps/test_web_guide.py",
     "docs/guides/agents.md": "tests/unit/client/agents/test_agents_guide.py",

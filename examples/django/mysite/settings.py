@@ -1,4 +1,4 @@
-"""Settings for development only. Timeball reads TIMEBALL_URLS, or connects to `timeball dev`."""
+"""Settings for development only."""
 
 import os
 import sys
@@ -8,6 +8,7 @@ from typing import Any
 
 import timeball
 
+TIMEBALL_URLS = Path(__file__).parent.parent / "data/jobs"  # unless the variable is set
 timeball.configure(failover_wait=timedelta(seconds=3))  # an outage must not block the site
 
 DEBUG = True

@@ -1,7 +1,8 @@
 """Follows docs/tutorial.md as a reader does, against real nodes.
 
 - Python is saved in the file that its first line names.
-- A command runs in the second terminal, except `timeball dev`, which runs in the first.
+- A command runs in the second terminal, except a worker or `timeball dev`, which runs in the first.
+- The ports of `timeball dev` are replaced by free ones.
 - Text right after a command is its output. Text after a paragraph appears in the first terminal.
 """
 
@@ -17,6 +18,7 @@ import aiohttp
 import pytest
 
 from support import patient_nodes, samples
+from support.directories import Product
 from support.tasks.worker_programs import Program, free_dev_port
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -53,43 +55,55 @@ class Reader:
     def __init__(self, directory):
         self.directory = directory
         self.port = free_dev_port()
-        self.dev = None
-        self.dev_read_up_to = 0
+        self.first = None
+        """The program in the first terminal."""
+        self.first_read_up_to = 0
         self.output = None
-        """What the last command printed, or None if that was `timeball dev`."""
+        """What the last command printed, or None if that runs in the first terminal."""
         self.environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(patient_nodes.DIRECTORY),
-            "TIMEBALL_URLS": ",".join(f"http://127.0.0.1:{self.port + n}" for n in range(3)),
+            "BROWSER": "true",
         }
+        self.exported = {"first": {}, "second": {}}
 
     def write(self, code):
         name, is_continued = samples.LABEL.match(code).groups()
         path = self.directory / name
         path.write_text(f"{path.read_text()}\n\n{code}" if is_continued else code)
 
-    async def start(self, command):
+    async def start(self, command, terminal):
         process = await asyncio.create_subprocess_shell(
             command,
             cwd=self.directory,
-            env=self.environment,
+            env=self.environment | self.exported[terminal],
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
         return Program(process)
 
+    def export(self, command, terminals):
+        name, value = command.removeprefix("export ").split("=")
+        value = re.sub(r"(?<=:)700\d", lambda port: str(int(port[0]) - 7001 + self.port), value)
+        for terminal in terminals:
+            self.exported[terminal][name] = value
+
     async def run(self, command):
         if command.startswith("timeball dev"):
-            self.dev = await self.start(f"exec {command} --base-port {self.port}")
-            self.dev_read_up_to, self.output = 0, None
+            command += f" --base-port {self.port}"
+        if command.startswith(("timeball dev", "timeball worker")):
+            self.first = await self.start(f"exec {command}", "first")
+            self.first_read_up_to, self.output = 0, None
             return
         if "PID" in command:
-            (leader,) = re.findall(r"^leader: (\w)\.", self.dev.output, re.MULTILINE)
-            (pid,) = re.findall(rf"^  {leader}  .* pid (\d+)$", self.dev.output, re.MULTILINE)
+            (leader,) = re.findall(r"^leader: (\w)\.", self.first.output, re.MULTILINE)
+            (pid,) = re.findall(rf"^  {leader}  .* pid (\d+)$", self.first.output, re.MULTILINE)
             command = command.replace("PID", pid)
-        program = await self.start(f"exec {command}")
+        program = await self.start(f"exec {command}", "second")
         try:
+            if command == "timeball ui":
+                await self.look_at_web_ui(program)
             code = await program.exit_code()
         finally:
             with contextlib.suppress(ProcessLookupError):
@@ -101,30 +115,38 @@ class Reader:
         """Wait for these lines, in this order. Others may come between them."""
         for line in text.splitlines():
             pattern = re.compile(f"^{pattern_of(line)}$", re.MULTILINE)
-            while not (match := pattern.search(self.dev.output, self.dev_read_up_to)):
-                await self.dev.expect("\n", self.dev.output.count("\n") + 1)
-            self.dev_read_up_to = match.end()
+            while not (match := pattern.search(self.first.output, self.first_read_up_to)):
+                await self.first.expect("\n", self.first.output.count("\n") + 1)
+            self.first_read_up_to = match.end()
 
-    async def open_web_ui(self):
-        async with aiohttp.request("GET", f"http://127.0.0.1:{self.port}/ui/") as response:
-            assert "<title>Timeball" in await response.text()
+    async def look_at_web_ui(self, program):
+        await program.expect("Press Ctrl-C")
+        (link,) = re.findall(r"^web UI: (.*)", program.output, re.MULTILINE)
+        cookies = aiohttp.CookieJar(unsafe=True)  # also from an IP address
+        async with aiohttp.ClientSession(cookie_jar=cookies) as browser, browser.get(link) as page:
+            assert "<title>Timeball" in await page.text()
+        program.process.send_signal(signal.SIGINT)
 
     async def press_ctrl_c(self):
-        dev, self.dev = self.dev, None
+        first, self.first = self.first, None
         with contextlib.suppress(ProcessLookupError):
-            dev.process.send_signal(signal.SIGINT)
-        assert await dev.exit_code() == 0, dev.output
-        assert "Traceback" not in dev.output
+            first.process.send_signal(signal.SIGINT)
+        assert await first.exit_code() == 0, first.output
+        assert "Traceback" not in first.output
+        assert "their jobs" not in first.output  # as `timeball dev` says of another address
 
     async def follow(self, paragraph, language, code):
-        if "Open <http://127.0.0.1:7001/ui/>" in paragraph:
-            await self.open_web_ui()
-        if "press Ctrl-C" in paragraph:
+        if "In the first terminal, press Ctrl-C" in paragraph:
             await self.press_ctrl_c()
         if language == "python":
             self.write(code)
         elif language == "sh":
-            await self.run(code.strip())
+            terminals = ("first", "second") if "both terminals" in paragraph else ("second",)
+            for command in code.splitlines():
+                if command.startswith("export "):
+                    self.export(command, terminals)
+                else:
+                    await self.run(command)
         elif paragraph.strip() or self.output is None:
             await self.see_in_first_terminal(code)
         else:
@@ -142,5 +164,6 @@ async def test_the_tutorial_prints_what_it_shows(tmp_path):
             await reader.follow(*step)
         assert "1 passed" in reader.output
     finally:
-        if reader.dev is not None:
-            await reader.press_ctrl_c()
+        with contextlib.closing(Product(tmp_path)):  # ends the directory's node
+            if reader.first is not None:
+                await reader.press_ctrl_c()
