@@ -97,8 +97,8 @@ class _AgeLimits:
     def _workflow_limit(self, workflow: Workflow) -> int:
         """A workflow has the arguments of all its steps, so the shortest limit applies.
 
-        If it can be retried, the longest does. A queue without a limit counts only if one of the
-        steps there has yet to succeed.
+        If it can be retried, only the queues of its failed steps count. Without such a step, the
+        longest limit applies, and a queue without one counts only if a step there is left to run.
         """
         limited = workflow.queues.keys() & self._own.keys()
         if not limited or not self._spares_needed or workflow.state is WorkflowState.SUCCEEDED:
@@ -107,6 +107,10 @@ class _AgeLimits:
         run = None if workflow.started_by is None else self._store.execution(*workflow.started_by)
         if run and run.state is ExecutionState.DEAD and workflow_id_of(run) == workflow.id:
             return MAX_TIME_MS
+        if self._store.level >= feature_levels.FAILED_STEP_LIMITS and (
+            failed := _queues_of_failed_steps(workflow)
+        ):
+            return min([self._of_failures.get(queue, MAX_TIME_MS) for queue in failed])
         left = {
             step.job.queue
             for subgraph in workflow.subgraphs.values()
@@ -114,6 +118,15 @@ class _AgeLimits:
             if state != SUCCEEDED
         }
         return max([self._of_failures.get(queue, MAX_TIME_MS) for queue in limited | left])
+
+
+def _queues_of_failed_steps(workflow: Workflow) -> set[str]:
+    return {
+        step.job.queue
+        for subgraph in workflow.subgraphs.values()
+        for place, step in enumerate(subgraph.graph.steps)
+        if subgraph.states[place] == DEAD or subgraph.is_overdue(place)
+    }
 
 
 def _awaited_by_dead(store: Store) -> set[int]:

@@ -12,6 +12,14 @@ RULES = (
         ["test_a_dead_child_stays_as_long_as_its_parent"],
     ),
     Mutant(
+        "retention-keeps-a-failed-step",
+        "A failed workflow expires by the shortest age limit of its failed steps' queues.",
+        "cluster/state/features/compaction.py::_AgeLimits._workflow_limit",
+        "_queues_of_failed_steps(workflow)",
+        "set()",
+        ["test_a_failed_step_expires_by_its_own_queue"],
+    ),
+    Mutant(
         "compaction-leaves-no-fallback",
         "A second snapshot of the same index is kept beside the first, as its fallback.",
         "cluster/raft/storage/snapshots.py::SnapshotStore._publish",

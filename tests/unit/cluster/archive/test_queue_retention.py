@@ -9,13 +9,15 @@ from support.raft_harness import virtual
 from timeball.client import Every, NewJob, Retry
 from timeball.client.messages import NewStep
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 ONCE = Retry(1)
 SHORT_S, LONG_S = 2, 30
 
 
-async def started(history_nodes):
+async def started(history_nodes, level=SUPPORTED_LEVEL):
     nodes = history_nodes(keep=100)
+    nodes.levels["a"] = level
     client = await nodes.ready()
     await client.update_queue("short", archive_keep_ms=SHORT_S * 1_000)
     await client.update_queue("long", archive_keep_ms=LONG_S * 1_000)
@@ -44,28 +46,54 @@ async def assert_resumes(client, execution_id, queue="short"):
     return run
 
 
+def chain(queues):
+    return {
+        f"s{n}": NewStep(queue=queue, retry=ONCE, after=[f"s{n - 1}"] if n else [])
+        for n, queue in enumerate(queues)
+    }
+
+
 @pytest.mark.parametrize(
-    "queues",
-    [("short", "long"), ("long", "short"), ("short", "plain"), ("short", "short", "plain")],
-    ids="-".join,
+    "queues", [("short", "long"), ("short", "plain"), ("short", "plain", "short")], ids="-".join
 )
 @virtual
 async def test_a_workflow_whose_second_step_has_died_can_be_retried(history_nodes, queues):
     nodes, client = await started(history_nodes)
-    steps = {
-        f"s{n}": NewStep(queue=queue, retry=ONCE, after=[f"s{n - 1}"] if n else [])
-        for n, queue in enumerate(queues)
-    }
-    workflow = await client.create_workflow(steps)
+    workflow = await client.create_workflow(chain(queues))
     [first] = await nodes.finish(queue=queues[0])
     dead = await pay_and_die(client, queues[1])
     await compact_after(nodes, SHORT_S)
-    assert nodes.in_memory(first) == (queues[0] == "long")
+    assert not nodes.in_memory(first)
     await client.retry_workflow(workflow.workflow_id)
     await (await assert_resumes(client, dead, queues[1])).fail()
 
     state = await compact_after(nodes, LONG_S)
     assert bool(state.workflows.by_id) == nodes.in_memory(dead) == ("plain" in queues)
+
+
+@pytest.mark.parametrize("queues", [("long", "short"), ("short", "short", "plain")], ids="-".join)
+@pytest.mark.parametrize(("level", "stays"), [(19, True), (SUPPORTED_LEVEL, False)])
+@virtual
+async def test_a_failed_step_expires_by_its_own_queue(history_nodes, queues, level, stays):
+    nodes, client = await started(history_nodes, level)
+    await client.create_workflow(chain(queues))
+    await nodes.finish(queue=queues[0])
+    dead = await pay_and_die(client)
+    state = await compact_after(nodes, SHORT_S)
+    assert bool(state.workflows.by_id) == nodes.in_memory(dead) == stays
+
+
+@pytest.mark.parametrize("failure", [{"retry": ONCE}, {"deadline_ms": 500}], ids=["dead", "late"])
+@virtual
+async def test_a_failed_steps_arguments_go_although_another_step_has_failed(history_nodes, failure):
+    nodes, client = await started(history_nodes)
+    secret = NewStep(queue="short", payload="ann@example.com", **failure)
+    await client.create_workflow({"a": secret, "b": NewStep(queue="plain", retry=ONCE)})
+    if "retry" in failure:
+        await pay_and_die(client)
+    await pay_and_die(client, "plain")
+    state = await compact_after(nodes, SHORT_S)
+    assert b"ann@example.com" not in b"".join(state.dump())
 
 
 @virtual
