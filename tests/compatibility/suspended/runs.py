@@ -66,6 +66,14 @@ async def reminders():
     await current_execution().checkpoint("finish", finish)
 
 
+async def sign_up():
+    if WORLD.day == 4:
+        await current_execution().checkpoint("create contact", look_up)
+    else:
+        await current_execution().checkpoint("update contact", int)
+    await approved()
+
+
 async def trace_ids():
     for item in "ab":
         await price(item, f"trace {WORLD.day}")
@@ -79,7 +87,7 @@ async def price(_item: str, _trace_id: str) -> None:
 
 SAMPLES = {
     **{each.__name__: dated(each) for each in frameworks.FRAMEWORKS},
-    **{each.__name__: each for each in (skipped_agent, reminders, trace_ids)},
+    **{each.__name__: each for each in (skipped_agent, reminders, sign_up, trace_ids)},
 }
 
 

@@ -16,5 +16,5 @@ def test_a_suspended_run_finishes_and_repeats_no_call(monkeypatch, release, name
         monkeypatch.setenv(variable, value)
     checkpoints = json.loads((HERE / f"{release}.json").read_text("utf-8"))[name]
     warnings = resume(name, checkpoints, day)
-    is_recorded = release != "0.16.0" or name in ("skipped_agent", "reminders")
+    is_recorded = release != "0.16.0" or name in ("skipped_agent", "reminders", "sign_up")
     assert len(warnings) == (day == 5 and is_recorded), warnings
