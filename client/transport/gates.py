@@ -112,12 +112,14 @@ class Stalls:
 class Ticket:
     """One attempt's way through the gates, and the time that it has left."""
 
-    __slots__ = ("_earlier_stalls_s", "began_s", "excused_s", "send", "stalls", "until_s")
+    __slots__ = ("_earlier_stalls_s", "began_s", "excused_s", "send", "stalls", "turn_s", "until_s")
 
     def __init__(self, send: Send, now_s: float, stalls: Stalls) -> None:
         self.send = send
         self.stalls, self._earlier_stalls_s = stalls, stalls.total_s
         self.began_s = now_s
+        self.turn_s = now_s
+        """When the attempt's own time began."""
         self.excused_s = 0.0
         """How much of `Send.spare_ms` it has used."""
         self.until_s = now_s + send.timeout_ms / 1_000
@@ -130,6 +132,7 @@ class Ticket:
 
     def restart(self, now_s: float) -> None:
         """Start the attempt's own time, after a wait at a gate."""
+        self.turn_s = now_s
         self.until_s = min(now_s + self.send.timeout_ms / 1_000, self.deadline_s)
 
     def excuse(self, waited_s: float = 0.0) -> bool:
@@ -139,7 +142,9 @@ class Ticket:
         return self.excused_s > before_s
 
     def with_queued_time(self, reply: Reply | NoReply) -> Reply | NoReply:
-        """Return the attempt's outcome with its `queued_ms`."""
+        """Return the attempt's outcome with its `waited_ms` and `queued_ms`."""
+        if self.turn_s > self.began_s:
+            reply = reply._replace(waited_ms=round((self.turn_s - self.began_s) * 1_000))
         if not self.send.spare_ms:
             return reply
         self.excuse()

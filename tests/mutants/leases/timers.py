@@ -12,6 +12,38 @@ CUT_OFF = "test_a_worker_that_is_cut_off_after_a_restart_stops_before_another_be
 
 RULES = (
     Mutant(
+        "freeze-of-the-leader-ends-leases",
+        "No lease expires because the leader was frozen.",
+        f"{LEASES}::LeaseTracker.advance",
+        "        self._excuse_freeze(now_ms)\n",
+        "",
+        ["test_a_job_outlasts_a_freeze_of_its_machine"],
+    ),
+    Mutant(
+        "freezes-keep-a-lease-for-ever",
+        "A dead worker's lease expires even if the leader is frozen again and again.",
+        f"{LEASES}::Lease.outlast_freeze",
+        " - self.lease_ms // _FREEZES_PER_LEASE",
+        "",
+        ["test_the_lease_of_a_dead_worker_expires_despite_freezes"],
+    ),
+    Mutant(
+        "frozen-worker-gives-up-its-leases",
+        "After a freeze, a worker asks the cluster before it gives up a lease.",
+        "client/worker/heartbeats.py::LeaseKeeper.expire_overdue",
+        "if self._was_frozen(lease, now_ms):",
+        "if False:",
+        ["test_a_job_outlasts_a_freeze_of_its_machine"],
+    ),
+    Mutant(
+        "write-is-repeated-after-any-freeze",
+        "A freeze lets no write be repeated once its request id may have been forgotten.",
+        "client/transport/flow.py::_Retries.excuse_freeze",
+        "if call.writes and now_ms >= self._began_ms + MAX_REPEAT_MS:",
+        "if False:",
+        ["test_a_write_is_not_repeated_after_a_freeze_that_outlasts_its_request_id"],
+    ),
+    Mutant(
         "no-grace-after-a-change-of-leader",
         "A new leader restarts every lease with its full duration.",
         f"{LEASES}::LeaseTracker.hold",
