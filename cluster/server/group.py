@@ -460,6 +460,8 @@ class RaftGroup(StateObserver):
             return
         if result.result() is not None:
             _log.error("the [limits] of node %s were rejected: %s", self._name, result.result())
+        if (problem := self.log_time.problem) is not None:
+            _log.warning("%s", problem)
         self.upgrader.start(partial(self._serve, term))
 
     def _serve(self, term: int) -> None:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from timeball.client.messages import WaitReason
 from timeball.cluster.health.diagnosis import Delay
 from timeball.cluster.maintenance.log_time import format_duration
+from timeball.cluster.runtime.advice import for_this_node
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.wire.ids import encode_execution_id
@@ -18,7 +19,7 @@ def reason_view(call: ScopedCall, delay: Delay) -> WaitReason:
         text=delay.describe(call.may_use_limit),
         stuck=delay.is_stuck,
         cause=delay.cause.label,
-        remedy=delay.cause.remedy,
+        remedy=for_this_node(delay.cause.remedy),
         severity=delay.severity,
         jobs=delay.jobs,
         waited_ms=delay.waited_ms,
@@ -30,7 +31,8 @@ def extent_and_remedy(delay: Delay) -> str:
     extent = f"{delay.jobs:,} waiting, the oldest for" if delay.jobs else "It has lasted"
     if delay.cause.is_intended:
         extent = f"{delay.jobs:,} waiting. It has lasted"
-    return f"{extent} {format_duration(max(delay.waited_ms, 0))}. {delay.cause.remedy}."
+    remedy = for_this_node(delay.cause.remedy)
+    return f"{extent} {format_duration(max(delay.waited_ms, 0))}. {remedy}."
 
 
 def reason_of_execution(call: ScopedCall, execution: Execution) -> WaitReason | None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 
+from msgspec.structs import replace
+
 from timeball.client.errors import (
     Conflict,
     InternalError,
@@ -20,6 +22,7 @@ from timeball.client.errors import (
 from timeball.cluster.api.encoding.codec import PROBLEM_TYPES, encode
 from timeball.cluster.http.messages import Format, Response
 from timeball.cluster.raft import errors as consensus
+from timeball.cluster.runtime.advice import for_this_node
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +44,7 @@ FULL_RETRY_MS = 1_000
 
 def cluster_full(detail: str) -> Overloaded:
     """Return the 429 error for a request that hit a limit of the cluster and had no effect."""
-    return Overloaded(detail, status=429, retry_after_ms=FULL_RETRY_MS)
+    return Overloaded(for_this_node(detail), status=429, retry_after_ms=FULL_RETRY_MS)
 
 
 def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballError:
@@ -87,9 +90,10 @@ def problem_response(error: TimeballError, form: Format) -> Response:
         headers["WWW-Authenticate"] = 'Bearer realm="timeball"'
     if isinstance(error, MethodNotAllowed):
         headers["Allow"] = error.allow
+    problem = replace(error.problem(), detail=for_this_node(error.detail))
     return Response(
         status=error.http_status,
-        body=encode(error.problem(), form),
+        body=encode(problem, form),
         content_type=PROBLEM_TYPES[form],
         headers=headers,
     )
