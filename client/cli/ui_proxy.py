@@ -2,12 +2,16 @@
 
 Every path must begin with a secret. A cookie would not do: a browser sends it to every port of
 127.0.0.1, also to those of other users.
+
+Every user can read a browser's arguments, so a browser is started with a `Ticket` instead.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
+import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, closing
 
@@ -20,18 +24,43 @@ from timeball.client.transport.directory.link import POLL_S, DirectoryLink
 
 _HOST = "127.0.0.1"
 _OF_ONE_HOP = {"connection", "keep-alive", "transfer-encoding", "cookie"}
+TICKET_S = 120
+"""Enough for a browser's first start."""
+_USED = (
+    "This link works only once, and for two minutes. Open the one that `timeball ui` has printed."
+    " If you have not opened this one before, stop that command: another user may have.\n"
+)
+
+
+class Ticket:
+    """A path that leads to the secret link once."""
+
+    def __init__(self) -> None:
+        self.path = f"open-{secrets.token_urlsafe(24)}"
+        self._valid_until_s = time.monotonic() + TICKET_S
+
+    def redeem(self) -> bool:
+        """Use it up, and return whether it was still valid."""
+        is_valid = time.monotonic() < self._valid_until_s
+        self._valid_until_s = -math.inf
+        return is_valid
 
 
 @asynccontextmanager
-async def serving(url: str, port: int) -> AsyncIterator[str]:
+async def serving(url: str, port: int, ticket: Ticket | None = None) -> AsyncIterator[str]:
     """Serve a directory on loopback, and yield the link to its web UI. Raises OSError."""
     secret = secrets.token_urlsafe(24)
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         given, _, target = request.raw_path.removeprefix("/").partition("/")
-        if not (given.isascii() and secrets.compare_digest(given, secret)):
+        if _matches(given, secret):
+            return await _forward(request, target, link)
+        if ticket is None or request.method != "GET" or not _matches(given, ticket.path):
             return web.Response(status=403, text="Open the link that `timeball ui` has printed.\n")
-        return await _forward(request, target, link)
+        if not ticket.redeem():
+            return web.Response(status=403, text=_USED)
+        headers = {"Location": f"/{secret}/ui/", "Cache-Control": "no-store"}
+        return web.Response(status=303, headers=headers)
 
     with closing(DirectoryLink(url)) as link:
         server = web.Server(handle, access_log=None, handler_cancellation=True)
@@ -42,6 +71,10 @@ async def serving(url: str, port: int) -> AsyncIterator[str]:
             yield f"http://{_HOST}:{runner.addresses[0][1]}/{secret}/ui/"
         finally:
             await runner.cleanup()
+
+
+def _matches(given: str, secret: str) -> bool:
+    return given.isascii() and secrets.compare_digest(given, secret)
 
 
 async def _forward(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from timeball.client.messages.base import MAX_DELAY_MS, QUEUE_NAME, Answer, Instant, Request
 
@@ -102,3 +102,5 @@ class Identity(Answer, frozen=True, kw_only=True):
     grants: tuple[RoleGrant, ...] = ()
     """Every role of a person, who may have different ones in different queues."""
     sign_out_url: str | None = None
+    directory_url: str | UnsetType = UNSET
+    """The address `dir:PATH`, if this is a directory's node. Its file permissions replace keys."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import threading
 import webbrowser
-from pathlib import Path
+from contextlib import suppress
+from urllib.parse import urljoin
 
 import click
 
@@ -14,8 +14,11 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli.context import connection_options, exit_on_error
 from timeball.client.cli.options import flag, option
+from timeball.client.errors import Unauthenticated
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.transport.directory.access import only_existing
+
+_CHECK_MS = 2_000
 
 
 @click.command()
@@ -40,28 +43,33 @@ def ui(connection: ConnectionSettings, port: int | None, no_browser: bool) -> No
         raise click.UsageError(
             "--port requires a dir: address; other nodes serve the UI themselves"
         )
+    if connection.is_default:  # the user may have forgotten to name a directory
+        with exit_on_error():
+            asyncio.run(_check_that_a_node_responds(connection))
     link = f"{connection.urls[0]}/ui/"
     click.echo(f"web UI: {link}")
     if not no_browser:
         webbrowser.open(link)
 
 
+async def _check_that_a_node_responds(connection: ConnectionSettings) -> None:
+    async with Client(connection, timeout_ms=_CHECK_MS) as client:
+        with suppress(Unauthenticated):  # the page asks for a key
+            await client.cluster()
+
+
 async def _serve(connection: ConnectionSettings, port: int, no_browser: bool) -> None:
-    from timeball.client.cli.ui_proxy import serving  # both are slow to import
+    from timeball.client.cli.ui_proxy import Ticket, serving  # both are slow to import
     from timeball.client.worker.signals import on_stop_signal
 
     stopped = asyncio.Event()
     async with Client(connection) as client:
         await client.cluster()
-        async with serving(connection.urls[0], port) as link:
-            with on_stop_signal(stopped.set), tempfile.TemporaryDirectory() as private:
+        ticket = Ticket()
+        async with serving(connection.urls[0], port, ticket) as link:
+            with on_stop_signal(stopped.set):
                 click.echo(f"web UI: {link}\nPress Ctrl-C to stop.")
                 if not no_browser:
-                    _open_privately(link, Path(private, "timeball.html"))
+                    once = urljoin(link, f"/{ticket.path}")
+                    threading.Thread(target=webbrowser.open, args=[once], daemon=True).start()
                 await stopped.wait()
-
-
-def _open_privately(link: str, page: Path) -> None:
-    """Open a page that leads to the link, because every user can read a browser's arguments."""
-    page.write_text(f'<!doctype html><meta http-equiv="refresh" content="0;url={link}">', "ascii")
-    threading.Thread(target=webbrowser.open, args=[page.as_uri()], daemon=True).start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from msgspec import UNSET
 from msgspec.structs import asdict
 
 from timeball.client import messages
@@ -134,6 +135,7 @@ async def get_identity(call: ApiCall) -> messages.Identity:
         is_person=isinstance(principal, Person),
         grants=tuple(messages.RoleGrant(role=one.role, queues=one.queues) for one in grants),
         sign_out_url=auth.sso.sign_out_url if grants and auth and auth.sso else None,
+        directory_url=call.services.me.directory_url or UNSET,
     )
 
 

@@ -1,6 +1,6 @@
 /** Who is signed in, and which controls they get. The node enforces the same rules. */
 
-import { get, messageOf, rejection } from "./api.js";
+import { BASE_URL, get, messageOf, rejection } from "./api.js";
 import { apiKey, setApiKey } from "./preferences.js";
 import { Store } from "./store.js";
 
@@ -36,6 +36,19 @@ export function signOut(problem) {
   setApiKey("");
   const signOutUrl = session.value.identity?.sign_out_url ?? session.value.signOutUrl;
   session.set({ needsKey: true, problem, signOutUrl });
+}
+
+/** The address `dir:PATH`, if this is a directory. `BASE_URL` then has a secret: never show it. */
+export function directoryUrl() {
+  return session.value.identity?.directory_url;
+}
+
+/** The shell commands that lead the command line to this cluster. */
+export function connectionCommands() {
+  const url = directoryUrl() ?? BASE_URL.slice(0, -1);
+  const quoted = /^[\w@%+=:,./-]+$/.test(url) ? url : `'${url.replaceAll("'", "'\\''")}'`;
+  const key = session.value.identity?.key_name ? ["export TIMEBALL_API_KEY=..."] : [];
+  return [`export TIMEBALL_URLS=${quoted}`, ...key];
 }
 
 /** @typedef {"read" | "submit" | "operate" | "admin"} Role */

@@ -15,7 +15,7 @@ import { BASE_URL, get, getVerbatim, path, sendingOnce } from "../../lib/api.js"
 import { splitList } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { parseVerbatim, toJson } from "../../lib/json.js";
-import { canOnCluster } from "../../lib/session.js";
+import { canOnCluster, directoryUrl } from "../../lib/session.js";
 import { useState } from "../../vendor/preact-hooks.js";
 
 /** @typedef {Api.NotificationRuleView} Rule */
@@ -124,9 +124,17 @@ function RuleFields({ rule, args }) {
         ${field("Queue of the notifications", "queue", rule?.job.queue ?? DEFAULT_QUEUE, { required: true })}
         ${durationField("Group events for", "group", rule?.group_ms ?? 60_000)}
       </div>
-      ${field("Links begin with", "ui_url", rule ? rule.ui_url : `${BASE_URL}ui/`, { placeholder: "The leader's web UI" })}
+      ${linksField(rule?.ui_url)}
     </div>
   </div>`;
+}
+
+/** @param {string | undefined} stored */
+function linksField(stored) {
+  const [own, placeholder] = directoryUrl()
+    ? ["", "No links"]
+    : [`${BASE_URL}ui/`, "The leader's web UI"];
+  return field("Links begin with", "ui_url", stored ?? own, { placeholder });
 }
 
 /**

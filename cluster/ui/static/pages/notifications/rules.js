@@ -4,11 +4,11 @@ import { actionButton, dialogButton, formDialog } from "../../components/actions
 import { Card, empty, loaded, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { ago, badge, codeBlock, link } from "../../components/values.js";
-import { BASE_URL, get, path, sendingOnce } from "../../lib/api.js";
+import { get, path, sendingOnce } from "../../lib/api.js";
 import { count } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
-import { can, canSomewhere, session } from "../../lib/session.js";
+import { can, canSomewhere, connectionCommands } from "../../lib/session.js";
 import { channelOf, DEFAULT_QUEUE, MAIL_TASK, RULES, ruleDialog, SLACK_TASK } from "./editor.js";
 
 /** @import {Rule} from "./editor.js" */
@@ -126,8 +126,7 @@ function workerCard(rules) {
   const queues = [...new Set(jobs.map((job) => job.queue))];
   const options = queues.join() === DEFAULT_QUEUE ? [] : queues.map((one) => ` --queue ${one}`);
   const commands = new Set([
-    `export TIMEBALL_URLS=${BASE_URL.slice(0, -1)}`,
-    ...(session.value.identity?.key_name ? ["export TIMEBALL_API_KEY=..."] : []),
+    ...connectionCommands(),
     ...jobs.map((job) => `export ${setting(job)}`),
     ...(jobs.length ? [`timeball notify worker${options.join("")}`] : []),
     ...own.map(

@@ -11,12 +11,11 @@ import {
 } from "../../components/statistics.js";
 import { table } from "../../components/table.js";
 import { codeBlock, tally, taskName } from "../../components/values.js";
-import { BASE_URL } from "../../lib/api.js";
 import { count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
-import { session } from "../../lib/session.js";
+import { connectionCommands, session } from "../../lib/session.js";
 import { RunningActions } from "../bulk/actions.js";
 import { queueTable } from "../queues/queues.js";
 import { getQueues } from "../queues/waiting.js";
@@ -42,11 +41,9 @@ export function OverviewPage() {
 }
 
 function firstJob() {
-  const identity = session.value.identity;
-  const queue = identity?.queues[0]?.replace("*", "") ?? "default";
+  const queue = session.value.identity?.queues[0]?.replace("*", "") ?? "default";
   const commands = [
-    `export TIMEBALL_URLS=${BASE_URL.slice(0, -1)}`,
-    ...(identity?.key_name ? ["export TIMEBALL_API_KEY=..."] : []),
+    ...connectionCommands(),
     `timeball job create --queue ${queue} --payload '{"hello": "world"}'`,
     `timeball worker --queue ${queue} --exec cat`,
   ];
