@@ -449,6 +449,7 @@ def _described(queue: str, served: QueueOptions) -> ServedQueue:
         tags=served.tags,
         apps=apps,
         code=code,
+        own_queues=route.own_queues if isinstance(route, TaskRoute) else {},
     )
 
 
