@@ -12,6 +12,7 @@ restored late rejoins like a replaced disk.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -19,6 +20,7 @@ from pathlib import Path
 from timeball.client.messages.backup import BackupDecoder, BackupInfo
 from timeball.cluster.backup.source import Readable
 from timeball.cluster.raft.errors import Misconfigured
+from timeball.cluster.raft.storage.data_lock import is_lock_file
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataStore
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
@@ -44,7 +46,7 @@ MAX_LOG_INDEX = 2**53 // NUMBERED_PER_ENTRY
 
 _TERM = 1
 _READ_BYTES = 1024 * 1024
-_HARMLESS_FILES = frozenset({"lock", "lost+found", "writing.tmp"})
+_HARMLESS_FILES = frozenset({"lost+found", "writing.tmp"})
 """What a new volume, or an interrupted restore, may leave in an otherwise empty directory."""
 
 
@@ -112,6 +114,16 @@ def fence_old_cluster(state: StateMachine, generation: int) -> int:
     return len(release.holds)
 
 
+def generation_after(names: list[str], state: StateMachine) -> int:
+    """Return the lowest generation of a backup whose ids exceed those of a data directory.
+
+    The names of its files have log indexes, which are exact enough beside `INDEX_GAP`.
+    """
+    matches = (re.fullmatch(r"(?:journal|snapshot)-(\d+)", name) for name in names)
+    index = max((int(match[1]) for match in matches if match), default=0)
+    return round((index - state.applied_index) / INDEX_GAP) + 1
+
+
 def release_all(state: StateMachine) -> Release:
     """Return the operation after which no token of the old cluster is accepted."""
     return Release([(one.job.id, one.nominal_ms, one.token) for one in _accepting_reports(state)])
@@ -126,16 +138,26 @@ def _accepting_reports(state: StateMachine) -> Iterator[Execution]:
                 yield one
 
 
-def require_empty(disk: Disk, directory: Path) -> None:
-    """Raise Misconfigured if a data directory holds anything. A missing one counts as empty."""
+def data_files(disk: Disk, directory: Path) -> list[str]:
+    """Return the names of the files that hold data. A missing directory has none."""
     try:
-        found = [name for name in disk.names(directory) if name not in _HARMLESS_FILES]
+        names = disk.names(directory)
     except FileNotFoundError:
-        return
-    if found:
+        return []
+    except NotADirectoryError:
+        if not directory.is_file():
+            raise
+        return [directory.name]
+    return [name for name in names if not (name in _HARMLESS_FILES or is_lock_file(name))]
+
+
+def require_empty(
+    disk: Disk, directory: Path, remedy: str = "stop the node and move the directory away first"
+) -> None:
+    """Raise Misconfigured if a data directory holds anything."""
+    if found := data_files(disk, directory):
         raise Misconfigured(
-            f"the data directory {directory} is not empty (it contains {found[0]}); stop the node "
-            "and move the directory away first"
+            f"the data directory {directory} is not empty (it contains {found[0]}); {remedy}"
         )
 
 

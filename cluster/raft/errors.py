@@ -16,6 +16,7 @@ ConsensusError
 ├── OutcomeUnknown      the operation may or may not be applied; retry with its request id
 ├── Corrupted           a file is unreadable or invalid; the node must not start
 ├── Misconfigured       the data directory belongs to another node or member list
+│   └── HeldElsewhere   a process that shares no file locks with this one uses the data directory
 └── Halted              the node has stopped itself (fail-stop)
     └── Removed         the node was removed from its cluster; it must not start
 """
@@ -67,7 +68,10 @@ class Expired(ConsensusError):
         super().__init__("the deadline passed before the proposal was written to the log")
 
 
-NO_SPACE_TO_LEAD = "this node is low on disk space and no other node is the leader"
+NO_SPACE_TO_LEAD = (
+    "this node is low on disk space and no other node is the leader; free some space, or lower "
+    "`process.min_free_mib`"
+)
 
 
 class DiskFull(ConsensusError):
@@ -139,6 +143,10 @@ class Corrupted(ConsensusError):
 
 class Misconfigured(ConsensusError):
     """The data directory does not match the configuration."""
+
+
+class HeldElsewhere(Misconfigured):
+    """A process that the file lock does not exclude uses the data directory."""
 
 
 class Halted(ConsensusError):

@@ -17,7 +17,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from timeball.cluster.raft.errors import DiskFull, Misconfigured
+from timeball.cluster.raft.errors import DiskFull
+from timeball.cluster.raft.storage.data_lock import DataLock
 from timeball.cluster.raft.storage.io_thread import DiskWriter, IoThread
 from timeball.cluster.runtime.eager_task import shielded
 
@@ -139,9 +140,10 @@ class Disk(Protocol):
 
 
 class RealFile:
-    """A `DiskFile` on the operating system's disk."""
+    """A `DiskFile` on the operating system's disk. `confirm` is `DataLock.confirm`."""
 
-    def __init__(self, path: Path, flags: int) -> None:
+    def __init__(self, path: Path, flags: int, confirm: Callable[[], None]) -> None:
+        self._confirm = confirm
         self._naming = _AddFilename(path)
         self._fd = os.open(path, flags | os.O_RDWR | os.O_CLOEXEC, 0o640)
         self._size = os.fstat(self._fd).st_size
@@ -153,6 +155,7 @@ class RealFile:
         view = memoryview(data)
         with self._naming:
             while view:  # a write may be partial, as on a full disk
+                self._confirm()
                 written = os.pwrite(self._fd, view, offset)
                 offset += written
                 self._size = max(self._size, offset)
@@ -174,6 +177,7 @@ class RealFile:
         return self._size
 
     def truncate(self, size: int) -> None:
+        self._confirm()
         with self._naming:
             os.ftruncate(self._fd, size)
         self._size = size
@@ -181,46 +185,45 @@ class RealFile:
     def sync(self) -> None:
         with self._naming:
             make_durable(self._fd)
-
-    def close(self) -> None:
-        os.close(self._fd)
-
-
-class RealLock:
-    """An exclusive `flock`, which the kernel releases when the process dies."""
-
-    def __init__(self, path: Path) -> None:
-        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
-        try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            os.close(self._fd)
-            raise Misconfigured(f"{path.parent} is in use by another process") from error
+        self._confirm()  # a successor may have read the file before the data arrived
 
     def close(self) -> None:
         os.close(self._fd)
 
 
 class RealDisk:
-    """The `Disk` of the operating system."""
+    """The `Disk` of the operating system. It changes nothing under a lock that it has lost."""
 
-    def lock(self, directory: Path) -> Lock:
+    def __init__(self) -> None:
+        self._locks: dict[Path, DataLock] = {}
+
+    def lock(self, directory: Path, waiting: Callable[[], None] = lambda: None) -> Lock:
+        """See `DataLock` for `waiting`."""
         directory.mkdir(parents=True, exist_ok=True)
-        return RealLock(directory / "lock")
+        self._locks[directory] = DataLock(directory, waiting)
+        return self._locks[directory]
+
+    def confirm_locks(self) -> None:
+        """Raise OSError if another process has taken over a directory that this disk has locked."""
+        for lock in tuple(self._locks.values()):
+            lock.confirm()
 
     def names(self, directory: Path) -> list[str]:
         return sorted(os.listdir(directory))
 
     def create(self, path: Path) -> DiskFile:
-        return RealFile(path, os.O_CREAT | os.O_TRUNC)
+        self.confirm_locks()
+        return RealFile(path, os.O_CREAT | os.O_TRUNC, self.confirm_locks)
 
     def open(self, path: Path) -> DiskFile:
-        return RealFile(path, 0)
+        return RealFile(path, 0, self.confirm_locks)
 
     def replace(self, source: Path, target: Path) -> None:
+        self.confirm_locks()
         os.replace(source, target)
 
     def remove(self, path: Path) -> None:
+        self.confirm_locks()
         os.unlink(path)
 
     def sync_directory(self, directory: Path) -> None:
@@ -232,6 +235,7 @@ class RealDisk:
             os.close(fd)
 
     def free_bytes(self, directory: Path) -> int:
+        self.confirm_locks()  # this periodic call halts an idle node too
         found = os.statvfs(directory)
         if found.f_files and found.f_favail < SPARE_FILES:
             return 0

@@ -19,6 +19,7 @@ from timeball.cluster.raft.errors import Halted, Misconfigured
 from timeball.cluster.raft.interface import StateMachine
 from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
 from timeball.cluster.raft.observer import Applied
+from timeball.cluster.raft.storage.data_lock import is_lock_file
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.storage.metadata import VOTER, MetadataStore
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
@@ -116,7 +117,7 @@ def _apply_log(
 
 def _check_empty(disk: Disk, name: str, directory: Path) -> None:
     with closing(disk.lock(directory)):
-        held = [found for found in disk.names(directory) if found != "lock"]
+        held = [found for found in disk.names(directory) if not is_lock_file(found)]
         if held:
             raise Misconfigured(
                 f"the data directory of node {name!r} is not empty ({directory} contains "
