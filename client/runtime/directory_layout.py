@@ -6,8 +6,12 @@
     `START_LOCK`      from the launch of a node until it serves      only one is launched
     `NODE_LOCK`       by a node, until its process has ended         its successor waits for it
 
-The kernel releases the locks of a process that dies. Clients and nodes of different releases share
-a directory, so these names and rules must not change.
+The kernel releases the locks of a process that dies. A node whose start is slow touches
+`START_LOCK` as it makes progress. Clients and nodes of different releases share a directory, so
+these names and rules must not change.
+
+These locks only coordinate. The node's lock of `DATA` keeps a second node from the journal, also
+where they are not shared.
 """
 
 from __future__ import annotations

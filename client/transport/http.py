@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 
 from timeball.client.errors import TimeballError
 from timeball.client.runtime import running
-from timeball.client.runtime.directory_layout import is_directory
+from timeball.client.runtime.directory_layout import LOG, is_directory
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.async_pool import AsyncPool
 from timeball.client.transport.directory.access import UnusableDirectory
@@ -108,14 +108,20 @@ class HttpTransport:
         return ticket.with_queued_time(reply)
 
     async def _wait_for_node(self, pool: Pool[C], ticket: Ticket) -> NoReply | None:
-        """Wait while a directory's node starts. That is no outage, so it uses the spare time."""
+        """Wait while a directory's node starts. That is no outage, so it uses the spare time.
+
+        The time until the node's latest progress is spare too, so only a node that hangs fails it.
+        """
         if self._links is None or (link := self._links.get()).is_up:
             return None
+        spare_ms = ticket.send.spare_ms
         try:
             while not (self._closed or link.is_up or link.poll(pool.now_s())):
+                if (progress_ms := (link.progressed_s - ticket.began_s) * 1_000) > 0:
+                    ticket.send = ticket.send._replace(spare_ms=spare_ms + round(progress_ms))
                 ticket.excuse(pool.now_s() - ticket.began_s)
                 if pool.now_s() >= ticket.deadline_s:
-                    return NoReply(FailureKind.QUEUED, "its node is still starting")
+                    return NoReply(FailureKind.QUEUED, f"its node is still starting; see its {LOG}")
                 await self._sleep(POLL_S)
         except UnusableDirectory as error:
             return NoReply(FailureKind.UNUSABLE, str(error))

@@ -1,4 +1,4 @@
-"""Finds the node that a command is for: one in a configuration file, or that of the variables."""
+"""Finds the node that a command is for: in a configuration file, the variables or a directory."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from timeball.client.runtime.directory_layout import SCHEME, is_directory, parse_directory
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.config.single_node import DATA_DIR, NODE, single_node_settings
 from timeball.cluster.health.roster import JoinMarker
@@ -38,3 +39,13 @@ def choose_node(config: Path | None, name: str | None) -> tuple[Settings, str]:
         )
         raise ConfigError(settings.path, DATA_DIR, detail)
     return settings, NODE
+
+
+def choose_directory(url: str, option: str) -> Path:
+    """Return the real path of the address `dir:PATH` that an option has given."""
+    try:
+        if not is_directory(url):
+            raise ValueError(f"{url!r} is no directory's address; write dir:data/jobs")
+        return Path(parse_directory(url).removeprefix(SCHEME))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=option) from None

@@ -17,10 +17,13 @@ def chown_command(directory: Path, user: object) -> str:
 
 
 @contextmanager
-def keeping_owner(directory: Path) -> Iterator[None]:
+def keeping_owner(
+    directory: Path, *, default: os.stat_result | None = None, advises: bool = True
+) -> Iterator[None]:
     """Give what root writes to the owner of `directory`, or of the directory that it is made in.
 
-    If that is root too, the node's user is unknown, and a note says what to do.
+    If that is root too, the owner of `default` gets it. Without one, the node's user is unknown,
+    and a note says what to do if it `advises`.
     """
     if os.geteuid() != 0:
         yield
@@ -29,12 +32,14 @@ def keeping_owner(directory: Path) -> Iterator[None]:
     while not top.parent.exists():
         top = top.parent
     owner = (top if top.exists() else top.parent).stat()
+    if owner.st_uid == 0 and default is not None:
+        owner = default
     try:
         yield
     finally:
         with suppress(OSError):  # nothing was written, or the file system has no owners
             _hand_over(top, owner)
-    if directory.exists() and directory.stat().st_uid == 0:
+    if advises and directory.exists() and directory.stat().st_uid == 0:
         click.echo(f"Unless the node runs as root, now run: {chown_command(directory, 'USER')}")
 
 

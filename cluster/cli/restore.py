@@ -4,32 +4,37 @@ from __future__ import annotations
 
 import gc
 import os
+import shutil
 import sys
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import click
 from click.core import ParameterSource
 
 from timeball.client.messages.backup import BackupInfo
-from timeball.client.runtime.directory_layout import DATA, SCHEME, is_directory, parse_directory
+from timeball.client.runtime.directory_layout import BACKUPS, DATA, is_directory
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
 from timeball.cluster.backup.archive import restore_archive
 from timeball.cluster.backup.restore import (
     BadBackup,
+    data_files,
     fence_old_cluster,
+    generation_after,
     load_backup,
     require_empty,
     write_data_directory,
 )
 from timeball.cluster.backup.source import BackupSource
-from timeball.cluster.cli.node_choice import choose_node
+from timeball.cluster.cli.node_choice import choose_directory, choose_node
 from timeball.cluster.cli.ownership import keeping_owner
 from timeball.cluster.config import Settings
 from timeball.cluster.config.directory import directory_settings
 from timeball.cluster.config.single_node import DATA_DIR
+from timeball.cluster.directory.stopped import make_place, replace_data, without_node
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import cluster_id
@@ -61,6 +66,12 @@ from timeball.cluster.state.machine import StateMachine
     help="The directory to restore, in place of --config and --node. [env var: TIMEBALL_URLS]",
 )
 @click.option(
+    "--replace",
+    is_flag=True,
+    help="Restore a directory that has jobs. This waits until its programs have stopped, keeps the "
+    "old data under backups/, and raises --generation as that data needs.",
+)
+@click.option(
     "--generation",
     type=click.IntRange(min=1),
     default=1,
@@ -72,16 +83,24 @@ from timeball.cluster.state.machine import StateMachine
 @click.option("--check", is_flag=True, help="Only verify FILE. Nothing is written.")
 @reporting_errors()
 def restore(
-    file: str, config: Path | None, name: str | None, url: str | None, generation: int, check: bool
+    file: str,
+    config: Path | None,
+    name: str | None,
+    url: str | None,
+    replace: bool,
+    generation: int,
+    check: bool,
 ) -> None:
-    """Fill one node's empty data directory from a backup, to start a new cluster.
+    """Restore a backup into a directory, or into one node of a new cluster.
 
     FILE is a path, a URL such as s3://BUCKET/KEY, or - for standard input. A node without a
     configuration file is restored with its variables, in place of --config and --node.
 
-    Run this for every node, with the same FILE, then start all nodes. The new cluster may have any
-    size and any names. Stop the old cluster first, or both will run the same jobs. Jobs that were
-    running at the time of the backup, or ran after it, run again.
+    For a cluster, run this for every node, with the same FILE and an empty data directory. Then
+    start all nodes. The new cluster may have any size and any names. Stop the old cluster first, or
+    both will run the same jobs.
+
+    Jobs that were running at the time of the backup, or ran after it, run again.
 
     Exit codes: 2 invalid options or configuration; 3 FILE is damaged, or the data directory is not
     empty or cannot be written.
@@ -94,7 +113,8 @@ def restore(
         if check:
             click.echo(f"{source.name} is intact: {_describe(_load(source)[0])}")
         else:
-            _restore(source, *_choose_target(config, name, url), generation)
+            settings, name = _choose_target(config, name, url)
+            (_replace if replace else _restore)(source, settings, name, generation)
     except BadBackup as error:
         raise CommandFailed(
             f"cannot restore {source.name}: {error}. Nothing was written.", EXIT_DAMAGED
@@ -115,29 +135,69 @@ def _choose_target(config: Path | None, name: str | None, url: str | None) -> tu
         raise click.UsageError(
             "pass --config and --node, or only --into dir:PATH, or --check to verify only"
         )
-    try:
-        path = parse_directory(address).removeprefix(SCHEME)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--into") from None
-    return directory_settings(path, is_current=False), DATA
+    return directory_settings(str(choose_directory(address, "--into")), is_current=False), DATA
 
 
 def _restore(source: BackupSource, settings: Settings, name: str, generation: int) -> None:
-    settings.node(name)
-    disk, directory = RealDisk(), settings.data_dir(name)
-    require_empty(disk, directory)
+    disk = RealDisk()
+    is_of_directory = bool(settings.node(name).directory_url)
+    data = settings.data_dir(name)
+    if is_of_directory:
+        require_empty(disk, data, "to set its jobs aside and restore, add --replace")
+    else:
+        require_empty(disk, data)
+    if settings.archive.enabled:
+        source.prepare_rereading(data)
+    info, state = _load(source)
+    with keeping_owner(data.parent if is_of_directory else data):
+        _write(source, info, state, settings=settings, name=name, data=data, generation=generation)
+
+
+def _replace(source: BackupSource, settings: Settings, name: str, generation: int) -> None:
+    """Write the new data beside a directory's, so that a failure leaves its jobs as they are."""
+    if not settings.node(name).directory_url:
+        raise click.UsageError("--replace is for a directory; a node's data must be moved away")
+    data = settings.data_dir(name)
+    directory = data.parent
+    if not data_files(RealDisk(), data):
+        _restore(source, settings, name, generation)
+        return
     if settings.archive.enabled:
         source.prepare_rereading(directory)
     info, state = _load(source)
-    click.get_current_context().with_resource(keeping_owner(directory))
+    new = directory / BACKUPS / "restoring.tmp"
+    with (
+        without_node(directory, partial(click.echo, err=True)),
+        keeping_owner(directory, advises=False),
+        ExitStack() as cleanup,
+    ):
+        shutil.rmtree(new, ignore_errors=True)
+        cleanup.callback(shutil.rmtree, new, ignore_errors=True)
+        generation = max(generation, generation_after(data_files(RealDisk(), data), state))
+        _write(source, info, state, settings=settings, name=name, data=new, generation=generation)
+        place = make_place(directory, "before-restore")
+        replace_data(directory, new, keep_in=place)
+    click.echo(f"The old data is in {place}. Delete it once you no longer need it.")
+
+
+def _write(
+    source: BackupSource,
+    info: BackupInfo,
+    state: StateMachine,
+    *,
+    settings: Settings,
+    name: str,
+    data: Path,
+    generation: int,
+) -> None:
     released = fence_old_cluster(state, generation)
     names = [node.name for node in settings.nodes]
     identity = settings.cluster_id or cluster_id(settings.name, names)
-    origin = write_data_directory(disk, directory, state, identity, name)
-    click.echo(f"restored node {name} in {directory}: {_describe(info)}")
+    origin = write_data_directory(RealDisk(), data, state, identity, name)
+    click.echo(f"restored node {name} in {settings.data_dir(name)}: {_describe(info)}")
     click.echo(f"leases released: {released}; restore id: {origin:012x} (the same on every node)")
     if info.archive and settings.archive.enabled:
-        _restore_archive(source, info, state, settings, directory / DIRECTORY)
+        _restore_archive(source, info, state, settings, data / DIRECTORY)
     else:
         _warn_of_dead_letters(
             state,

@@ -23,9 +23,8 @@ _DEFAULTS: dict[str, dict[str, Any]] = {
 }
 
 
-def directory_settings(directory: str, *, is_current: bool = True) -> Settings:
-    """Read a directory's settings. The current one's have relative paths. Raises ConfigError."""
-    path = Path(SETTINGS) if is_current else Path(directory, SETTINGS)
+def given_settings(path: Path) -> dict[str, dict[str, Any]]:
+    """Return the tables of a directory's settings file, if it has one. Raises ConfigError."""
     given = parse_toml(read_text(path), path) if os.path.lexists(path) else {}
     for name, table in given.items():
         if name not in _DEFAULTS or not isinstance(table, dict):
@@ -33,6 +32,13 @@ def directory_settings(directory: str, *, is_current: bool = True) -> Settings:
             raise ConfigError(path, name, detail)
     if "data_dir" in given.get("process", ()):
         raise ConfigError(path, "process.data_dir", "the data is in this directory; remove the key")
+    return given
+
+
+def directory_settings(directory: str, *, is_current: bool = True) -> Settings:
+    """Read a directory's settings. The current one's have relative paths. Raises ConfigError."""
+    path = Path(SETTINGS) if is_current else Path(directory, SETTINGS)
+    given = given_settings(path)
     tables = {name: defaults | given.get(name, {}) for name, defaults in _DEFAULTS.items()}
     node = {"name": DATA, "raft": "127.0.0.1:7101", "http": "127.0.0.1:7001"}  # neither is bound
     settings = settings_of({"name": "timeball", "nodes": [node], **tables}, path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import logging
 import os
@@ -13,8 +14,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from timeball.client.runtime.directory_layout import NODE_LOCK, STOP_SOCKET
-from timeball.cluster.monitoring import build_info
+from timeball.client.runtime.directory_layout import STOP_SOCKET
+from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.server.planned_restart import HEARTBEAT_WAIT_MS
 
 _log = logging.getLogger(__name__)
@@ -22,29 +23,33 @@ _log = logging.getLogger(__name__)
 LINGER_S = 3.0
 """How long the node outlives its last user, so that a reload or the next command finds it."""
 SIGNAL_WAIT_S = 5.0
-"""How long the node waits for its users after SIGTERM, before it stops as any single node does.
+"""How long the node goes on after SIGTERM, and after the last job of a worker that is stopping.
 
-A service manager signals all its processes at once, and they need the node to finish their
-requests. Users that stay belong to another service, and start another node.
+A service manager signals all its processes at once, and they need the node to finish their jobs
+and requests. Users that stay belong to another service. They are served meanwhile, and then start
+another node.
 """
+_DRAIN_POLL_S = 0.25
 _HANDOVER_S = HEARTBEAT_WAIT_MS / 1_000 + 0.5
 """Enough to extend the leases. Workers that are stopping can report to the successor."""
-
-
-def take_over() -> None:
-    """Stop any other node of this directory, and block until it has ended."""
-    with suppress(OSError), socket.socket(socket.AF_UNIX) as predecessor:
-        predecessor.connect(STOP_SOCKET)
-    lock = os.open(NODE_LOCK, os.O_RDWR | os.O_CREAT, 0o600)  # open until the process ends
-    fcntl.flock(lock, fcntl.LOCK_EX)
-    os.ftruncate(lock, os.write(lock, f"{build_info.version()} {os.getpid()}\n".encode()))
+_NO_SOCKETS = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EPERM, errno.ENOSYS, errno.EINVAL, errno.EIO)
+"""How file systems refuse to create a socket."""
 
 
 def listen(name: str) -> socket.socket:
     """Listen on a Unix socket, in place of one that a dead node has left."""
     Path(name).unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
-    listener.bind(name)
+    try:
+        listener.bind(name)
+    except OSError as error:
+        if error.errno not in _NO_SOCKETS:
+            raise
+        raise Misconfigured(
+            f"its file system cannot hold a Unix socket ({error.strerror}), as with Windows drives "
+            "under WSL and some shared folders; choose a directory on a local disk, such as "
+            "dir:~/jobs, or use a Docker volume"
+        ) from error
     listener.listen()
     return listener
 
@@ -52,9 +57,10 @@ def listen(name: str) -> socket.socket:
 class Lifetime:
     """Watches for the reasons to end. While the node has users, it causes no wakeups."""
 
-    def __init__(self, stop: Callable[[float | None], None]) -> None:
-        """`stop` is `Node.request_stop`."""
+    def __init__(self, stop: Callable[[float], None], is_draining: Callable[[], bool]) -> None:
+        """`stop` is `Node.request_stop`. `is_draining` says whether a stopping worker has a job."""
         self._stop = stop
+        self._is_draining = is_draining
         self._is_ending = False
         self._loop = loop = asyncio.get_running_loop()
         self._signalled = threading.Event()
@@ -78,9 +84,17 @@ class Lifetime:
 
     def _on_signal(self) -> None:
         self._signalled.set()
-        self._loop.call_later(SIGNAL_WAIT_S, self._end, "it has received a signal", None)
+        self._end_after_drain(self._loop.time() + SIGNAL_WAIT_S)
 
-    def _end(self, reason: str, worker_wait_s: float | None) -> None:
+    def _end_after_drain(self, end_s: float) -> None:
+        if self._is_draining():
+            end_s = self._loop.time() + SIGNAL_WAIT_S
+        if self._loop.time() < end_s:
+            self._loop.call_later(_DRAIN_POLL_S, self._end_after_drain, end_s)
+        else:
+            self._end("it has received a signal", _HANDOVER_S)
+
+    def _end(self, reason: str, worker_wait_s: float) -> None:
         if not self._is_ending:
             self._is_ending = True
             self._loop.remove_reader(self._successors)

@@ -8,19 +8,24 @@ import os
 import random
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import uvloop
 
-from timeball.client.runtime.directory_layout import DATA, LOG, SOCKET, STOP_SOCKET
+from timeball.client.runtime.directory_layout import DATA, LOG, SETTINGS, SOCKET, STOP_SOCKET
+from timeball.cluster.archive.interface import DIRECTORY
+from timeball.cluster.archive.links import Location, ProcessLink
 from timeball.cluster.config import Settings
 from timeball.cluster.config.directory import directory_settings
-from timeball.cluster.directory.lifetime import Lifetime, listen, take_over
+from timeball.cluster.directory.lifetime import Lifetime, listen
 from timeball.cluster.directory.log_file import log_to_file
+from timeball.cluster.directory.start_progress import StartProgress
+from timeball.cluster.directory.takeover import HeldDisk, taking_over
 from timeball.cluster.directory.upgrade_backup import BACKUP, back_up
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Halted, Misconfigured
+from timeball.cluster.raft.errors import DiskFull, Halted, Misconfigured
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.transport.interface import Receiver
@@ -48,9 +53,9 @@ def serve(path: str, started: Callable[[], None]) -> str:
             settings = directory_settings(path)
             logging.root.setLevel(settings.process.log_level.upper())
             configure_malloc()
-            take_over()
-            _require_no_server()
-            uvloop.run(_run(settings, started))
+            _require_room_if_new(settings, path)
+            with taking_over(path) as disk:
+                uvloop.run(_run(settings, path, disk, started))
     except CommandFailed as error:
         _log.critical("the node cannot start: %s", error.message)
         if error.exit_code == EXIT_HALTED and BACKUP.exists():
@@ -62,43 +67,60 @@ def serve(path: str, started: Callable[[], None]) -> str:
     return ""
 
 
-def _require_no_server() -> None:
-    try:
-        RealDisk().lock(Path(DATA)).close()
-    except Misconfigured as error:
-        raise Misconfigured("`timeball server` runs on its data; use its URL") from error
+def _require_room_if_new(settings: Settings, path: str) -> None:
+    """A node with data starts on a full disk too, because it can serve reads and backups."""
+    is_low = RealDisk().free_bytes(Path()) < settings.process.min_free_mib * MIB
+    if is_low and not Path(DATA).exists():
+        raise DiskFull(_no_space_error(settings, path))
 
 
-async def _run(settings: Settings, started: Callable[[], None]) -> None:
+def _no_space_error(settings: Settings, path: str) -> str:
+    return (
+        f"the directory stores jobs only while its disk has {settings.process.min_free_mib} MiB "
+        f"free; free some space, or lower `min_free_mib` under [process] in {Path(path, SETTINGS)}"
+    )
+
+
+async def _run(settings: Settings, path: str, disk: HeldDisk, started: Callable[[], None]) -> None:
     with best_timers() as timers:
-        node = _build(settings, timers)
+        node = _build(settings, path, disk, timers)
         group = node.group
         group.upgrader.before_raise = partial(back_up, group.services)
         try:
             await node.start()
-            while not _has_started(group):  # noqa: ASYNC110 (only during the start)
-                await asyncio.sleep(_START_POLL_S)
-            Lifetime(node.request_stop)
+            await _wait_until_started(group, disk.progress)
+            Lifetime(node.request_stop, group.dispatcher.has_lease_of_stopping_worker)
             os.rename(_UNPUBLISHED, SOCKET)
             started()
             await node.run()
         finally:
-            _remove_sockets()
+            _remove_sockets(disk)
             await group.stop()
 
 
-def _remove_sockets() -> None:
+async def _wait_until_started(group: RaftGroup, progress: StartProgress) -> None:
+    while not _has_started(group):
+        applied = group.state.applied_index
+        await asyncio.sleep(_START_POLL_S)
+        if group.state.applied_index > applied:
+            progress.note()
+    progress.end()
+
+
+def _remove_sockets(disk: HeldDisk) -> None:
     for name in (SOCKET, _UNPUBLISHED, STOP_SOCKET):
-        Path(name).unlink(missing_ok=True)
+        with suppress(OSError):  # it is missing, or that of a node that has taken over
+            disk.remove(Path(name))
 
 
-def _build(settings: Settings, timers: Timers) -> Node:
+def _build(settings: Settings, path: str, disk: HeldDisk, timers: Timers) -> Node:
     memory = plan_memory(settings.process.memory_mib, nodes_on_host=1)
     if not settings.process.memory_mib:
         memory = MemoryPlan.of(min(memory.total // 2, MEMORY_MIB * MIB), "a directory's default")
     raft = RaftSettings(
         cluster=settings.name,
         min_free_bytes=settings.process.min_free_mib * MIB,
+        no_space_error=_no_space_error(settings, path),
         segment_bytes=8 * MIB,
         snapshot_bytes=32 * MIB,
         snapshot_entries=5_000,  # a program waits while its node replays the later ones
@@ -110,8 +132,10 @@ def _build(settings: Settings, timers: Timers) -> Node:
         clock=time.monotonic,
         rng=random.SystemRandom(),
         network=_NoPeers(),
+        disk=disk,
         raft=raft,
         timers=timers,
+        archive=Location(ProcessLink(), settings.data_dir(DATA) / DIRECTORY),
         memory=memory,
         private=listen(_UNPUBLISHED),
     )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from timeball.cluster.raft.errors import NO_SPACE_TO_LEAD
+
 MAX_ENTRY_WEIGHT = 4096
 """Numbered items in one entry: item numbers are `index * 4096 + position`."""
 
@@ -104,6 +106,8 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     It continues as a follower down to a quarter of this.
     """
+    no_space_error: str = NO_SPACE_TO_LEAD
+    """What a caller gets while that leaves the cluster without a leader."""
 
     disk_check_s: float = 1.0
     """How often free disk space is checked and a full disk is retried."""

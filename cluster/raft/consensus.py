@@ -16,13 +16,7 @@ from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.core.context import STOPPED
 from timeball.cluster.raft.core.engine import Engine
-from timeball.cluster.raft.errors import (
-    NO_SPACE_TO_LEAD,
-    ChangeRefused,
-    Corrupted,
-    Halted,
-    NotLeader,
-)
+from timeball.cluster.raft.errors import ChangeRefused, Corrupted, Halted, NotLeader
 from timeball.cluster.raft.interface import (
     DiskState,
     MemberStatus,
@@ -431,5 +425,5 @@ class Consensus:
     def obstacle(self) -> str | None:
         engine = self._running
         if engine.space.low and engine.leader is None:
-            return engine.membership.obstacle() or NO_SPACE_TO_LEAD
+            return engine.membership.obstacle() or self._settings.no_space_error
         return engine.membership.obstacle()

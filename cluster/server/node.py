@@ -176,6 +176,7 @@ class Node:
                 has_space=group.has_space,
                 applied_index=lambda: group.consensus.applied_index,
                 forwarder=self.forwarder,
+                no_space_error=(raft or RaftSettings()).no_space_error,
             ),
             origins=_origin_policy(settings, group.roster, self.me),
             before_handler=check,

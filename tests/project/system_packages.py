@@ -12,6 +12,7 @@ import sys
 
 PACKAGES = {
     "chromium": ["chromium", "fonts-dejavu-core"],
+    "bindfs": ["bindfs", "fuse3"],
     "ip": ["iproute2"],
     "curl": ["curl"],
     "openssl": ["openssl"],

@@ -9,6 +9,24 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
+from timeball.client import SyncClient, Unavailable
+
+CREATE = "from timeball.client import SyncClient; SyncClient().create(payload=1)"
+SERVICE_USER = 61_001
+
+
+def payloads(url):
+    with SyncClient(url) as client:
+        return sorted(client.job(job.job_id).payload for job in client.jobs(page_size=1_000))
+
+
+def refusal(url):
+    with SyncClient(url, timeout_ms=3_600_000) as client, pytest.raises(Unavailable) as raised:
+        client.create(payload=1)
+    return str(raised.value)
+
 
 def until(condition, seconds=90):
     deadline = time.monotonic() + seconds
@@ -28,6 +46,13 @@ def processes_in(directory):
     return found - {os.getpid()}
 
 
+def kill_all(directory):
+    while left := processes_in(directory):
+        for pid in left:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
 class Product:
     """A test's own project, with its jobs in `data/jobs`."""
 
@@ -40,6 +65,12 @@ class Product:
     def write(self, name, text):
         (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(textwrap.dedent(text))
+
+    def in_node(self, source):
+        """Return the variables with which a program's node first runs this code."""
+        is_node = "'timeball.cluster.directory' in sys.orig_argv"
+        self.write("patch/sitecustomize.py", f"import sys\nif {is_node}: exec({source!r})")
+        return {"PYTHONPATH": str(self.root / "patch")}
 
     def lines(self, name):
         path = self.root / name
@@ -90,10 +121,7 @@ class Product:
         until(lambda: not processes_in(self.root))
 
     def close(self):
-        while left := processes_in(self.root):
-            for pid in left:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+        kill_all(self.root)
         for process in self._started:
             process.stdin.close()
             process.wait()

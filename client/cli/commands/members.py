@@ -113,7 +113,19 @@ def add(
             after = _follow(cli, name, wait_s, Client.members, lambda now: _join_status(now, name))
         else:
             output.note(f"To follow its progress: timeball cluster add {name} --wait")
+    if _require(after, name).votes:
+        _note_urls(cli, after)
     _show(cli, after)
+
+
+def _note_urls(cli: CliContext, members: Membership) -> None:
+    """Clients discover no nodes. Those that use a load balancer or a shared name need not."""
+    scheme, _, address = cli.connection.urls[0].partition("://")
+    addresses = [one.http for one in members.members]
+    if address in addresses and len(cli.connection.urls) < len(addresses):
+        urls = ",".join(f"{scheme}://{each}" for each in addresses)
+        output.note("To outlast the loss of a node, programs need the URLs of all nodes:")
+        output.note(f"  export TIMEBALL_URLS={urls}")
 
 
 @click.command()

@@ -30,6 +30,11 @@ def only_existing() -> Iterator[None]:
         _only_existing.pop()
 
 
+def is_short_command() -> bool:
+    """Return whether this process is within `only_existing`."""
+    return bool(_only_existing)
+
+
 def open_private(path: Path) -> int:
     """Return a descriptor of the directory, which may be new. Raises UnusableDirectory, OSError."""
     if not path.exists() and not _only_existing:

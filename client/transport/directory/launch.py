@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 import sys
@@ -10,7 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from timeball.client.runtime.extras import needs_extra
-from timeball.client.transport.directory.access import UnusableDirectory
+from timeball.client.transport.directory.access import UnusableDirectory, is_short_command
+
+log = logging.getLogger("timeball.client")
 
 _NODE = "timeball.cluster.directory"
 _INHERITED = ("PATH", "PYTHON", "LANG", "LC_", "TZ", "LD_", "DYLD_", "MALLOC_", "TMPDIR")
@@ -37,8 +40,9 @@ def launch(path: Path, start_lock: int, errors: int) -> None:
     user: dict[str, Any] = {}
     if owner.st_uid != os.geteuid():
         user = {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": ()}
-    variables = {name: value for name, value in os.environ.items() if name.startswith(_INHERITED)}
     try:
+        if user:
+            _check_reachable(path, python, user)
         subprocess.run(  # it forks before its imports, so this takes milliseconds
             [python, "-P", "-m", _NODE, path, str(start_lock)],
             stdin=subprocess.DEVNULL,
@@ -46,13 +50,35 @@ def launch(path: Path, start_lock: int, errors: int) -> None:
             stderr=errors,
             pass_fds=[start_lock],
             cwd=path,
-            env=variables | {"PYTHONPATH": os.pathsep.join(_import_path())},
+            env=_variables() | {"PYTHONPATH": os.pathsep.join(_import_path())},
             start_new_session=True,
             check=False,
             **user,
         )
     except OSError as error:
         raise UnusableDirectory(f"its owner cannot run {python}: {error.strerror}") from error
+
+
+def _check_reachable(path: Path, python: str, user: dict[str, Any]) -> None:
+    """SQLite opens the archive by its absolute path, which root may reach and the owner not.
+
+    A command then starts no node, which the owner's programs would go on to use.
+    """
+    probe = [python, "-I", "-S", "-c", "import os, sys; os.stat(sys.argv[1])", str(path)]
+    if subprocess.run(probe, capture_output=True, env=_variables(), check=False, **user).returncode:
+        closed = [each for each in path.parents if not each.stat().st_mode & 0o001] or [path.parent]
+        problem = (
+            f"its owner may not enter {closed[-1]}, so a node that is started from here cannot use "
+            "the history. Let the owner in; or, if it belongs to a service with DynamicUser=yes, "
+            "start that service first"
+        )
+        if is_short_command():
+            raise UnusableDirectory(problem)
+        log.warning("%s: %s", path, problem)
+
+
+def _variables() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if name.startswith(_INHERITED)}
 
 
 def _python() -> str:

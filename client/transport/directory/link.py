@@ -26,6 +26,8 @@ RELAUNCH_S = 5.0
 _MAX_LAUNCHES = 3
 """The limit on consecutive launches of nodes that die without a reason."""
 _MAX_SOCKET_PATH = 100
+_NOTICE_AFTER_STEPS = 3
+"""A starting node reports its progress once a second."""
 
 
 class DirectoryLink:
@@ -45,6 +47,10 @@ class DirectoryLink:
         self._launches = 0
         self._may_replace = True
         self._failure, self._failed_until_s = "", 0.0
+        self.progressed_s = float("-inf")
+        """When a starting node was last seen to make progress."""
+        self._start_steps: set[int] = set()
+        """The modification times that `START_LOCK` has had during this wait."""
 
     def close(self) -> None:
         """Let the node end, unless it has other users."""
@@ -85,6 +91,7 @@ class DirectoryLink:
             self.is_up = self._hold() and (self._finds_node() or self._start_node(now_s))
             if self.is_up:
                 self._launches = 0
+                self._start_steps.clear()
                 self._take_error()
             return self.is_up
         except OSError as error:
@@ -139,11 +146,13 @@ class DirectoryLink:
         with ExitStack() as stack:
             stack.callback(os.close, lock := self._open_start_lock())
             if not _try_lock(lock, fcntl.LOCK_EX):
+                self._follow_start(os.fstat(lock).st_mtime_ns, now_s)
                 return False
             unlocking = stack.enter_context(ExitStack())
             unlocking.callback(fcntl.flock, lock, fcntl.LOCK_UN)  # a fork may have copied it
             if self._finds_node():
                 return True
+            self._require_exclusion()
             try:
                 self._launch(lock)
             except UnusableDirectory as error:
@@ -155,6 +164,26 @@ class DirectoryLink:
                 raise
             unlocking.pop_all()
         return False
+
+    def _follow_start(self, step: int, now_s: float) -> None:
+        if step in self._start_steps:
+            return
+        if self._start_steps:
+            self.progressed_s = now_s
+        if len(self._start_steps) == _NOTICE_AFTER_STEPS:
+            log.warning("waiting for the node of %s, which is still opening its data", self.path)
+        self._start_steps.add(step)
+
+    def _require_exclusion(self) -> None:
+        """Test the start lock, which this link holds."""
+        import fcntl
+
+        with io.FileIO(self._open_start_lock()) as other:
+            if _try_lock(other.fileno(), fcntl.LOCK_EX):
+                raise UnusableDirectory(
+                    "file locks have no effect on its file system, so programs cannot share one "
+                    "node there; choose a directory on a local disk, or use `timeball server`"
+                )
 
     def _open_start_lock(self) -> int:
         """Open the file, which root must not leave as its own."""

@@ -17,7 +17,6 @@ from http import HTTPStatus
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from timeball.client.messages import ArchiveView, ClusterView
-from timeball.client.runtime.directory_layout import SCHEME
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
@@ -200,11 +199,15 @@ async def _changed(call: ApiCall, name: str, warnings: tuple[str, ...] = ()) -> 
 
 
 def _require_file(services: Services) -> None:
+    if services.me.directory_url:
+        raise Conflict(
+            "no other node can reach a directory; first move its jobs to a server, with "
+            "`timeball init --node a=HOST` and `timeball grow`"
+        )
     if not services.settings.has_file:
-        directory = services.me.directory_url.removeprefix(SCHEME) or "TIMEBALL_DATA_DIR"
         raise Conflict(
             "this node has no configuration file, so no other node could reach it; write one with "
-            f"`timeball init --node a=HOST --data-dir '{directory}/{{node}}'`, and restart the "
+            "`timeball init --node a=HOST --data-dir 'TIMEBALL_DATA_DIR/{node}'`, and restart the "
             "node with it"
         )
 

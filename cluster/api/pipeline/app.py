@@ -94,6 +94,7 @@ class GroupAccess:
     """Whether this node has enough free disk space to lead."""
     applied_index: Callable[[], int]
     forwarder: Forwarder
+    no_space_error: str = NO_SPACE_TO_LEAD
 
     def position(self) -> str:
         """Return the value of the applied-index header.
@@ -105,7 +106,7 @@ class GroupAccess:
     def disk_full_error(self, route: Route) -> DiskFull | None:
         """Return the error for a write while there is no leader, if this node lacks the space."""
         if route.write and self.forwarder.leader_url() is None and not self.has_space():
-            return DiskFull(NO_SPACE_TO_LEAD)
+            return DiskFull(self.no_space_error)
         return None
 
     async def forward(self, route: Route, request: Request) -> Response:

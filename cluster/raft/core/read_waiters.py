@@ -22,7 +22,7 @@ import msgspec
 from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.context import Leading, Networked
 from timeball.cluster.raft.core.read_index import ReadIndex
-from timeball.cluster.raft.errors import NO_SPACE_TO_LEAD, NotCaughtUp, NotConfirmed, TooManyReads
+from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.transport.messages import Message, ReadReply, ReadRequest
 
 Waiter = asyncio.Future[None]
@@ -145,7 +145,7 @@ class ReadWaiters:
             engine.commit(engine.storage.durable_index)
             self._on_answer(self._number, engine.commit_index)
         elif engine.leader is None:
-            self.lost(NO_SPACE_TO_LEAD if engine.space.low else "no leader is known")
+            self.lost(engine.settings.no_space_error if engine.space.low else "no leader is known")
         elif not self.leader_answers:
             self.lost("the leader's release does not support strong reads")
         else:

@@ -19,7 +19,7 @@ from timeball.cluster.raft.interface import MemberStatus
 from timeball.cluster.raft.storage.filesystem import Disk, raising_disk_full
 
 MAGIC = b"TBMETA02"
-_FILE = "metadata"
+FILE = "metadata"
 _MAX_BYTES = 4096
 MAX_INCARNATION = 2**48
 """Upper bound of random incarnation numbers, so that any JSON reader can represent them."""
@@ -96,7 +96,7 @@ class MetadataStore:
     def __init__(self, disk: Disk, directory: Path) -> None:
         self._disk = disk
         self._directory = directory
-        self._path = directory / _FILE
+        self._path = directory / FILE
 
     def load(self, cluster: str, node: str) -> Metadata:
         """Return the stored metadata. In an empty directory, create and save it first.
@@ -106,7 +106,7 @@ class MetadataStore:
             Misconfigured: The directory belongs to another node.
         """
         names = self._disk.names(self._directory)
-        if _FILE not in names:
+        if FILE not in names:
             if any(name.startswith(("journal-", "snapshot-")) for name in names):
                 raise Corrupted(self._path, "it is missing, but journal or snapshot files exist")
             fresh = Metadata(cluster, node)
@@ -124,7 +124,7 @@ class MetadataStore:
     def is_of_removed(self, node: str) -> bool:
         """Whether this is the readable directory of `node`, and it was removed. Changes nothing."""
         try:
-            return _FILE in self._disk.names(self._directory) and self.load("", node).removed
+            return FILE in self._disk.names(self._directory) and self.load("", node).removed
         except (OSError, Corrupted, Misconfigured):
             return False
 

@@ -105,8 +105,8 @@ def status_of(url):
         return response.status
 
 
-@pytest.mark.timeout(300)
-def test_directory_grows_to_three_nodes_by_the_guide(product):
+def fill(product):
+    """Leave two schedules and a waiting run. Return the run's id, and those of all jobs."""
     product.write("tasks.py", TASKS)
     before = "yearly.put_schedule('ann', Cron('0 4 1 1 *'), 'ann'); print(fulfil.enqueue().id)"
     job = product.python("-c", f"from tasks import *; {before}").split()[-1]
@@ -114,14 +114,54 @@ def test_directory_grows_to_three_nodes_by_the_guide(product):
     with SyncClient(product.url) as client:
         jobs = {each.job_id for each in client.jobs()}
     assert len(jobs) == 3
+    return job, jobs
 
-    guide = (ROOT / "docs/guides/one-directory.md").read_text().partition("## Grow")[2]
-    guide = guide.replace("tb-a", "127.0.0.1").replace("$PWD", str(product.root))
-    lines = re.search(r"```sh\n(.*?)\n *```", guide, re.DOTALL)[1].splitlines()
-    init, wait, server = (shlex.split(line, comments=True) for line in lines)
+
+def commands_of_guide(heading):
+    section = (ROOT / "docs/guides/one-directory.md").read_text().partition(heading)[2]
+    blocks = re.findall(r"```sh\n(.*?)\n *```", section.partition("\n## ")[0], re.DOTALL)
+    return "\n".join(blocks)
+
+
+@pytest.mark.timeout(300)
+def test_directory_grows_to_three_nodes_by_the_guide(product):
+    job, jobs = fill(product)
     port = free_dev_port()
-    printed = product.timeball(*init[1:], "--base-port", port)
-    subprocess.run(wait, cwd=product.root, check=True)
+    guide = commands_of_guide("## Grow").replace("/var/lib", str(product.root))
+    for number, name in enumerate("abc"):
+        guide = guide.replace(f"tb-{name}:7001", f"127.0.0.1:{port + number}")
+        guide = guide.replace(f"tb-{name}:7101", f"127.0.0.1:{port + number + 100}")
+    guide = guide.replace("a=tb-a", f"a=127.0.0.1 --base-port {port}")
+    nodes = []
+    for program, *arguments in map(shlex.split, guide.splitlines()):
+        if program == "export":
+            product.variables |= dict(each.split("=") for each in arguments)
+        elif arguments[0] == "server":
+            nodes.append(product.start("-m", "timeball.client.cli", *arguments))
+            until(lambda: "is the leader" in nodes[0].output())
+        elif "--wait" in arguments:
+            adding = product.start("-m", "timeball.client.cli", *arguments)
+            printed = until(lambda x=adding: re.search(r"timeball (server .*)\n", x.output()))
+            nodes.append(product.start("-m", "timeball.client.cli", *shlex.split(printed[1])))
+            product.finish(adding)
+        else:
+            product.timeball(*arguments)
+    assert f"TIMEBALL_URLS={product.variables['TIMEBALL_URLS']}" in adding.output()
+    assert sorted(x.parent.name for x in product.root.glob("timeball/*/metadata")) == list("abc")
+    assert "moved to a cluster" in product.timeball("job", "list", "--url", product.url, code=1)
+    nodes[0].kill()
+    nodes[0].wait()
+    finish_waiting_run(product, job, jobs)
+
+
+@pytest.mark.timeout(300)
+def test_directory_grows_in_place_by_the_steps_of_0_21(product):
+    job, jobs = fill(product)
+    port, data = free_dev_port(), product.jobs / "{node}"
+    init = ("init", "prod", "--node", "a=127.0.0.1", "--data-dir", data)
+    server = ["timeball", "server", "--config", "prod/timeball.toml", "--node", "a"]
+    printed = product.timeball(*init, "--base-port", port)
+    subprocess.run(["flock", product.jobs / "node.lock", "true"], check=True)
     first = product.start("-m", "timeball.client.cli", *server[1:])
     until(lambda: "is the leader" in first.output())
     assert "use its URL" in product.timeball("job", "list", code=1)
@@ -134,7 +174,11 @@ def test_directory_grows_to_three_nodes_by_the_guide(product):
     first.kill()
     first.wait()
     assert "one of a cluster" in product.timeball("job", "list", "--url", product.url, code=1)
+    product.variables["TIMEBALL_URLS"] = f"https://127.0.0.1:{port + 1}"
+    finish_waiting_run(product, job, jobs)
 
+
+def finish_waiting_run(product, job, jobs):
     after = f"""
 from tasks import *
 from timeball.client import SyncClient
@@ -143,11 +187,35 @@ with app.running():
     fulfil.job({job!r}).send_message("approval", "approved")
     print(fulfil.job({job!r}).result())
 """
-    output = product.python("-c", after, TIMEBALL_URLS=f"https://127.0.0.1:{port + 1}")
+    output = product.python("-c", after)
     assert ("approved" in output, "charged" in output) == (True, False)
 
 
-def test_restore_by_the_guide_keeps_the_settings(product):
+def test_restore_by_the_guide_waits_keeps_the_old_data_and_can_be_repeated(product):
+    restore = shlex.split(commands_of_guide("## Back up"))[1:]
+    with SyncClient(product.url) as client:
+        kept = client.create(payload=1).job_id
+        product.timeball("cluster", "backup", "FILE")
+        ids = [client.create(payload=2).job_id]
+        assert "add --replace" in product.timeball("restore", "FILE", code=3)
+        restoring = product.start("-m", "timeball.client.cli", *restore)
+        until(lambda: "Stop the programs" in restoring.output())
+        ids.append(client.create(payload=3).job_id)
+    place = re.search(r"old data is in (\S+)\.", product.finish(restoring))[1]
+    with SyncClient(f"dir:{place}") as client:
+        assert {each.job_id for each in client.jobs()} == {kept, *ids}
+    for _ in range(2):
+        with SyncClient(product.url) as client:
+            assert [each.job_id for each in client.jobs()] == [kept]
+            ids.append(client.create(payload=4).job_id)
+        product.timeball(*restore)
+    assert ids == sorted(set(ids), key=int)
+    product.write("FILE", "damaged")
+    assert "Nothing was written" in product.timeball(*restore, code=3)
+    assert len(list((product.jobs / "backups").iterdir())) == 3
+
+
+def test_restore_by_the_steps_of_0_21_keeps_the_settings(product):
     product.write("data/jobs/settings.toml", "[archive]\nkeep_ms = 7_776_000_000")
     with SyncClient(product.url) as client:
         kept = client.create(payload=1).job_id
@@ -155,13 +223,11 @@ def test_restore_by_the_guide_keeps_the_settings(product):
         client.create(payload=2)
         assert "not empty" in product.timeball("restore", "FILE", code=3)
 
-    guide = (ROOT / "docs/guides/one-directory.md").read_text().partition("## Back up")[2]
-    lines = re.search(r"```sh\n(.*?)\n```", guide, re.DOTALL)[1].splitlines()
-    move, restore = (shlex.split(line, comments=True) for line in lines)
-    subprocess.run(move, cwd=product.root, check=True)
+    move = "flock data/jobs/node.lock mv data/jobs/a data/jobs.old"
+    subprocess.run(move.split(), cwd=product.root, check=True)
     for wrong in ("--into=http://127.0.0.1:21999", "--into=dir:", "--node=a", "--config=prod.toml"):
         assert "dir:" in product.timeball("restore", "FILE", wrong, code=2)
-    product.timeball(*restore[1:], TIMEBALL_URLS="")
+    product.timeball("restore", "FILE", "--into", "dir:data/jobs", TIMEBALL_URLS="")
     with SyncClient(product.url) as client:
         assert [each.job_id for each in client.jobs()] == [kept]
     assert product.lines("data/jobs/settings.toml")

@@ -4,23 +4,19 @@ import fcntl
 import os
 import shutil
 import signal
-import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 import tzdata
 
 import timeball
-from support.directories import Product, processes_in, until
-from timeball.client import Client, SyncClient, Unavailable
+from support.directories import CREATE, SERVICE_USER, payloads, processes_in, refusal, until
+from timeball.client import Client, SyncClient
 from timeball.cluster.directory.lifetime import LINGER_S
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
-CREATE = "from timeball.client import SyncClient; SyncClient().create(payload=1)"
 TWENTY = """
 import multiprocessing
 from timeball.client import SyncClient
@@ -44,24 +40,6 @@ group.StateMachine = lambda: StateMachine({SUPPORTED_LEVEL - 1})
 """
 
 
-def in_node(product, source):
-    """Return the variables with which a program's node first runs this code."""
-    is_node = "'timeball.cluster.directory' in sys.orig_argv"
-    product.write("patch/sitecustomize.py", f"import sys\nif {is_node}: exec({source!r})")
-    return {"PYTHONPATH": str(product.root / "patch")}
-
-
-def payloads(url):
-    with SyncClient(url) as client:
-        return sorted(client.job(job.job_id).payload for job in client.jobs())
-
-
-def refusal(url):
-    with SyncClient(url, timeout_ms=3_600_000) as client, pytest.raises(Unavailable) as raised:
-        client.create(payload=1)
-    return str(raised.value)
-
-
 def test_twenty_processes_that_start_at_once_get_one_node(product):
     assert "Traceback" not in product.python("-c", TWENTY)
     assert product.node_starts == 1
@@ -77,7 +55,7 @@ from timeball.cluster.server.node import Node
 leave = Node._leave
 Node._leave = lambda self: os.kill(os.getpid(), signal.SIGSTOP) or leave(self)
 """
-    product.python("-c", CREATE, **in_node(product, stops_at_its_end))
+    product.python("-c", CREATE, **product.in_node(stops_at_its_end))
     ending = product.node
     until(lambda: "(stopped)" in Path(f"/proc/{ending}/status").read_text())
     with SyncClient(product.url) as client, ThreadPoolExecutor() as threads:
@@ -153,26 +131,17 @@ def test_only_a_directory_of_its_own_is_made_private(product):
     assert product.jobs.stat().st_mode & 0o777 == 0o700
 
 
-def test_another_user_is_refused_and_root_leaves_no_files_of_its_own():
-    if os.geteuid():
-        pytest.skip("only root can run programs as other users")
-    installed = (sys.prefix, sys.base_prefix)
-    if not all(each.stat().st_mode & 0o001 for one in installed for each in Path(one).parents):
-        pytest.skip("other users cannot reach this Python")
-    owner, other = 61_001, 61_002
-    with tempfile.TemporaryDirectory() as root, closing(Product(Path(root))) as product:
-        product.root.chmod(0o755)
-        product.jobs.mkdir(parents=True)
-        os.chown(product.jobs, owner, owner)
-        with SyncClient(product.url) as client:
-            client.create(payload=0)
-            product.python("-c", CREATE, user=owner)
-            assert f"belongs to user {owner}" in product.python("-c", CREATE, user=other, code=1)
-            raw = "from socket import *; socket(AF_UNIX).connect('data/jobs/node.sock')"
-            assert "PermissionError" in product.python("-c", raw, user=other, code=1)
-            assert payloads(product.url) == [0, 1]
-        product.wait_until_no_process_is_left()
-        assert {each.stat().st_uid for each in product.jobs.rglob("*")} == {owner}
+def test_another_user_is_refused_and_root_leaves_no_files_of_its_own(of_service):
+    product, owner, other = of_service, SERVICE_USER, SERVICE_USER + 1
+    with SyncClient(product.url) as client:
+        client.create(payload=0)
+        product.python("-c", CREATE, user=owner)
+        assert f"belongs to user {owner}" in product.python("-c", CREATE, user=other, code=1)
+        raw = "from socket import *; socket(AF_UNIX).connect('data/jobs/node.sock')"
+        assert "PermissionError" in product.python("-c", raw, user=other, code=1)
+        assert payloads(product.url) == [0, 1]
+    product.wait_until_no_process_is_left()
+    assert {each.stat().st_uid for each in product.jobs.rglob("*")} == {owner}
 
 
 @pytest.mark.parametrize(("lacks", "text"), [("pysyncobj", "server extra"), ("fcntl", "Windows")])
@@ -200,7 +169,7 @@ def test_log_is_rotated(product):
 
 
 def test_newer_client_replaces_the_node_which_first_backs_up(product):
-    older = in_node(product, OLDER_NODE)
+    older = product.in_node(OLDER_NODE)
     is_old = "from importlib import metadata; metadata.version = lambda _: '0.3.0'\n"
     stays = "from timeball.client import SyncClient; import sys; client = SyncClient()\n"
     stays += "client.create(payload=1); print('ready', flush=True); sys.stdin.read()\n"

@@ -1,0 +1,78 @@
+"""What commands do to a directory's data while its node is not running."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime
+from functools import cache
+from itertools import count
+from pathlib import Path
+
+import msgspec
+
+from timeball.client.runtime.directory_layout import BACKUPS, DATA
+from timeball.cluster.directory import node_lock
+from timeball.cluster.raft.errors import Corrupted
+from timeball.cluster.raft.storage.filesystem import RealDisk
+
+
+class Grown(msgspec.Struct):
+    """The file that takes the place of the data once a cluster has it.
+
+    No release starts a node on a file, so a forgotten program cannot store jobs that nobody runs.
+    """
+
+    moved_to: str
+    """The data directory of the cluster's first node."""
+    kept_in: str
+    """The name in `BACKUPS` of the data as it was."""
+
+
+def read_grown(directory: Path) -> Grown | None:
+    """Return where a directory's data has gone, if it has. Raises Corrupted."""
+    path = directory / DATA
+    if not path.is_file():
+        return None
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Grown)
+    except msgspec.DecodeError as error:
+        raise Corrupted(path, "it should be a directory") from error
+
+
+@contextmanager
+def without_node(directory: Path, notify: Callable[[str], None]) -> Iterator[None]:
+    """Wait until the node has ended, and keep others from starting.
+
+    Raises Misconfigured if a process that is not the directory's node has the data.
+    """
+
+    @cache
+    def waiting() -> None:
+        notify(f"Waiting for the node of {directory} to end. Stop the programs that use it.")
+
+    with ExitStack() as locks:
+        locks.callback(os.close, node_lock.acquire(directory, waiting))
+        if (directory / DATA).is_dir():
+            locks.enter_context(closing(RealDisk().lock(directory / DATA)))
+        yield
+
+
+def make_place(directory: Path, purpose: str) -> Path:
+    """Create a new directory in `BACKUPS`. With data in it, it is a `dir:` address of its own."""
+    (directory / BACKUPS).mkdir(0o700, exist_ok=True)
+    name = f"{purpose}-{datetime.now(UTC):%Y%m%d-%H%M%S}"
+    places = (directory / BACKUPS / (f"{name}-{n}" if n else name) for n in count())
+    place = next(each for each in places if not each.exists())
+    place.mkdir(0o700)
+    return place
+
+
+def replace_data(directory: Path, new: Path, keep_in: Path) -> None:
+    """Move the data to `keep_in`, and `new` into its place."""
+    disk = RealDisk()
+    disk.replace(directory / DATA, keep_in / DATA)
+    disk.replace(new, directory / DATA)
+    for each in (keep_in, keep_in.parent, directory):
+        disk.sync_directory(each)
