@@ -51,7 +51,8 @@ SECTIONS = {
         "config": Listed("Check a configuration file."),
         "apikey": Listed("Create, list and revoke API keys.", "commands.api_keys"),
         "cert": Listed("Issue node certificates, and rotate their authority."),
-        "restore": Listed("Start a new cluster from a backup."),
+        "grow": Listed("Move a directory's jobs to the first node of a cluster."),
+        "restore": Listed("Restore a backup into a directory or a new cluster."),
         "recover": Listed("Rebuild a cluster from one surviving node."),
     },
     "Explore Timeball": {
