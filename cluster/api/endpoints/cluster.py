@@ -28,6 +28,7 @@ from timeball.cluster.http.messages import Request
 from timeball.cluster.maintenance.compaction import begin_compaction
 from timeball.cluster.maintenance.log_time import ClocksDisagree
 from timeball.cluster.raft.interface import PeerStatus
+from timeball.cluster.runtime.advice import for_this_node
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning
 from timeball.cluster.state.machine import StateMachine
@@ -181,10 +182,13 @@ def _memory_problem(services: Services) -> str | None:
         more = f" (and {len(names) - 1:,} more)" if len(names) > 1 else ""
         jobs = services.dispatcher.waiting_for_room(names[0])
         full = Delay(Cause.QUEUE_FULL, 0, bound_of(services.state, names[0]), jobs)
-        return f"queue {names[0]}{more} is full. {full.describe()}. {full.cause.remedy}"
+        remedy = for_this_node(full.cause.remedy)
+        return f"queue {names[0]}{more} is full. {full.describe()}. {remedy}"
     if services.state.memory.free > 0:
         return None
-    return "the memory budget is full, so new work gets 429: cancel jobs, or add memory"
+    return for_this_node(
+        "the memory budget is full, so new work gets 429: cancel jobs, or add memory"
+    )
 
 
 def _archive_view(call: ApiCall) -> messages.ArchiveView:

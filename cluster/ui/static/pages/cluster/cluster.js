@@ -10,17 +10,61 @@ import { get } from "../../lib/api.js";
 import { bytes, count, duration, NONE } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
-import { can, canOnCluster } from "../../lib/session.js";
+import { can, canOnCluster, directoryUrl } from "../../lib/session.js";
 import { dateTime } from "../../lib/time.js";
 import { ApiKeys } from "./api-keys.js";
 import { membersCard } from "./members.js";
+
+/** @import {View} from "../../lib/html.js" */
 
 export function ClusterPage() {
   return html`
     <${PageHeader} title="Cluster"><${PauseClusterButton} /><//>
     ${can("read") && html`<${Attention} subject="cluster" />`}
+    ${directoryUrl() ? html`<${Directory} />` : html`<${Servers} />`}`;
+}
+
+function Servers() {
+  return html`
     ${canOnCluster("read") ? html`<${Nodes} />` : html`<${Members} />`}
     ${canOnCluster("admin") && html`<${ApiKeys} />`}`;
+}
+
+/** A directory has one node, without a port, peers or API keys. */
+function Directory() {
+  /** @type {import("../../lib/polling.js").Polled<Api.ClusterView>} */
+  const polled = usePoll(() => get("v1/cluster"), []);
+  return loaded(
+    polled,
+    (view) => html`<div class="card body">
+      ${facts([
+        ["Address", directoryUrl()],
+        ["Last backup", lastBackup(view)],
+        memory(view),
+        ["Disk free", bytes(view.disk_free_bytes)],
+        ["Archive", archive(view.archive)],
+        ["Version", view.version],
+      ])}
+    </div>`,
+  );
+}
+
+/**
+ * @param {Api.ClusterView} view
+ * @returns {[string, View]}
+ */
+function memory(view) {
+  return [
+    view.state_budget_bytes ? "Memory budget" : "Memory (no budget)",
+    memoryUse(view.state_bytes, view.state_budget_bytes, !!view.memory_warning),
+  ];
+}
+
+/** @param {Api.ClusterView} view */
+function lastBackup({ last_backup_age_ms: ageMs }) {
+  if (ageMs === undefined) return null; // The caller may not know.
+  if (ageMs !== null) return `${duration(ageMs)} ago`;
+  return html`None recorded<small>Run <code>timeball cluster backup FILE</code></small>`;
 }
 
 /** @param {Api.ClusterView} view */
@@ -34,10 +78,8 @@ function summary(view) {
         `${view.nodes.filter(({ votes }) => votes !== false).length} of ${view.nodes.length}`,
       ],
       ["Leader", view.leader ?? "None"],
-      [
-        view.state_budget_bytes ? "Memory budget" : "Memory (no budget)",
-        memoryUse(view.state_bytes, view.state_budget_bytes, !!view.memory_warning),
-      ],
+      memory(view),
+      ["Last backup", lastBackup(view)],
       ["Term", count(view.term)],
       ["Commit index", count(view.commit_index)],
       ["Feature level", view.feature_level],
