@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cache
 
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.definitions.job_names import schedule_job_name
 from timeball.client.errors import Conflict
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.auditing import Auditor, AuditRule
@@ -35,6 +37,8 @@ from timeball.cluster.wire.timestamps import render_timestamp
 _REVEAL = AuditRule(REVEAL)
 _SAME_REVEAL_MS = 3_600_000
 """A caller that reads a job again within this time, as one that polls does, adds no entry."""
+_PUTS = frozenset({"putJob", "applySchedules", "declareSchedules", "sendOutboxRows"})
+"""The actions whose entries have both the name and the id of a schedule."""
 _DAY_MS = 86_400_000
 _MAX_SCANNED = 5_000
 _MAX_JOB_IDS = 20_000
@@ -56,6 +60,8 @@ class _Filter:
     actor: str | None
     action: str
     target: str | None
+    schedules: frozenset[int]
+    """The jobs that have had the name `target`. Most requests give only the id of a schedule."""
     span: Span
     queue: str | None
     job: int | None
@@ -64,11 +70,14 @@ class _Filter:
         return (
             self.actor in (None, entry.actor)
             and self.action in entry.action.lower()
-            and self.target in (None, entry.target)
+            and (self.target in (None, entry.target) or self._is_of_schedule(entry))
             and self.span.holds(entry.time_ms)
             and (self.queue is None or _reaches(entry, self.queue))
             and (self.job is None or any(self.job in part.jobs for part in entry.affected))
         )
+
+    def _is_of_schedule(self, entry: AuditEntry) -> bool:
+        return any(not self.schedules.isdisjoint(part.jobs) for part in entry.affected)
 
     def may_admit(self, dropped: DroppedEntries) -> bool:
         """Whether one of these entries may have matched. Their targets are not known."""
@@ -101,7 +110,7 @@ def _reaches(entry: AuditEntry, queue: str) -> bool:
     - `action` is the endpoint's operation id, such as `cancelJob`, or `revealArguments`,
       `restoreBackup` or `startAfterRestore`.
     - `target` is the id or name that the request gave. It is empty for a request with a list or a
-      filter of jobs.
+      filter of jobs. A search for a schedule's name also finds the requests that gave its id.
     - `detail` has the fields of the request, such as `payload priority=3`, cut at 1,000 characters.
       A field that may hold a secret has no value. A declared schedule, queue or limit has the
       settings that differ from the defaults, or `removed=true`.
@@ -139,10 +148,12 @@ async def list_audit(call: ApiCall) -> messages.AuditPage:
     limit, cursor = query.number(LIMIT), query.cursor("audit", 1)
     await call.wait_until_fresh()
     services.require_level(feature_levels.AUDIT_LOG, "the audit log")
+    target = query.text(_TARGET)
     wanted = _Filter(
         query.text(_ACTOR),
         (query.text(_ACTION) or "").lower(),
-        query.text(_TARGET),
+        target,
+        _schedules_named(call, target) if target else frozenset(),
         query.time_range("at"),
         query.queue(),
         query.job(),
@@ -166,6 +177,23 @@ async def list_audit(call: ApiCall) -> messages.AuditPage:
     ]
     dropped = tuple(_render_summary(one) for one in summaries if one and wanted.may_admit(one))
     return messages.AuditPage(found, next_cursor, services.applied_index, dropped)
+
+
+def _schedules_named(call: ApiCall, name: str) -> frozenset[int]:
+    """Return the ids of the schedules that have a name, or had it when they were put.
+
+    It may also be the name that `put_schedule` gave, from which each queue derives another.
+    """
+    state = call.services.state
+    name_in = cache(lambda queue: schedule_job_name(queue, name))
+    current = map(call.named_job, [name, *map(name_in, state.recurring.per_queue)])
+    found = {job.id for job in current if job is not None}
+    for entry in state.audit.entries:
+        for part in entry.affected if entry.action in _PUTS else ():
+            is_named = entry.target == name or entry.target in map(name_in, part.queues)
+            if is_named and (call.scope is None or _may_see(call, part)):
+                found.update(part.jobs)
+    return frozenset(found)
 
 
 def _bulk_parts(call: ApiCall, job_id: int | None) -> dict[str, Affected]:
