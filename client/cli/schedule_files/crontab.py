@@ -230,6 +230,7 @@ class _Reader:
         kinds = {kind for _, _, kind in words}
         has_column |= "likely" in kinds and "no" not in kinds
         has_column |= bool(words) and _is_system_path(self._source)
+        doubts: dict[str, int] = {}
         for self._line, word, kind in words:
             if kind == "certain" or has_column:
                 return [
@@ -237,7 +238,11 @@ class _Reader:
                     " file with --system, or with --no-system if it has no such column"
                 ]
             if kind == "likely" or kinds == {"possible"}:
-                self._warn(f"{word!r} is run as a program; if it is a user, import with --system")
+                doubts.setdefault(word, self._line)
+        if doubts:  # one warning is enough, because the remedy is the same for all lines
+            (word, self._line), *others = doubts.items()
+            also = "".join(f", as is {other!r} in line {line}" for other, line in others[:3])
+            self._warn(f"{word!r} is run as a program{also}; if it is a user, import with --system")
         return []
 
 

@@ -221,6 +221,20 @@ def test_ordinary_crontab_commands_get_no_warning(schedule):
     assert "crontab:2: 'my-tool' is run as a program" in doubtful.stderr
 
 
+@pytest.mark.parametrize("line", ["survey run 00{}", "survey{} run"])
+def test_possible_user_column_gets_one_warning_for_the_whole_file(line):
+    text = "".join(f"0 * * * * {line.format(number)}\n" for number in range(4))
+    (warning,) = read_crontab("crontab", text, system=None).warnings
+    assert warning.startswith("crontab:1: ")
+    assert "if it is a user" in warning
+
+
+def test_forgotten_user_is_named_although_an_unknown_program_comes_first():
+    text = "@daily php /srv/cron.php\n@daily my-tool /srv/data\n@daily deploy /srv/run\n"
+    (warning,) = read_crontab("crontab", text, system=None).warnings
+    assert "'deploy' in line 3" in warning
+
+
 @pytest.mark.parametrize(
     ("text", "command", "stdin"),
     [
