@@ -69,6 +69,8 @@ MAX_RETIRING = 4
 """Per slot. Beyond that, a replacement waits until one of them has ended."""
 CRASH_LOOP_DELAY_S = 4 * FIRST_DELAY_S
 """The restart delay after three failures in a row."""
+INDEX_VARIABLE = "TIMEBALL_PROCESS_INDEX"
+"""Tells a worker process its slot, from 0 on, so that it can choose a GPU or a port."""
 _HANDOVER_VARIABLE = "_TIMEBALL_HANDOVER"
 
 
@@ -177,6 +179,7 @@ class Supervisor:
         self.resumes = handover is not None
         """Whether this process was a worker, and has handed over to itself."""
         self._command = [sys.executable, *sys.orig_argv[1:]]
+        os.environ.setdefault(INDEX_VARIABLE, "0")  # this process may be the only worker
         self._environment, self._directory = dict(os.environ), os.getcwd()
         if reload:  # cached bytecode hides an edit of the same size within the same second
             self._environment["PYTHONDONTWRITEBYTECODE"] = "1"
@@ -349,10 +352,11 @@ class Supervisor:
     def _start(self, slot: _Slot) -> _Process:
         ours, theirs = socket.socketpair()
         link = f"{theirs.fileno()},{slot.number},{self._generation}"
+        index = str(slot.number - 1)
         with theirs:
             popen = subprocess.Popen(
                 self._command,
-                env={**self._environment, LINK_VARIABLE: link},
+                env={**self._environment, LINK_VARIABLE: link, INDEX_VARIABLE: index},
                 cwd=self._directory,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,  # so that Ctrl-C does not reach the subprocesses of tasks

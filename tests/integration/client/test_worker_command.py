@@ -169,6 +169,24 @@ async def test_crashed_processes_restart_with_backoff_and_orphaned_processes_dra
     assert f"down {second}" in worker.output
 
 
+PRINT_INDEX = 'print("index", os.environ["TIMEBALL_PROCESS_INDEX"], "is", os.getpid())\n'
+
+
+async def test_each_process_has_its_own_index_which_its_replacement_keeps(project):
+    project.write(TASKS + PRINT_INDEX)
+    worker = await project.run("worker tasks --processes 2")
+    await worker.ready(2)
+    (second,) = await worker.expect(r"index 1 is (\d+)")
+    os.kill(int(second), signal.SIGKILL)
+    assert await worker.expect(r"index (\d+) is", 3) == ["0", "1", "1"]
+
+
+async def test_worker_without_a_supervisor_has_index_zero(project):
+    project.write(TASKS + PRINT_INDEX)
+    worker = await project.run("worker tasks")
+    assert await worker.expect(r"index (\d+) is") == ["0"]
+
+
 SLOW_PRINT = """
 class Slow:
     def __str__(self):
