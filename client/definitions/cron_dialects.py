@@ -17,7 +17,6 @@ from timeball.client.cron.parser import NICKNAMES, parse_fields
 from timeball.client.cron.rrules import rrule_hint
 from timeball.client.cron.surprises import nth_weekdays
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages.validation import suggestion
 from timeball.client.messages.warnings import named_days
 
 _CYCLES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
@@ -27,6 +26,7 @@ _NAMES = {_MONTH: tuple(map(str.lower, MONTHS)), _DAY_OF_WEEK: tuple(map(str.low
 
 _SPAN = re.compile(r"(?:\*|(?P<first>\w+)(?:-(?P<last>\w+))?)(?:/(?P<step>[0-9]{1,2}))?", re.ASCII)
 _HASH = re.compile(r"\bH(?:\((\d+)-(\d+)\))?(/\d+)?(?!\w)")
+_MAX_CITY_CHARS = 40
 _OFFSET = re.compile(r"(?:UTC|GMT)?\s*([+-])([0-9]{1,2})(?::?([0-9]{2}))?", re.IGNORECASE)
 
 
@@ -84,7 +84,7 @@ def canonical_zone(name: str, field: str, names: frozenset[str]) -> str:
     """Return the one of `names` that a zone's name means. Raises InvalidRequest."""
     if name in names:
         return name
-    folded = "_".join(name.lower().split())
+    folded = _folded(name)
     known = _zones_by_folded_name(names)
     if folded in known:
         return known[folded]
@@ -101,15 +101,34 @@ def canonical_zone(name: str, field: str, names: frozenset[str]) -> str:
             side = "ahead of" if sign == "+" else "behind"
             detail += f", or use {fixed!r} for always {hours} h {side} UTC"
         raise InvalidRequest.at(field, detail)
-    cities = [zone for key, zone in known.items() if key.endswith(f"/{folded}")]
-    close = f" (did you mean {cities[0]!r}?)" if cities else ""
-    if not close and "/" in name:
-        close = suggestion(name, known.values())
+    close = zone_suggestion(name, names)
     raise InvalidRequest.at(
         field,
         f"{name!r} is not a known IANA time zone name{close}; use a name such as 'Europe/Berlin', "
         "'America/New_York' or 'UTC'",
     )
+
+
+def zone_suggestion(name: str, names: frozenset[str]) -> str:
+    """Return `` (did you mean 'x'?)`` for a zone's city or a slip of the pen, else nothing.
+
+    A name that only looks alike is hours away: MST for PST, or Asia/Dubai for Asia/Mumbai.
+    """
+    folded, known = _folded(name), _zones_by_folded_name(names)
+    region, _, city = folded.rpartition("/")
+    found = [known[folded]] if folded in known else []
+    found += [zone for key, zone in known.items() if key.endswith(f"/{city}")]
+    if region and not found:
+        import difflib  # slow to import
+
+        cities = {key.rpartition("/")[2]: known[key] for key in known if key.startswith(region)}
+        close = difflib.get_close_matches(city[:_MAX_CITY_CHARS], cities, n=1, cutoff=0.8)
+        found = [cities[each] for each in close]
+    return f" (did you mean {found[0]!r}?)" if found else ""
+
+
+def _folded(zone: str) -> str:
+    return "_".join(zone.lower().split())
 
 
 @lru_cache(maxsize=2)
