@@ -74,6 +74,13 @@ class Site:
         _, page = self.request(node, "jobs?consistency=strong")
         return {job["tags"][0] for job in page["jobs"]}
 
+    def public_files(self, node):
+        """Return what any user can read in /etc/timeball. These machines have only one user."""
+        find = (
+            r"find /etc/timeball -type d ! -perm -o=x -prune -o -type f -perm -o=r -printf '%P\n'"
+        )
+        return set(self.hosts[node].shell(find).split())
+
     def serves_current_certificate(self, node):
         served = self.shell(f"openssl s_client -connect tb-{node}:7001 2>/dev/null || true")
         return (self.directory / f"prod/certs/{node}.pem").read_text().strip() in served
@@ -109,10 +116,12 @@ def site(network, tmp_path):
 def test_every_command_block_of_the_runbook_succeeds(site):
     site.follow("Install")
     assert site.submit("first", "shop-1") == 201
+    assert site.public_files("a") == {"ca.pem", "timeball.toml", "certs/a.pem"}
     site.follow("Grow")
     assert site.jobs("c") == {"first"}
     site.follow("Upgrade or restart")
 
+    site.follow("Pause for maintenance")
     site.follow("Back up")
     assert site.submit("after the backup", "shop-1") == 201
     site.follow("Restore")
