@@ -253,6 +253,7 @@ test-upgrade: $(TOOLS) core-0
 	$(SCRIPT) -P tests/compatibility/digests/upgrade.py
 	$(SCRIPT) -m compatibility.released_tests.run --numprocesses=auto --dist=worksteal
 	$(SCRIPT) -m compatibility.suspended.runs downgrade
+	$(SCRIPT) -m compatibility.live_data.compare
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).
 record-release: $(TOOLS) core-0

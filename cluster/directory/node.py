@@ -14,7 +14,14 @@ from pathlib import Path
 
 import uvloop
 
-from timeball.client.runtime.directory_layout import DATA, LOG, SETTINGS, SOCKET, STOP_SOCKET
+from timeball.client.runtime.directory_layout import (
+    DATA,
+    LOG,
+    SCHEME,
+    SETTINGS,
+    SOCKET,
+    STOP_SOCKET,
+)
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.archive.links import Location, ProcessLink
 from timeball.cluster.config import Settings
@@ -30,6 +37,7 @@ from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.transport.interface import Receiver
 from timeball.cluster.raft.transport.messages import Message
+from timeball.cluster.runtime.advice import advise_for_directory
 from timeball.cluster.runtime.resources import MIB, MemoryPlan, configure_malloc, plan_memory
 from timeball.cluster.runtime.timerfd import best_timers
 from timeball.cluster.runtime.timers import Timers, wall_clock_ms
@@ -52,6 +60,7 @@ def serve(path: str, started: Callable[[], None]) -> str:
         with reporting_errors():
             settings = directory_settings(path)
             logging.root.setLevel(settings.process.log_level.upper())
+            advise_for_directory(SCHEME + path, Path(path, SETTINGS), Path(path, LOG))
             configure_malloc()
             _require_room_if_new(settings, path)
             with taking_over(path) as disk:
