@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from timeball.client.messages.base import (
     MAX_BATCH,
@@ -419,6 +419,8 @@ class WorkerRegistered(Answer, frozen=True):
     """The response to a description. The worker is listed for `expires_after_ms` from now."""
 
     expires_after_ms: int
+    warning: str | UnsetType = UNSET
+    """Says that log time is ahead of the clock, so that the worker gets no delayed jobs."""
 
 
 class WorkerRemoved(Answer, frozen=True):

@@ -186,10 +186,15 @@ class Services:
         """Judge a recurring job by what this node knows now."""
         dispatcher = self.dispatcher if self.serving() else None
         try:
-            return ScheduleJudge(self.state, dispatcher, self.now_ms()).health_of(job)
+            health = ScheduleJudge(self.state, dispatcher, self.now_ms()).health_of(job)
         except Exception as error:  # noqa: BLE001 — one schedule must not hide the others
             self.views.failed(HEALTH, error)
-        return Health("blocked", f"Its health is unknown: see the log of node {self.me.name}", 0)
+            return Health(
+                "blocked", f"Its health is unknown: see the log of node {self.me.name}", 0
+            )
+        if health.status != "paused" and (problem := self.log_time.problem):
+            return Health("blocked", problem[0].upper() + problem[1:], health.succeeded_ms)
+        return health
 
     async def wait_until_caught_up(self) -> None:
         """Wait until the state is no older than before a restart. Raises Unavailable."""

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import cast
 
 import msgspec
+from msgspec import UNSET
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, NotFound, Unavailable
@@ -253,7 +254,7 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
         writes.append(ServeQueues(new))
     with suppress(ConsensusError):  # the worker repeats its description
         await all_results([call.services.propose(each) for each in writes])
-    return messages.WorkerRegistered(LISTED_MS)
+    return messages.WorkerRegistered(LISTED_MS, call.services.log_time.problem or UNSET)
 
 
 @endpoints.delete(
