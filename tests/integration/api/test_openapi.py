@@ -78,7 +78,7 @@ OWN_RULES = (
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
     *("workflow", "debounce", "filter", "to_queue", "force", "args", "remove", "q", "arg", "text"),
-    *("raft", "http", "at_after", "at_before", "versions", "forward_ids", "ids"),
+    *("raft", "http", "at", "at_after", "at_before", "versions", "forward_ids", "ids"),
     *("execution_id", "value", r"limits\.state", "on_end"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
@@ -334,7 +334,9 @@ class Fuzzed:
             if case.path.startswith("/v1/cluster/"):
                 case.body |= self.addresses if "members" in case.path else {}
                 case.body |= {"name": self.node} if "name" in case.body else {}
-            if case.path.endswith("/rerun"):
+            if case.path.endswith("/pause"):  # it excludes `until`
+                case.body.pop("for_ms", None)
+            if case.path.endswith(("/rerun", "/skip")):
                 case.body = {}
             if case.path == "/v1/workflows":
                 case.body["steps"] = {name: {} for name in case.body["steps"]}
