@@ -40,6 +40,8 @@ the current request, and reacts to the response.
 | 0.20.0 | `POST /v1/schedules/find` | tries the task's queue | `tasks.schedule_lookups` |
 | 0.21.0 | `POST /v1/waits/check` | polls for each wait | `api.shared_waits` |
 | 0.21.0 | `stopping` in a heartbeat | omits it | `NewerField` in `worker.heartbeats` |
+| 0.22.0 | `own_queues` in a worker's description | omits them | `worker.registration` |
+| 0.22.0 | `GET /v1/queues/{queue}/other-fleet` | assumes that there is none | `tasks.results` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """

@@ -27,8 +27,9 @@ from timeball.client.api.client import Client
 from timeball.client.api.handle_checks import explain_mistakes
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
+from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.definitions.times import Duration, duration_ms
-from timeball.client.errors import NotFound, from_problem
+from timeball.client.errors import NotFound, TimeballError, from_problem
 from timeball.client.messages import (
     ENDED,
     AttemptView,
@@ -581,7 +582,22 @@ async def _is_job_of(task: Any, client: Client | SyncClient, given: str) -> bool
     job = await invoke(client, "job", given)
     # Only the payload has a long name, or that of a job from before 0.4.
     name = execution.task or (isinstance(job.payload, dict) and job.payload.get("task"))
-    return name in names and (is_in_queue or job.app == task.app.name)
+    if name not in names or is_in_queue:
+        return name in names
+    return job.app == task.app.name and not await _has_other_fleet(task, client, execution)
+
+
+async def _has_other_fleet(
+    task: Any, client: Client | SyncClient, execution: ExecutionView
+) -> bool:
+    """Whether a job's queue is another tenant's, rather than one that the task has left."""
+    described = {"app": task.app.name, "task": execution.task, "own_queue": task.queue}
+    try:
+        return bool(await invoke(client, "other_fleet", execution.queue, **described))
+    except TimeballError as error:
+        if lacks_route(error):
+            return False
+        raise
 
 
 def bind(
