@@ -97,9 +97,11 @@ def _moved_skips(record: Recurrence, new: Timetable, now_ms: int) -> str:
         return ""
     present_ms = now_ms - record.offset_ms
     former = replace(record.timetable, until_ms=0)
-    before = _times_from(former, _position(record, present_ms), record.skips + 1)
-    # A finished schedule has used up no skip since its last time.
-    from_ms = present_ms if record.ended and not record.after_end else _position(record, present_ms)
+    from_ms = record.passed_ms if record.after_end else min(record.planned_ms, present_ms)
+    before = _times_from(former, from_ms, record.skips + 1)
+    keeps_last_end = record.after_end and new.after_end
+    if (record.ended or record.after_end) and not keeps_last_end:  # it has missed no time
+        from_ms = present_ms
     after = _times_from(new, from_ms, record.skips + 1)
     skipped = [time_ms for time_ms in after[: record.skips] if time_ms > present_ms]
     pairs = zip(before, after, strict=False)
@@ -112,13 +114,6 @@ def _moved_skips(record: Recurrence, new: Timetable, now_ms: int) -> str:
         f"keeps its skips, which now leave out {times}. To undo them, call `unskip`, or run "
         "`timeball schedule unskip`"
     )
-
-
-def _position(record: Recurrence, present_ms: int) -> int:
-    """Return the time after which the record's skips count."""
-    if record.after_end:
-        return record.passed_ms
-    return min(record.planned_ms, present_ms)
 
 
 def _times_from(timetable: Timetable, after_ms: int, count: int) -> list[int]:

@@ -147,6 +147,17 @@ async def test_skip_that_keeps_its_time_but_now_costs_a_year_is_named(cluster):
     assert "now leave out 2027-03-01T09" in warning
 
 
+@pytest.mark.parametrize("after_end", [True, False])
+async def test_warning_names_the_skip_of_an_interval_that_counted_from_an_end(cluster, after_end):
+    await put(Every(7 * DAY, after_end=True))
+    await cluster.advance(days=9)
+    await (await bill.aget_schedule("ann")).skip_next()
+    (warning,) = (await put(Every(DAY * (70 if after_end else 7), after_end=after_end))).warnings
+    await cluster.advance(seconds=1)
+    (skipped,) = (await bill.aget_schedule("ann")).skipped
+    assert f"now leave out {skipped:%Y-%m-%dT%H:%M}" in warning
+
+
 @pytest.mark.parametrize("hour", [0, 23])
 async def test_skip_survives_a_change_of_the_hour_quietly(cluster, hour):
     await put(Cron("0 9 15 * *", "Asia/Tokyo"))
