@@ -34,7 +34,7 @@ DESCRIBE_MS = 10_000
 """How often the description is repeated, because a new leader does not have it."""
 SIGN_OFF_MS = 500
 """How long a stopping worker tries to remove itself from the list."""
-_QUEUE_DETAILS = {"tags": (), "apps": (), "code": ""}
+_QUEUE_DETAILS = {"tags": (), "apps": (), "code": "", "own_queues": {}}
 """The fields that older servers reject, and their defaults."""
 
 
