@@ -268,6 +268,12 @@ def _warn(settings: Settings, state: StateMachine) -> None:
             "clock. Correct the clock, or run `timeball cluster repair-time` after the start.",
             err=True,
         )
+    if state.cluster_paused_ms:
+        click.echo(
+            "Warning: the cluster was paused when this backup was taken, and stays paused. Run "
+            "`timeball cluster resume` after the start.",
+            err=True,
+        )
     if settings.queues is not None and (unserved := state.queues.keys() - set(settings.queues)):
         click.echo(
             f"Warning: the backup has jobs in queues that `queues` in {settings.path} does not "

@@ -109,8 +109,8 @@ RULES = (
         "restore-overwrites-data",
         "A restore writes only into an empty data directory.",
         f"{RESTORE}::require_empty",
-        "if found:",
-        "if False:",
+        "if found := data_files(disk, directory):",
+        "if found := []:",
         ["test_restore_leaves_a_used_data_directory_alone"],
     ),
     Mutant(
