@@ -197,8 +197,8 @@ RULES = (
         "idle-lease-blocks-the-holder-of-its-key",
         "A lease does not return while another execution holds its key.",
         f"{DURABLE}/idle.py::_admitted_as",
-        "return Activity.IDLE",
-        "return Activity.RETURNING",
+        "return Activity.IDLE  # its place",
+        "return Activity.RETURNING  # its place",
         ["test_an_idle_lease_does_not_keep_the_holder_of_its_key_from_ending"],
     ),
     Mutant(
