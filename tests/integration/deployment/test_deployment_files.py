@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,14 @@ import pytest
 import yaml
 from cloudcoil.models.keda import v1alpha1 as keda
 
-from support.deployment.files import CONFIGS, ROOT, instructions, manifests, unit_settings
+from support.deployment.files import (
+    CONFIGS,
+    ROOT,
+    instructions,
+    manifests,
+    shell_blocks,
+    unit_settings,
+)
 from timeball.cluster.server.exit_codes import EXIT_HALTED, EXIT_REMOVED
 
 BIN = Path(sys.executable).parent
@@ -102,6 +110,14 @@ def test_systemd_unit_is_valid_and_restarts_unless_the_node_halted(network):
     unit = unit_settings()
     assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("on-failure", "0")
     assert unit["RestartPreventExitStatus"] == f"{EXIT_HALTED} {EXIT_REMOVED}"
+    assert unit["RestartForceExitStatus"] == "SIGHUP", "on-failure takes it for a clean exit"
+
+
+def test_guide_starts_a_backup_without_waiting_for_the_retry_of_a_failed_one():
+    unit = unit_settings("timeball-backup.service")
+    assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("on-failure", "0")
+    commands = "".join(shell_blocks("backup.md", "Back up every night"))
+    assert re.findall(r"systemctl (\w+) timeball-backup.service", commands) == ["restart"]
 
 
 def test_systemd_units_for_workers_and_backups_are_valid(network):

@@ -39,3 +39,11 @@ def test_pause_waits_for_the_running_job_and_outlasts_the_node(product):
     assert "paused since" in product.timeball("cluster")
     assert json.loads(product.timeball("cluster", "resume", "--json"))["status"] == "changed"
     assert "working" in product.timeball("worker", "tasks", "--until-empty")
+
+
+def test_restore_says_that_the_cluster_stays_paused(product):
+    product.timeball("job", "create")
+    product.timeball("cluster", "pause")
+    product.timeball("cluster", "backup", "jobs.backup")
+    assert "stays paused" in product.timeball("restore", "jobs.backup", "--into", "dir:copy")
+    assert "paused since" in product.timeball("cluster", "--url", "dir:copy")
