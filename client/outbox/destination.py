@@ -26,12 +26,14 @@ from timeball.client.outbox.errors import Unsent as Unsent
 from timeball.client.outbox.outbox import django_outboxes
 from timeball.client.outbox.waiting import ID_PREFIX as ID_PREFIX
 from timeball.client.outbox.writer import Writer
+from timeball.client.transport import guards
 
 _HANDLE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:-]{0,63}")
 
 
 def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncClient:
     """Return the client for `enqueue`. `connection` is the one that was given to `using`."""
+    guards.before_enqueue()
     if connection is None and "django.db" in sys.modules:
         from timeball.client.outbox.adapters import django as adapter
 
@@ -47,6 +49,7 @@ def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncC
 
 async def enqueuing_client(connection: Borrowed | None, app: Any = None) -> Client:
     """Return the client for `aenqueue`."""
+    guards.before_enqueue()
     if connection is None and "django.db" in sys.modules:
         from timeball.client.outbox.adapters import django as adapter
 

@@ -10,16 +10,21 @@ from types import CodeType
 from timeball.client.runtime import django_project
 
 
+def is_in_flask_or_django_view() -> bool:
+    """Whether one of these frameworks has a current request."""
+    flask, urls = sys.modules.get("flask"), sys.modules.get("django.urls")
+    if getattr(flask, "has_request_context", bool)():
+        return True
+    return django_project.is_ready() and bool(getattr(urls, "get_urlconf", bool)())
+
+
 def is_in_view(caller: CodeType, *, is_test: bool) -> bool:
     """Flask and Django say so. Starlette does not, so its threads and async functions count.
 
     Its event loop also runs the imports and the start-up hooks. Those are plain functions,
     generators, or have no parameters. The event loop of a test's main thread runs the test itself.
     """
-    flask, urls = sys.modules.get("flask"), sys.modules.get("django.urls")
-    if getattr(flask, "has_request_context", bool)():
-        return True
-    if django_project.is_ready() and getattr(urls, "get_urlconf", bool)():
+    if is_in_flask_or_django_view():
         return True
     if "starlette.applications" not in sys.modules:
         return False

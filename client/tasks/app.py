@@ -55,7 +55,7 @@ from timeball.client.tasks.options import (
     given_options,
 )
 from timeball.client.tasks.queues import QueueMethods
-from timeball.client.tasks.running import SERVED_APPS, Running
+from timeball.client.tasks.running import DEFINED_IN_CELLS, SERVED_APPS, Running
 from timeball.client.tasks.time_zones import checked_zone
 from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
@@ -447,19 +447,25 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
 
     def _register(self, task: Task[..., Any]) -> None:
         names, origin = (task.name, *task.aliases), _import_of(task)
+        is_in_cell = _is_in_cell(task)
         for name in names:
             other, other_origin = self._owners.get(name, (None, None))
-            if other is not None and (origin is other_origin or not _is_same(other, task)):
+            is_same_run = origin is other_origin and not is_in_cell
+            if other is not None and (is_same_run or not _is_same(other, task)):
                 raise ValueError(
                     f"two tasks of app {self.name!r} have the name or alias {name!r}: "
                     f"{_describe(other)} and {_describe(task)}; rename one, or give it name=..."
                 )
-        if self in SERVED_APPS and task.name not in self._tasks:
+        # A cell that has defined other tasks again is about to replace the worker too.
+        is_rerun = is_in_cell and bool(DEFINED_IN_CELLS.get(self.name))
+        if self in SERVED_APPS and task.name not in self._tasks and not is_rerun:
             warn_of_mistake(
                 f"task {task.name!r} is defined after app.running() has started, so that worker "
                 "neither runs nor schedules it; start the worker after the last task, or list the "
                 "task's module in App(..., include=[...])"
             )
+        if is_in_cell:
+            DEFINED_IN_CELLS.setdefault(self.name, set()).add(task.name)
         self._owners.update(dict.fromkeys(names, (task, origin)))
         self._tasks[task.name] = task
 
@@ -470,7 +476,19 @@ def _without_none(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def _import_of(task: Task[..., Any]) -> object:
     """Identify one run of the task's module. A reload defines its tasks again, which is allowed."""
-    return getattr(inspect.unwrap(task.function), "__globals__", {}).get("__spec__")
+    variables = getattr(inspect.unwrap(task.function), "__globals__", None)
+    if variables is None:
+        return None
+    # A script has no spec. Each run of it, as by Streamlit, has its own variables.
+    return variables.get("__spec__") or variables
+
+
+def _is_in_cell(task: Task[..., Any]) -> bool:
+    """Whether a notebook or a prompt has defined the task: in `__main__`, but not in its file."""
+    function = inspect.unwrap(task.function)
+    if not inspect.isfunction(function) or function.__module__ != "__main__":
+        return False
+    return function.__code__.co_filename != function.__globals__.get("__file__")
 
 
 def _is_same(one: Task[..., Any], other: Task[..., Any]) -> bool:

@@ -20,6 +20,7 @@ from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import Policy
 from timeball.client.transport.guards import Guard, Route
 from timeball.client.transport.http import SyncTransport
+from timeball.client.worker.hosting.embedded import warn_of_real_workers
 from timeball.cluster.dev.embedded import URL
 
 _for_good = ExitStack()
@@ -81,6 +82,7 @@ class Redirect(Guard):
             from timeball.client.testing.django_transactions import treat_atomic_as_commit
 
             treat_atomic_as_commit()
+        warn_of_real_workers()
         with guards.guarding(self), use_client(self.client, self.sync_client), separating_loops():
             yield
 

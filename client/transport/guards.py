@@ -77,6 +77,8 @@ ALLOWED: list[frozenset[str] | None] = []
 """The URLs that tests mean to reach. None stands for all."""
 BEFORE_WRITE: list[Callable[[], None]] = []
 """Every client calls these before it changes the cluster or an outbox. They refuse by raising."""
+BEFORE_ENQUEUE: list[Callable[[], None]] = []
+"""`enqueue` and its relatives call these, in their caller's thread or task."""
 BEFORE_WAIT: list[Callable[[], None]] = []
 """Every client calls these before it waits for what a job does."""
 
@@ -88,6 +90,12 @@ def guarded_route(own: Route, named_by_test: bool) -> Route:
             if (route := guard.route(own, named_by_test)) is not None:
                 return route
     return own
+
+
+def before_enqueue() -> None:
+    """Call the functions in `BEFORE_ENQUEUE`."""
+    for notify in BEFORE_ENQUEUE.copy():
+        notify()
 
 
 def before_wait() -> None:

@@ -7,111 +7,136 @@ One coroutine is its whole life. That runs in a thread for `with`, in the caller
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures.thread
+import concurrent.futures
 import contextvars
 import logging
 import os
+import sys
 import threading
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Any, Self
 
 from timeball.client.api.current import current_client
+from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.handlers.process_pool import is_handler_process
-from timeball.client.runtime.directory_layout import is_directory
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks import App
-from timeball.client.tasks.running import SERVED_APPS, Running
+from timeball.client.tasks.running import DEFINED_IN_CELLS, SERVED_APPS, Running
 from timeball.client.transport import guards
 from timeball.client.transport.scopes import current_loop
+from timeball.client.worker.hosting import program_end
 from timeball.client.worker.hosting.console import configure_logging, settle_logging
+from timeball.client.worker.hosting.embedded_sessions import Sessions
 from timeball.client.worker.hosting.hooks import SETTING_UP, Hook
+from timeball.client.worker.hosting.newer_workers import ChildWorkers
 from timeball.client.worker.hosting.plan import WorkerPlan, WorkerSettings
 from timeball.client.worker.hosting.process import HostedWorker, shut_down, start_up
-from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S
 from timeball.client.worker.hosting.run import run_in_program
+from timeball.client.worker.hosting.start_mistakes import (
+    BacklogCheck,
+    PoolCheck,
+    is_django_maintenance,
+)
 
 log = logging.getLogger("timeball.worker")
 
-_DIRECTORY_WAIT_S = 30.0
-"""The wait for the declarations. A cluster gets less: its outage must not block a site's start."""
 _IMPORT_HINT = (
     "; if that line imports a module whose import starts this worker, each waits for the other: "
     "start the worker in a module that no hook imports, such as wsgi.py"
 )
+_CANCEL_S = 2.0
+"""How long a second Ctrl-C waits for the worker to hand over its leases."""
+_CELL_S = 1.0
+"""A cell that defines tasks reaches its `start` within this time."""
+
+_started: dict[EmbeddedWorker, WorkerPlan] = {}
+"""The workers that `start` has started, until they end."""
 
 
 class EmbeddedWorker(Running):
     """See `App.running`. It does nothing while another worker is being set up around it."""
 
+    _is_unused = False
+
     def __init__(self, app: App, drain_ms: int, **settings: Any) -> None:
+        self._app = app
         self._settings = WorkerSettings(tasks=app, is_embedded=True, **settings)
         self._drain_ms = drain_ms
         self._pid: int | None = None
         """The process that has started it. A forked child has no worker to stop."""
         self._is_open = False
+        self._is_interrupted = False
+        """Whether Ctrl-C is known to have ended its block or its program."""
         self._test: guards.Guard | None = None
+        self._surprises_tests = False
+        self._has_warned_of_cell = False
+        self._pool: PoolCheck | None = None
+        self._backlog: BacklogCheck | None = None
+        self._sessions: Sessions | None = None
         self._stopping = asyncio.Event()
         self._life: asyncio.Task[None] | None = None
         self._thread: threading.Thread | None = None
         self._work_ended: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._ended: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._is_unused = True
 
-    def __enter__(self) -> Self:
-        _refuse_handler_process("with app.running():")
-        return self.start()
-
-    def _run(self) -> None:
-        _refuse_handler_process("app.run()")
-        if SETTING_UP.get():
-            return
-        if _current_test() is not None:
-            self._run_in_test()
-            return
-        configure_logging("text", "info", tracebacks=False)
-        if threading.current_thread() is threading.main_thread() and current_loop() is None:
-            run_in_program(self._settings, current_client().connection_settings, self._drain_ms)
-            return
-        # Another thread gets no signals, and a notebook's event loop is taken.
-        with self, suppress(KeyboardInterrupt):
-            settle_logging()
-            self._work_ended.result()
-
-    def _run_in_test(self) -> None:
-        if not self._settings.until_empty:
-            raise RuntimeError(
-                "app.run() would never return in a test: pass until_empty=True, or use "
+    def __del__(self) -> None:
+        # A module may keep one that only some of its importers start.
+        if self._is_unused and not sys.is_finalizing():
+            warn_of_mistake(
+                "app.running() alone starts no worker: call app.run(), or write "
                 "`with app.running():`"
             )
-        with self:
-            if self._stage is not None:
-                self._stage.run(_wait_for(self._work_ended))
 
-    def start(self) -> Self:
+    def __enter__(self) -> Self:
+        self._is_unused = False
+        _refuse_handler_process("with app.running():")
+        if (plan := self._plan()) is not None:
+            self._backlog = BacklogCheck()
+            self._start(plan)
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        self._note_end(raised[1])
+        self.stop()
+
+    async def __aenter__(self) -> Self:
         if (plan := self._plan()) is None:
             return self
+        self._backlog = BacklogCheck()
         if self._stage is not None:
-            plan.tasks = self._stage.adapt(plan.tasks)
-            self._stage.run(self._open(plan))
+            plan.tasks = await self._stage.aadapt(plan.tasks)
+            await self._stage.arun(self._open(plan))
+        else:
+            await self._open(plan)
+        return self
+
+    async def __aexit__(self, *raised: object) -> None:
+        self._note_end(raised[1])
+        if self._is_open:
+            await (self._close() if self._stage is None else self._stage.arun(self._close()))
+
+    def start(self) -> Self:
+        self._is_unused = False
+        if is_django_maintenance() or (plan := self._plan()) is None:
             return self
-        started: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self._thread = threading.Thread(
-            target=contextvars.copy_context().run,
-            args=(self._run_thread, plan, started),
-            name="timeball-worker",
-            daemon=True,
-        )
-        self._thread.start()
-        try:
-            started.result()
-        except BaseException:
-            self._cancel()
-            raise
-        # Unlike `atexit`, this runs while jobs can still use threads and their pools.
-        threading._register_atexit(self.stop)  # type: ignore[attr-defined]
+        for earlier, its_plan in _started.copy().items():
+            if earlier._test is self._test and self._redefines(plan, earlier._app, its_plan):
+                earlier._make_way(its_plan)
+        DEFINED_IN_CELLS.pop(self._app.name, None)
+        self._pool = PoolCheck()
+        self._pool.warn()
+        if self._app.module == "__main__":  # any other module may be a web server's
+            self._backlog = BacklogCheck()
+        self._surprises_tests = self._test is None and not guards.ALLOWED
+        self._start(plan)
+        _started[self] = plan
         return self
 
     def stop(self) -> None:
+        self._is_unused = False
         if not self._is_open or self._life is None or self._pid != os.getpid():
             return
         if self._stage is not None:
@@ -125,24 +150,39 @@ class EmbeddedWorker(Running):
             self._ended.result()
         except BaseException:  # such as a second Ctrl-C
             self._cancel()
+            concurrent.futures.wait([self._ended], _CANCEL_S)
             raise
 
-    async def __aenter__(self) -> Self:
-        if (plan := self._plan()) is None:
-            return self
-        if self._stage is not None:
-            plan.tasks = await self._stage.aadapt(plan.tasks)
-            await self._stage.arun(self._open(plan))
-        else:
-            await self._open(plan)
-        return self
+    def _run(self) -> None:
+        self._is_unused = False
+        _refuse_handler_process("app.run()")
+        if SETTING_UP.get():
+            return
+        if _current_test() is not None:
+            self._run_in_test()
+            return
+        configure_logging("text", "info", tracebacks=False)
+        if threading.current_thread() is threading.main_thread() and current_loop() is None:
+            run_in_program(self._settings, current_client().connection_settings, self._drain_ms)
+            return
+        # Another thread gets no signals, and a notebook's event loop is taken.
+        with suppress(KeyboardInterrupt), self:
+            settle_logging()
+            self._work_ended.result()
 
-    async def __aexit__(self, *_: object) -> None:
-        if self._is_open:
-            await (self._close() if self._stage is None else self._stage.arun(self._close()))
+    def _run_in_test(self) -> None:
+        if not self._settings.until_empty:
+            raise RuntimeError(
+                "app.run() would never return in a test: pass until_empty=True, or use "
+                "`with app.running():`"
+            )
+        with self:
+            if self._stage is not None:
+                self._stage.run(_wait_for(self._work_ended))
 
     def _plan(self) -> WorkerPlan | None:
         """Load the tasks. Another thread could not, if the caller is importing their module."""
+        self._is_unused = False
         if self._pid is not None:
             raise RuntimeError("this worker was already started; call app.running() again")
         self._pid = os.getpid()
@@ -157,6 +197,57 @@ class EmbeddedWorker(Running):
     @property
     def _stage(self) -> guards.Stage | None:
         return None if self._test is None else self._test.stage
+
+    def _redefines(self, plan: WorkerPlan, other_app: App, other: WorkerPlan) -> bool:
+        if plan.key_of(self._app) != other.key_of(other_app):
+            return False
+        return any(
+            plan.functions.get(name, old) is not old for name, old in other.functions.items()
+        )
+
+    def _make_way(self, plan: WorkerPlan) -> None:
+        """Take no more jobs. The running ones go on, unless the hooks need an end first."""
+        _started.pop(self, None)
+        self._backlog = None
+        if self._pid != os.getpid():
+            return
+        # A shutdown hook would close what the next worker has opened under the same global name.
+        if plan.startup or plan.shutdown or self._test is not None:
+            with suppress(TimeballError):  # it has been logged
+                self.stop()
+        elif self._sessions is not None and self._life is not None:
+            self._sessions.is_replaced = True
+            post(self._life.get_loop(), self._sessions.retire)
+
+    def _start(self, plan: WorkerPlan) -> None:
+        if self._stage is not None:
+            plan.tasks = self._stage.adapt(plan.tasks)
+            self._stage.run(self._open(plan))
+            return
+        started: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._thread = threading.Thread(
+            target=contextvars.copy_context().run,
+            args=(self._run_thread, plan, started),
+            name="timeball-worker",
+            daemon=True,
+        )
+        self._thread.start()
+        try:
+            started.result()
+        except BaseException:
+            self._cancel()
+            raise
+        program_end.stop_at_end(self._stop_with_program)
+
+    def _stop_with_program(self) -> None:
+        self._note_end(getattr(sys, "last_value", None))  # the program's unhandled exception
+        self.stop()
+
+    def _note_end(self, error: object) -> None:
+        # `asyncio.run` turns Ctrl-C into a cancellation.
+        self._is_interrupted = isinstance(error, KeyboardInterrupt | asyncio.CancelledError)
+        if error is not None:
+            self._backlog = None
 
     def _run_thread(self, plan: WorkerPlan, started: concurrent.futures.Future[None]) -> None:
         async def main() -> None:
@@ -203,9 +294,12 @@ class EmbeddedWorker(Running):
 
     async def _live(self, plan: WorkerPlan, started: asyncio.Future[None]) -> None:
         async with AsyncExitStack() as stack:
-            worker = None
+            stack.callback(_started.pop, self, None)
+            stack.callback(program_end.forget, self._stop_with_program)
+            worker = children = None
             if self._test is None:
                 worker = await stack.enter_async_context(self._real_worker)
+                children = stack.enter_context(closing(ChildWorkers(plan.key_of(self._app))))
             elif self._stage is not None:
                 worker = plan.build_worker(self._stage.client())
             else:  # an inline cluster runs the jobs itself
@@ -215,35 +309,78 @@ class EmbeddedWorker(Running):
                 _between_hooks(plan, _IMPORT_HINT if self._thread else "")
             )
             if worker is not None:
-                await stack.enter_async_context(self._working(worker))
+                await stack.enter_async_context(self._working(plan, worker, children))
                 if not self._settings.queues:  # or a later task may be another worker's
-                    SERVED_APPS.append(self._settings.tasks)
-                    stack.callback(SERVED_APPS.remove, self._settings.tasks)
+                    SERVED_APPS.append(self._app)
+                    stack.callback(SERVED_APPS.remove, self._app)
+            if self._backlog is not None and self._test is None:
+                stack.enter_context(self._backlog.watching())
             started.set_result(None)
             await self._stopping.wait()
 
     @asynccontextmanager
-    async def _working(self, worker: HostedWorker) -> AsyncIterator[None]:
+    async def _working(
+        self, plan: WorkerPlan, worker: HostedWorker, children: ChildWorkers | None
+    ) -> AsyncIterator[None]:
         """Start the worker, and wait for its declarations. A cancellation skips the drain."""
-        session, grace_ms = worker.begin(self._drain_ms), 0
-        session.task.add_done_callback(self._log_failure)
-        session.task.add_done_callback(lambda _: self._work_ended.set_result(None))
-        is_local = is_directory(worker.client.connection_settings.urls[0])
+        self._sessions = sessions = Sessions(
+            plan,
+            worker,
+            drain_ms=self._drain_ms,
+            children=children,
+            on_claim=self._on_claim,
+            on_end=self._on_end,
+        )
+        grace_ms = 0
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_DIRECTORY_WAIT_S if is_local else MAX_CLAIM_DELAY_S):
-                    await session.declarer.wait_until_settled()
-            if session.error is not None:
-                raise session.error
+            await sessions.wait_until_declared()
             yield
             grace_ms = self._drain_ms
         finally:
-            session.request_stop(grace_ms)
-            await session.task
+            await sessions.end(grace_ms, is_interrupted=self._is_interrupted)
+        if self._pool is not None:
+            self._pool.warn()
+        if self._backlog is not None:
+            await self._backlog.warn(worker.client, plan.slots)
 
-    def _log_failure(self, work: asyncio.Task[None]) -> None:
-        if self._is_open and not work.cancelled() and (error := work.exception()) is not None:
+    def _on_claim(self, has_jobs: bool) -> None:
+        if self._pool is not None:
+            self._pool.warn()
+        if has_jobs and self._app.name in DEFINED_IN_CELLS and not self._has_warned_of_cell:
+            asyncio.get_running_loop().call_later(_CELL_S, self._warn_of_cell)
+
+    def _warn_of_cell(self) -> None:
+        if (plan := _started.get(self)) is None or self._has_warned_of_cell:
+            return
+        if names := plan.functions.keys() & DEFINED_IN_CELLS.get(self._app.name, set()).copy():
+            self._has_warned_of_cell = True
+            log.warning(
+                "task %r has been defined again, but the worker still runs its old code; call "
+                "app.running().start() again",
+                min(names),
+            )
+
+    def _on_end(self, error: BaseException | None) -> None:
+        if self._work_ended.done():
+            return
+        self._work_ended.set_result(None)
+        if self._is_open and error is not None:
             log.error("this program's worker has stopped, and runs no more jobs: %s", error)
+        if self._sessions is not None and self._sessions.is_replaced:
+            self._stopping.set()
+
+
+def warn_of_real_workers() -> None:
+    """Warn once of each worker that `start` has left running beside a test's cluster."""
+    for worker, plan in _started.copy().items():
+        if worker._surprises_tests and not guards.ALLOWED:
+            worker._surprises_tests = False
+            warn_of_mistake(
+                f"a module has called start() for app {worker._app.name!r} outside the test's "
+                f"cluster, so real jobs of {', '.join(plan.connection.urls)} run during the tests; "
+                'move that call under `if __name__ == "__main__":`, or to a module that the tests '
+                "do not import, such as wsgi.py"
+            )
 
 
 def _current_test() -> guards.Guard | None:
@@ -264,12 +401,12 @@ async def _wait_for(future: concurrent.futures.Future[None]) -> None:
 
 @asynccontextmanager
 async def _between_hooks(plan: WorkerPlan, hint: str) -> AsyncIterator[None]:
-    closing: list[Hook] = []
+    generators: list[Hook] = []
     in_real_time = current_client().surroundings.elsewhere  # hooks open real connections
     try:
         with in_real_time():
-            await start_up(plan.startup, closing, hint)
+            await start_up(plan.startup, generators, hint)
         yield
     finally:
         with in_real_time():
-            await shut_down([*closing, *plan.shutdown])
+            await shut_down([*generators, *plan.shutdown])

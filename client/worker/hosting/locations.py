@@ -75,11 +75,15 @@ def _start_directory() -> str:
     return os.path.join(os.getcwd(), "")
 
 
+def module_files() -> list[str]:
+    """List the files of all imported modules, without loading a lazy one."""
+    files = [inspect.getattr_static(each, "__file__", None) for each in list(sys.modules.values())]
+    return [file for file in files if isinstance(file, str)]
+
+
 def source_directories(error: BaseException | None = None) -> list[str]:
     """List the directories of the user's imported modules, and of those that failed in `error`."""
-    files = [
-        getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())
-    ]
+    files: list[object] = [*module_files()]
     if error is not None:
         files += [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
         files.append(getattr(error, "filename", None))

@@ -6,9 +6,11 @@ Signals, logging, supervision and whatever else belongs to the whole process are
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass
+from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
@@ -28,6 +30,7 @@ from timeball.client.worker.hosting.discovery import (
     periodic_tasks,
 )
 from timeball.client.worker.hosting.hooks import Hook
+from timeball.client.worker.hosting.newer_workers import WorkerKey, announcing
 from timeball.client.worker.hosting.process import HostedWorker
 from timeball.client.worker.worker import CONCURRENCY
 
@@ -78,9 +81,12 @@ class WorkerPlan:
         )
         self.connection = program.choose_cluster(connection)
         self.tasks = program.tasks_of(settings.queues)
+        self.functions = {task.name: task.function for task in self.tasks}
+        """As they were defined. A test's cluster replaces `tasks` by copies."""
+        _refuse_frozen_processes(self.tasks)
         self._periodic = periodic_tasks(self.tasks, program.modules)
         self._schedules = _declares_schedules(settings.schedules)  # an import may load `.env`
-        if settings.prune and not self._schedules:
+        if settings.prune and settings.schedules is False:
             raise WorkerStartError("a worker that declares no schedules cannot prune them")
         self.slots = _slots_by_queue(settings.concurrency, {task.queue for task in self.tasks})
         self.middleware = program.with_django(
@@ -102,7 +108,14 @@ class WorkerPlan:
             await start_directory_node(client)
             if self._schedules:
                 await check_schedules(self.connection, self._periodic)
-            yield worker
+            with ExitStack() as announced:
+                for app in self._program.apps:
+                    announced.enter_context(announcing(self.key_of(app)))
+                yield worker
+
+    def key_of(self, app: App) -> WorkerKey:
+        """Identify this worker's work for one of its apps."""
+        return WorkerKey.of(app.name, self._settings.queues, self.connection.urls)
 
     def build_worker(self, client: Client, force_declarations: bool = False) -> HostedWorker:
         """Return a worker that uses this client; see also `Declarer.force`."""
@@ -125,7 +138,7 @@ class WorkerPlan:
         declarer = worker.declarer
         declarer.modules, declarer.force = self._program.modules, force_declarations
         declarer.declares_schedules = self._schedules
-        declarer.prunes = settings.prune
+        declarer.prunes = settings.prune and self._schedules
         # Other scripts go on declaring as `__main__`, which is part of their stored fingerprints.
         declarer.names_script = settings.prune or settings.is_embedded
         return worker
@@ -138,6 +151,15 @@ async def start_directory_node(client: Client) -> None:
             await client.cluster()
         except Unavailable as error:
             raise WorkerStartError(error.detail) from error
+
+
+def _refuse_frozen_processes(tasks: Sequence[Task[..., Any]]) -> None:
+    """A task's process would run the whole program again, since that is `sys.executable`."""
+    for task in tasks:
+        if task.handling.run_in == "process" and getattr(sys, "frozen", False):
+            raise WorkerStartError(
+                f'a frozen program has no Python for task {task.name!r}; use run_in="thread"'
+            )
 
 
 def _declares_schedules(given: bool | None) -> bool:

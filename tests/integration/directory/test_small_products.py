@@ -4,12 +4,31 @@ import signal
 
 import pytest
 
-from support import samples
-from support.building import ROOT
 from support.directories import until
 from timeball.client import SyncClient
 from timeball.cluster.dev.local_cluster import free_ports
 
+README_0_21 = """
+from timeball import App, Cron, configure
+
+app = App("shop")
+
+
+@app.task
+def send_receipt(to: str) -> str:
+    return f"sent to {to}"
+
+
+@app.task(schedule=Cron("0 9 * * mon", "Europe/Berlin"))
+def weekly_report() -> None:
+    print("It is Monday, nine o'clock in Berlin")
+
+
+if __name__ == "__main__":
+    configure("dir:data/jobs")  # where the jobs are stored
+    with app.running():  # runs jobs and schedules until the block ends
+        print(send_receipt.enqueue("ann").result())
+"""
 TASKS = """
 import os, time
 from timeball import App, on_shutdown, on_startup
@@ -73,10 +92,9 @@ def query_and_break() -> int:
 """
 
 
-def test_readme_example_runs_and_leaves_no_process(product):
-    _, name, text = next(samples.steps(ROOT / "README.md"))
-    product.write(name, text)
-    assert product.python("-W", "error", name, TIMEBALL_URLS="") == "sent to ann\n"
+def test_readme_example_of_release_0_21_runs_and_leaves_no_process(product):
+    product.write("tasks.py", README_0_21)
+    assert product.python("-W", "error", "tasks.py", TIMEBALL_URLS="") == "sent to ann\n"
     product.wait_until_no_process_is_left()
     assert "WARNING" not in product.log
 

@@ -1,0 +1,155 @@
+"""Tells a worker that a process which it has started runs newer code, as under a reloader.
+
+A worker inside a program puts the path of a *marker* into its environment, under a name that is
+derived from its app, queues and cluster. Only its descendants inherit that. If one of them starts
+the same worker, it creates the marker, sets its time, and holds a shared lock on it.
+
+So a program without such descendants has no file, thread or timer for this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import secrets
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import NamedTuple
+
+from timeball.client.tasks.running import IMPORTED_NS
+from timeball.client.worker.hosting.locations import module_files
+
+RESTART_S = 10
+"""How long a reloader may take to start its next process. The old code must not run meanwhile."""
+
+_own_markers: set[str] = set()
+"""Those of this process. A fork inherits them, and has no newer code either."""
+
+
+class WorkerKey(NamedTuple):
+    """Workers with equal keys do the same work. `queues` is empty for all of the app's."""
+
+    app: str
+    queues: tuple[str, ...]
+    urls: tuple[str, ...]
+
+    @classmethod
+    def of(cls, app: str, queues: Sequence[str], urls: Sequence[str]) -> WorkerKey:
+        """Return the key, whatever the order of the lists."""
+        return cls(app, tuple(sorted(set(queues))), tuple(sorted(urls)))
+
+    @property
+    def variable(self) -> str:
+        """The environment variable that lists the markers of such workers."""
+        digest = hashlib.blake2b(repr(self).encode(), digest_size=8).hexdigest()
+        return f"_TIMEBALL_WORKER_{digest.upper()}"
+
+
+@contextmanager
+def announcing(key: WorkerKey) -> Iterator[None]:
+    """During the block, let the processes that have started this one see its worker."""
+    with ExitStack() as held:
+        for marker in set(_markers(key)) - _own_markers:
+            with suppress(OSError):  # such as a read-only disk, which is no reason to run no jobs
+                descriptor = os.open(marker, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+                held.callback(os.close, descriptor)
+                _lock_shared(descriptor)
+                os.utime(descriptor)
+        yield
+
+
+class _Children(NamedTuple):
+    """What a marker says."""
+
+    started_ns: int
+    """When the latest worker started."""
+    are_running: bool
+
+
+class ChildWorkers:
+    """The workers with one key in the processes that this one starts before `close`."""
+
+    def __init__(self, key: WorkerKey) -> None:
+        self._key = key
+        self._marker: str | None = None
+        self._seen: _Children | None = None
+        if os.name != "posix":
+            return
+        with suppress(FileNotFoundError):  # there is no writable temporary directory
+            self._marker = os.path.join(tempfile.gettempdir(), f"timeball-{secrets.token_hex(16)}")
+            _own_markers.add(self._marker)
+            os.environ[key.variable] = os.pathsep.join([*_markers(key), self._marker])
+
+    def close(self) -> None:
+        """Remove the marker."""
+        if self._marker is None:
+            return
+        if others := [each for each in _markers(self._key) if each != self._marker]:
+            os.environ[self._key.variable] = os.pathsep.join(others)
+        else:
+            os.environ.pop(self._key.variable, None)
+        _own_markers.discard(self._marker)
+        with suppress(OSError):
+            os.unlink(self._marker)
+
+    def have_newer_code(self) -> bool:
+        """Whether a worker has started on changed files since the last call, or is about to.
+
+        A reloader ends its process after an edit, and only then starts the next.
+        """
+        children = self._read()
+        if children is None or children == self._seen:
+            return False
+        self._seen = children
+        return _has_source_changed(children.started_ns if children.are_running else time.time_ns())
+
+    async def wait_until_gone(self) -> None:
+        """Wait until none has run for `RESTART_S`."""
+        absent_s = 0
+        while absent_s < RESTART_S:
+            await asyncio.sleep(2)
+            self._seen = self._read()
+            are_running = self._seen is not None and self._seen.are_running
+            absent_s = 0 if are_running else absent_s + 2
+
+    def _read(self) -> _Children | None:
+        if self._marker is None:
+            return None
+        try:
+            with open(self._marker, "r+b") as file:
+                return _Children(os.fstat(file.fileno()).st_mtime_ns, _is_locked(file.fileno()))
+        except OSError:
+            return None
+
+
+def _markers(key: WorkerKey) -> list[str]:
+    return [each for each in os.environ.get(key.variable, "").split(os.pathsep) if each]
+
+
+def _has_source_changed(until_ns: int) -> bool:
+    for path in module_files():
+        with suppress(OSError):
+            # Unlike the modification time, a copy or a checkout cannot preserve this one.
+            if IMPORTED_NS < os.stat(path).st_ctime_ns <= until_ns:
+                return True
+    return False
+
+
+def _lock_shared(descriptor: int) -> None:
+    import fcntl  # not on Windows
+
+    # Unlike that of `flock`, this lock ends with its process even if a fork lives on.
+    fcntl.lockf(descriptor, fcntl.LOCK_SH)
+
+
+def _is_locked(descriptor: int) -> bool:
+    import fcntl  # not on Windows
+
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return True
+    return False

@@ -1,0 +1,113 @@
+"""Recognises the places in which a program starts or stops its worker by mistake."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import multiprocessing
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from timeball.client.api.client import Client
+from timeball.client.errors import TimeballError
+from timeball.client.handlers.threads import running_branch
+from timeball.client.runtime import django_project
+from timeball.client.runtime.web_requests import is_in_flask_or_django_view
+from timeball.client.transport import guards
+
+log = logging.getLogger("timeball.worker")
+
+_MAINTENANCE_COMMANDS = frozenset(
+    {
+        *("changepassword", "check", "clearsessions", "collectstatic", "compilemessages"),
+        *("createcachetable", "createsuperuser", "dbshell", "diffsettings", "dumpdata"),
+        *("findstatic", "flush", "help", "inspectdb", "loaddata", "makemessages"),
+        *("makemigrations", "migrate", "optimizemigration", "remove_stale_contenttypes"),
+        *("sendtestemail", "showmigrations", "sqlflush", "sqlmigrate", "sqlsequencereset"),
+        *("squashmigrations", "startapp"),
+    }
+)
+"""Django's own commands, except for those that run the application: servers, `shell` and `test`."""
+_BACKLOG_CHECK_S = 2.0
+
+
+def is_django_maintenance() -> bool:
+    """Whether this process is a command such as `manage.py migrate`, in which no job may run."""
+    if len(sys.argv) < 2 or sys.argv[1] not in _MAINTENANCE_COMMANDS:
+        return False
+    program = Path(sys.argv[0])
+    is_of_django = program.stem in ("manage", "django-admin") or program.parent.name == "django"
+    # A script of another name is known by starting the worker in `AppConfig.ready`.
+    return django_project.has_models() and (is_of_django or not django_project.is_ready())
+
+
+class PoolCheck:
+    """Warns once if a process of a pool has started a worker. Create it at that start.
+
+    A web server spawns its processes in the same way. What tells them apart is the function that
+    the process runs, and that is known only after its imports.
+    """
+
+    def __init__(self) -> None:
+        name = multiprocessing.current_process().name
+        script = getattr(sys.modules.get("__mp_main__"), "__name__", "")
+        is_importing = script == "__mp_main__" and multiprocessing.parent_process() is None
+        is_fork_server = is_importing and name == "MainProcess"
+        self._is_pool = is_fork_server or "PoolWorker" in name
+        self._is_undecided = self._is_pool or is_importing
+
+    def warn(self) -> None:
+        """Warn, if it is known by now."""
+        if not self._is_undecided:
+            return
+        target = getattr(multiprocessing.current_process(), "_target", None)
+        if self._is_pool or getattr(target, "__module__", "") == "concurrent.futures.process":
+            self._is_undecided = False
+            log.warning(
+                "a process of a multiprocessing pool has imported a module that calls "
+                "app.running().start(), so it takes jobs, which may be killed with the pool; put "
+                'that call under `if __name__ == "__main__":`'
+            )
+
+
+class BacklogCheck:
+    """Warns if a script leaves jobs behind. Create it in the thread or task that starts the worker.
+
+    A script enqueues in that thread or task itself. A web server enqueues in its views.
+    """
+
+    def __init__(self) -> None:
+        self._owner = running_branch()
+        self._is_script = False
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Notice the enqueues during the block."""
+        guards.BEFORE_ENQUEUE.append(self._note_enqueue)
+        try:
+            yield
+        finally:
+            guards.BEFORE_ENQUEUE.remove(self._note_enqueue)
+
+    def _note_enqueue(self) -> None:
+        if not self._is_script and running_branch() is self._owner:
+            self._is_script = not is_in_flask_or_django_view()
+
+    async def warn(self, client: Client, queues: Iterable[str]) -> None:
+        """Count what the stopped worker has left in queues where no other worker is busy."""
+        if not self._is_script:
+            return
+        due = 0
+        with suppress(TimeballError, TimeoutError):
+            async with asyncio.timeout(_BACKLOG_CHECK_S):
+                for queue in queues:
+                    slots = await client.queue_slots(queue)
+                    if not slots.running:
+                        due += slots.usable_slots
+        if due:
+            log.warning(
+                "the worker of app.running() has stopped before it ran all due jobs, so they wait "
+                "for the next worker; to run them first, call app.run(until_empty=True)"
+            )

@@ -1,0 +1,292 @@
+"""How a worker inside a real program starts and ends, and the mistakes that it warns of."""
+
+import signal
+
+import pytest
+
+from support.directories import until
+from timeball.client import SyncClient
+from timeball.cluster.dev.local_cluster import free_ports
+
+TASKS = """
+import asyncio, os, sys, threading, time
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from datetime import timedelta
+from timeball import App, Retry
+
+app = App("shop", retry=Retry(max_attempts=1))
+
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.02)
+
+@app.task
+def slow() -> None:
+    with open("began", "a") as file:
+        file.write("began\\n")
+    wait_for("go")
+
+@app.task
+def nap() -> None:
+    time.sleep(0.5)
+
+@app.task
+async def in_pools() -> int:
+    with ThreadPoolExecutor() as pool:
+        return await asyncio.to_thread(pool.submit(int, "7").result)
+
+def begin():
+    print(slow.enqueue().id, file=open("job", "w", buffering=1))
+    wait_for("began")
+"""
+DRAINS = "stopping when the running jobs end"
+
+
+@pytest.fixture(autouse=True)
+def tasks(product):
+    product.write("tasks.py", TASKS)
+
+
+def start(product, main):
+    return product.start("-c", f"from tasks import *\n{main}")
+
+
+def run(product, main):
+    return product.finish(start(product, main))
+
+
+def result_of_next_worker(product):
+    product.write("go", "")
+    main = "with app.running(): print(slow.job(open('job').read().strip()).result())"
+    return run(product, main)
+
+
+def test_worker_outlives_the_main_thread(product):
+    main = """
+def serve():
+    threading.main_thread().join()
+    print(in_pools.enqueue().result(wait=timedelta(seconds=60)))
+    begin()
+    threading.Timer(0.5, open, ["go", "w"]).start()
+
+app.running().start()
+threading.Thread(target=serve).start()
+"""
+    assert run(product, main) == "7\n"
+
+
+@pytest.mark.parametrize("pool", ["ThreadPoolExecutor", "ProcessPoolExecutor"])
+@pytest.mark.parametrize("thread", ["", "threading.Thread(target=time.sleep, args=[1]).start()"])
+def test_script_with_an_idle_pool_exits(product, pool, thread):
+    main = f"pool = {pool}(1); pool.submit(int).result(); app.running().start(); {thread}"
+    assert run(product, main) == ""
+
+
+@pytest.mark.parametrize(
+    "main",
+    [
+        "with app.running(drain=timedelta(0)): begin()",
+        "app.running(drain=timedelta(0)).start(); begin()",
+        "async def main():\n async with app.running(drain=timedelta(0)):\n"
+        "  await asyncio.to_thread(begin)\nasyncio.run(main())",
+        "threading.Thread(target=lambda: (begin(), os.kill(os.getpid(), 15))).start()\n"
+        "app.run(drain=timedelta(0))",
+    ],
+    ids=["with", "start", "async with", "run"],
+)
+def test_task_that_outlasts_the_program_uses_no_attempt(product, main):
+    run(product, main)
+    assert result_of_next_worker(product) == "None\n"
+
+
+def test_task_that_outlasts_the_block_never_runs_twice_at_once(product):
+    main = """
+with app.running(drain=timedelta(0), lease=timedelta(seconds=3)):
+    begin()
+with app.running():
+    time.sleep(5)
+    print(len(open("began").readlines()))
+    open("go", "w").close()
+    print(slow.job(open("job").read().strip()).result())
+"""
+    assert run(product, main).endswith("1\nNone\n")
+
+
+CTRL_C = {
+    "with": "with app.running(): begin(); wait_for('never')",
+    "start": "app.running().start(); begin(); wait_for('never')",
+    "async with": "async def main():\n async with app.running():\n"
+    "  await asyncio.to_thread(begin); await asyncio.Event().wait()\nasyncio.run(main())",
+    "caught": "with app.running():\n try: begin(); wait_for('never')\n"
+    " except KeyboardInterrupt: pass",
+    "after the main thread": "app.running().start()\n"
+    "def serve(): threading.main_thread().join(); begin(); wait_for('never')\n"
+    "threading.Thread(target=serve).start()",
+}
+
+
+@pytest.mark.parametrize("main", CTRL_C)
+def test_ctrl_c_during_a_job_prints_one_line_and_the_second_releases_it(product, main):
+    program = start(product, CTRL_C[main])
+    until((product.root / "began").exists)
+    program.send_signal(signal.SIGINT)
+    until(lambda: DRAINS in program.output(), 25)
+    program.send_signal(signal.SIGINT)
+    program.wait(25)
+    assert program.output().count(DRAINS) == 1
+    assert result_of_next_worker(product) == "None\n"
+
+
+def test_ctrl_c_of_an_idle_program_is_quiet(product):
+    main = "try:\n with app.running(): raise KeyboardInterrupt\nexcept KeyboardInterrupt: pass"
+    assert run(product, main) == ""
+
+
+ENQUEUE = "[nap.enqueue() for _ in range(40)]"
+
+
+@pytest.mark.parametrize(
+    "main",
+    [
+        f"with app.running(concurrency=1): {ENQUEUE}",
+        "async def main():\n async with app.running(concurrency=1):\n"
+        "  await nap.aenqueue_many([()] * 40)\nasyncio.run(main())",
+        f"app.running(concurrency=1).start(); {ENQUEUE}",
+    ],
+    ids=["with", "async with", "start"],
+)
+def test_script_that_leaves_due_jobs_is_warned(product, main):
+    product.write("script.py", f"{TASKS}\n{main}")
+    assert product.python("script.py").count("call app.run(until_empty=True)") == 1
+
+
+@pytest.mark.parametrize("threaded", [True, False])
+def test_web_server_stops_quietly_without_its_backlog(product, threaded):
+    (port,) = free_ports(1)
+    main = f"""
+import flask, logging, urllib.request, werkzeug.serving
+logging.getLogger("werkzeug").disabled = True
+web = flask.Flask("shop")
+web.get("/")(lambda: str(nap.enqueue_many([()] * 1_000)))
+server = werkzeug.serving.make_server("127.0.0.1", {port}, web, threaded={threaded})
+
+def visit():
+    urllib.request.urlopen("http://127.0.0.1:{port}").close()
+    server.shutdown()
+
+with app.running(concurrency=1):
+    threading.Thread(target=visit).start()
+    server.serve_forever()
+"""
+    assert run(product, main) == ""
+    with SyncClient(product.url) as client:
+        assert client.queue_slots("default").usable_slots > 500
+
+
+POOLS = {
+    "Pool": "multiprocessing.get_context('spawn').Pool(1)",
+    "executor": "ProcessPoolExecutor(1, multiprocessing.get_context('spawn'))",
+    "fork server": "multiprocessing.get_context('forkserver').Pool(1)",
+}
+
+
+@pytest.mark.parametrize("is_guarded", [False, True])
+@pytest.mark.parametrize("pool", POOLS)
+def test_pool_that_imports_a_start_is_warned_of(product, pool, is_guarded):
+    script = f"""
+import multiprocessing
+from tasks import *
+if __name__ == "__main__" or not {is_guarded}:
+    app.running().start()
+if __name__ == "__main__":
+    with {POOLS[pool]} as pool:
+        list(pool.map(abs, [1]))
+"""
+    product.write("script.py", script)
+    output = product.python("script.py")
+    assert output == "" if is_guarded else 'under `if __name__ == "__main__":`' in output
+
+
+@pytest.mark.parametrize(
+    ("command", "starts"),
+    [
+        ("migrate", False),
+        ("collectstatic --no-input", False),
+        ("shell -c pass", True),
+        ("import_orders", True),
+    ],
+)
+def test_start_in_ready_does_nothing_in_djangos_own_commands(product, command, starts):
+    files = {
+        "manage.py": "import django.core.management as m; m.execute_from_command_line()",
+        "settings.py": "INSTALLED_APPS = ['django.contrib.staticfiles', 'shop.Shop']\n"
+        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'shop.db'}}\n"
+        "STATIC_URL, STATIC_ROOT = 'static/', 'static'",
+        "shop/__init__.py": "from django.apps import AppConfig\nfrom tasks import app\n"
+        "class Shop(AppConfig):\n name = 'shop'\n def ready(self): app.running().start()",
+        "shop/management/commands/import_orders.py": "from django.core.management import *\n"
+        "class Command(BaseCommand):\n def handle(self, **_): pass",
+    }
+    for name, text in files.items():
+        product.write(name, text)
+    product.python("manage.py", *command.split(), DJANGO_SETTINGS_MODULE="settings")
+    assert product.jobs.exists() == starts
+
+
+@pytest.mark.parametrize(
+    ("test", "warnings"),
+    [
+        ("import web\ndef test_a(timeball_immediate): pass\ntest_b = test_a", 1),
+        (
+            "import web, pytest\n@pytest.mark.timeball_real_cluster\n"
+            "def test_a(): assert web.in_pools.enqueue().result() == 7",
+            0,
+        ),
+        ("def test_a(timeball_immediate): import web", 0),
+    ],
+    ids=["fixture", "real directory", "import under the fixture"],
+)
+def test_pytest_warns_of_a_real_worker_beside_a_fixture(product, test, warnings):
+    product.write("web.py", "from tasks import *\napp.running().start()")
+    product.write("test_web.py", test)
+    plugin = ("--disable-plugin-autoload", "-p", "timeball.bench.pytest_plugin")
+    summary = product.python("-m", "pytest", *plugin).partition("warnings summary")[2]
+    assert summary.count("real jobs of dir:") == warnings
+
+
+CELL = """
+@app.task
+def version() -> int:
+    return %d
+"""
+
+
+def test_cell_that_defines_a_task_again_without_a_start_is_warned_of(product):
+    main = f"""
+exec({CELL % 1!r})
+app.running().start()
+exec({CELL % 2!r})
+version.enqueue().result()
+sys.stdin.read()
+"""
+    program = start(product, main)
+    until(lambda: "still runs its old code" in program.output())
+
+
+def test_replaced_worker_finishes_its_job_without_delaying_the_new_one(product):
+    main = f"""
+exec({CELL % 1!r})
+app.running(drain=timedelta(0)).start()
+begin()
+exec({CELL % 2!r})
+app.task(name="added")(lambda: None)
+app.running().start()
+print({{version.enqueue().result() for _ in range(20)}})
+time.sleep(1.5)
+open("go", "w").close()
+slow.job(open("job").read().strip()).result()
+while sum(each.name == "timeball-worker" for each in threading.enumerate()) > 1:
+    time.sleep(0.02)
+"""
+    assert run(product, main) == "{2}\n"
+    assert product.lines("began") == ["began"]
