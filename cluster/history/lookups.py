@@ -13,6 +13,7 @@ from typing import TypeVar
 from timeball.client import messages
 from timeball.client.errors import NotFound, Unavailable
 from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.workflows import Workflow
@@ -41,14 +42,14 @@ async def required(read: Awaitable[T]) -> T:
     try:
         return await read
     except ArchiveUnavailable as error:
-        raise Unavailable(f"{error}; try another node") from error
+        raise Unavailable(f"{error}; {advice().other_node}") from error
 
 
 def not_found(call: ScopedCall, error: NotFound) -> NotFound | Unavailable:
     """Return the error for a record that is in neither place, given the archive's condition."""
     status = call.services.archive.status()
     if status.state == "incomplete" or status.partial:
-        return Unavailable(f"{status.detail}; try another node")
+        return Unavailable(f"{status.detail}; {advice().other_node}")
     if status.state == "degraded" or status.complete_since_ms:
         return NotFound(f"{error.detail}; also, {status.detail}", errors=error.errors)
     return error

@@ -16,7 +16,7 @@ from timeball.cluster.raft.errors import ConsensusError, LevelTooLow, NotLeader
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import MAX_SKEW_MS, GuardedClock
 from timeball.cluster.raft.interface import Replica
-from timeball.cluster.runtime.advice import for_this_node
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.runtime.eager_task import shielded
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
@@ -68,10 +68,10 @@ class LogTime:
             return None
         can_repair = self._state.level >= feature_levels.TIME_REPAIR
         first = "" if can_repair else "upgrade every node, then "
-        return for_this_node(
+        return (
             f"log time is {format_duration(ahead_ms)} ahead of the clock, so recurring and"
             f" delayed jobs do not come due; if the clocks are right now, {first}run"
-            " `timeball cluster repair-time`"
+            f" `{advice().repair_time}`"
         )
 
     def warning(self, me: str) -> str | None:

@@ -10,7 +10,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import QueueDetails
 from timeball.cluster.health.diagnosis import MAX_EXAMINED, Diagnosis
 from timeball.cluster.health.waiting_runs import WaitingRuns
-from timeball.cluster.runtime.advice import for_this_node
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.services.wait_reasons import reason_view
@@ -122,8 +122,9 @@ def memory_warning(memory: MemoryAccount, cause: WaitingRuns | None) -> str | No
     if used_pct < WARNING_PCT:
         return None
     node = f" (node {memory.budget.node} has the least)" if memory.budget.node else ""
+    more = advice().more_memory if advice().is_directory else f"add memory{node}"
     remedy = f". {cause.describe()}" if cause else ": let jobs finish, cancel them"
-    return for_this_node(
+    return (
         f"the state takes {used_pct} % of its memory budget, and new work gets 429 from"
-        f" {NEW_WORK_PCT} % at the latest{remedy}, or add memory{node}"
+        f" {NEW_WORK_PCT} % at the latest{remedy}, or {more}"
     )

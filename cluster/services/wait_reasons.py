@@ -6,11 +6,21 @@ from msgspec.structs import replace
 
 from timeball.client.messages import WaitReason
 from timeball.cluster.health.diagnosis import Delay
+from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.maintenance.log_time import format_duration
-from timeball.cluster.runtime.advice import for_this_node
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.wire.ids import encode_execution_id
+
+_OF_MEMORY = (Cause.QUEUE_FULL, Cause.FULL_QUEUE_STALLED, Cause.LIMIT_FULL)
+
+
+def remedy_of(cause: Cause) -> str:
+    """Return a cause's remedy, without its full stop."""
+    if advice().is_directory and cause in _OF_MEMORY:
+        return f"{cause.remedy}. For more memory, {advice().more_memory}"
+    return cause.remedy
 
 
 def reason_view(call: ScopedCall, delay: Delay) -> WaitReason:
@@ -19,7 +29,7 @@ def reason_view(call: ScopedCall, delay: Delay) -> WaitReason:
         text=delay.describe(call.may_use_limit),
         stuck=delay.is_stuck,
         cause=delay.cause.label,
-        remedy=for_this_node(delay.cause.remedy),
+        remedy=remedy_of(delay.cause),
         severity=delay.severity,
         jobs=delay.jobs,
         waited_ms=delay.waited_ms,
@@ -31,8 +41,7 @@ def extent_and_remedy(delay: Delay) -> str:
     extent = f"{delay.jobs:,} waiting, the oldest for" if delay.jobs else "It has lasted"
     if delay.cause.is_intended:
         extent = f"{delay.jobs:,} waiting. It has lasted"
-    remedy = for_this_node(delay.cause.remedy)
-    return f"{extent} {format_duration(max(delay.waited_ms, 0))}. {remedy}."
+    return f"{extent} {format_duration(max(delay.waited_ms, 0))}. {remedy_of(delay.cause)}."
 
 
 def reason_of_execution(call: ScopedCall, execution: Execution) -> WaitReason | None:

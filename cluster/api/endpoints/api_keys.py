@@ -116,6 +116,7 @@ async def list_api_keys(call: ApiCall) -> messages.ApiKeyList:
     summary="Get the name, roles and queues of the caller",
     description="""
     Without `[auth]`, `key_name` is null and the role is `admin`.
+    The node of a directory also gives its address, as `directory_url`.
 
     After single sign-on, `is_person` is true, `key_name` is the person's name, and `grants` lists
     each role with its queues. `roles` then has only those that hold in all of `queues`.

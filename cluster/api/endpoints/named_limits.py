@@ -20,6 +20,7 @@ from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.errors.rejections import BEYOND_LIMITS
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.dispatch.leases.buffering import MAX_UNSTARTED_MS
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.named_limits import limit_view, unreached_keys
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import stored_rate
@@ -285,8 +286,8 @@ def _check(name: str, status: ChangeStatus) -> None:
         raise cluster_full(f"the cluster has {MAX_LIMITS:,} named limits: delete some of them")
     if status is ChangeStatus.NO_MEMORY:
         raise cluster_full(
-            "there is no memory for this key: clear other keys, let jobs finish, or give the"
-            " nodes more memory"
+            "there is no memory for this key: clear other keys, let jobs finish, or"
+            f" {advice().more_memory}"
         )
     if status is ChangeStatus.INVALID:
         raise InvalidRequest.at("body", BEYOND_LIMITS)

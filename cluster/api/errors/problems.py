@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import logging
 
-from msgspec.structs import replace
-
 from timeball.client.errors import (
     Conflict,
     InternalError,
@@ -22,7 +20,7 @@ from timeball.client.errors import (
 from timeball.cluster.api.encoding.codec import PROBLEM_TYPES, encode
 from timeball.cluster.http.messages import Format, Response
 from timeball.cluster.raft import errors as consensus
-from timeball.cluster.runtime.advice import for_this_node
+from timeball.cluster.runtime.advice import advice
 
 _log = logging.getLogger(__name__)
 
@@ -44,7 +42,7 @@ FULL_RETRY_MS = 1_000
 
 def cluster_full(detail: str) -> Overloaded:
     """Return the 429 error for a request that hit a limit of the cluster and had no effect."""
-    return Overloaded(for_this_node(detail), status=429, retry_after_ms=FULL_RETRY_MS)
+    return Overloaded(detail, status=429, retry_after_ms=FULL_RETRY_MS)
 
 
 def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballError:
@@ -75,7 +73,9 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
         case consensus.OutcomeUnknown():
             return OutcomeUnknown(str(error), retry_after_ms=ELECTION_MS)
         case consensus.Halted():
-            return Unavailable("this node has halted: use another node", retry_after_ms=RETRY_MS)
+            return Unavailable(
+                f"this node has halted: {advice().other_node}", retry_after_ms=RETRY_MS
+            )
         case _:
             _log.error("unexpected error while handling a request", exc_info=error)
             return InternalError("unexpected error: see the node's log for details")
@@ -90,10 +90,9 @@ def problem_response(error: TimeballError, form: Format) -> Response:
         headers["WWW-Authenticate"] = 'Bearer realm="timeball"'
     if isinstance(error, MethodNotAllowed):
         headers["Allow"] = error.allow
-    problem = replace(error.problem(), detail=for_this_node(error.detail))
     return Response(
         status=error.http_status,
-        body=encode(problem, form),
+        body=encode(error.problem(), form),
         content_type=PROBLEM_TYPES[form],
         headers=headers,
     )

@@ -21,6 +21,7 @@ from timeball.client.messages import FieldError, clip
 from timeball.cluster.api.encoding.masking import masked_texts
 from timeball.cluster.api.errors.problems import RETRY_MS, cluster_full
 from timeball.cluster.http.messages import Request
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.search.arguments import outline_of
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import StateMachine
@@ -43,7 +44,7 @@ _NO_ROOM = {
     ),
     ChangeStatus.NO_MEMORY: (
         "the cluster's memory budget has no room for new work: let jobs finish, cancel some,"
-        " or give the nodes more memory"
+        " or {more_memory}"
     ),
     ChangeStatus.OVER_QUOTA: (
         "{} has reached its quota (its `max_pending` or `max_bytes`): let jobs finish,"
@@ -56,7 +57,7 @@ _NO_ROOM = {
     ),
     ChangeStatus.OVER_MEMORY_SHARE: (
         "{} has reached its share of the cluster's memory budget, and the rest is kept for"
-        " other queues: let jobs finish, cancel some, or give the nodes more memory"
+        " other queues: let jobs finish, cancel some, or {more_memory}"
     ),
 }
 _MANY_SCHEDULES = 1_000
@@ -139,10 +140,14 @@ def change_error(
 
 def no_room(status: ChangeStatus, queue: str = "", state: StateMachine | None = None) -> Overloaded:
     """Return the error for work in one queue that was refused with one of `NO_ROOM`."""
-    text = _NO_ROOM[status].format(f"queue {queue!r}" if queue else "the queue")
+    text = _describe(status, f"queue {queue!r}" if queue else "the queue")
     if state is not None and (cause := _schedules_as_cause(state, status, queue)):
         text = f"{text.partition(': let ')[0]}: {cause}"
     return cluster_full(text)
+
+
+def _describe(status: ChangeStatus, queue: str) -> str:
+    return _NO_ROOM[status].format(queue, more_memory=advice().more_memory)
 
 
 def _schedules_as_cause(state: StateMachine, status: ChangeStatus, queue: str = "") -> str:
@@ -161,7 +166,7 @@ def _schedules_as_cause(state: StateMachine, status: ChangeStatus, queue: str = 
     if 2 * (schedules - paused) <= runs:
         return ""
     if status in (ChangeStatus.NO_MEMORY, ChangeStatus.OVER_MEMORY_SHARE):
-        remedy = f"{what}. Cancel schedules or other jobs, or give the nodes more memory"
+        remedy = f"{what}. Cancel schedules or other jobs, or {advice().more_memory}"
         return remedy if schedules >= _MANY_SCHEDULES else ""
     limit = "the quota" if status is ChangeStatus.OVER_QUOTA else "`max_pending`"
     return f"{what}, and each always has its next run pending. Cancel some, or raise {limit}"
@@ -175,7 +180,7 @@ def no_room_among(state: StateMachine, status: ChangeStatus, queues: Iterable[st
         names = [name for name, one in settings.items() if one.max_pending or one.max_bytes]
     if len(names) < 2:
         return no_room(status, names[0] if names else "", state)
-    return cluster_full(_NO_ROOM[status].format(f"one of the queues {', '.join(map(repr, names))}"))
+    return cluster_full(_describe(status, f"one of the queues {', '.join(map(repr, names))}"))
 
 
 def no_capacity(state: StateMachine) -> Overloaded:

@@ -15,8 +15,16 @@ RULES = (
         "directory-ui-needs-no-secret",
         "The port of `timeball ui` serves only requests with its secret.",
         "client/cli/ui_proxy.py::serving",
-        "secrets.compare_digest(given, secret)",
-        "True",
+        "if _matches(given, secret):",
+        "if True:",
         ["test_web_ui_opens_only_with_the_secret_of_its_link"],
+    ),
+    Mutant(
+        "browser-link-works-again",
+        "The link in a browser's arguments leads to the secret only once.",
+        "client/cli/ui_proxy.py::Ticket.redeem",
+        "        self._valid_until_s = -math.inf\n",
+        "",
+        ["test_browser_gets_a_link_that_works_once"],
     ),
 )
