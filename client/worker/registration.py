@@ -59,6 +59,7 @@ class Registration:
         self._queues = queues[:MAX_SERVED_QUEUES]
         self._host, self._version = socket.gethostname(), client_version()
         self._listed = False
+        self._has_warned = False
         self._store_problem = store_problem
         self._store_field = NewerField("store_problem")
         self._queue_fields = {name: NewerField(name) for name in _QUEUE_DETAILS}
@@ -80,10 +81,13 @@ class Registration:
             empty = {x: _QUEUE_DETAILS[x] for x in fields if fields[x].is_omitted(now_ms)}
             queues = [replace(each, **empty) for each in self._queues]
             try:
-                await self._client.describe_worker(
+                listed = await self._client.describe_worker(
                     self._name, queues, host=self._host, version=self._version, **options
                 )
                 self._listed, self.problem = True, ""
+                if listed.warning and not self._has_warned:
+                    log.warning("%s", listed.warning)
+                self._has_warned = bool(listed.warning)
             except TimeballError as error:
                 if any(x.rejected_by(error, now_ms) for x in (self._store_field, *fields.values())):
                     continue
