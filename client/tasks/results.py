@@ -621,11 +621,12 @@ def bind(
 def _log_refusals(jobs: list[object]) -> None:
     """A batch returns its refusals instead of raising them, and few callers look at each handle."""
     if problems := [job.problem for job in jobs if isinstance(job, JobCreated) and job.problem]:
+        first = problems[0]
         logging.getLogger("timeball.client").warning(
             "the cluster refused %d of %d jobs (%s); check each handle's `status` and `problem`",
             len(problems),
             len(jobs),
-            problems[0].title,
+            first.detail if first.status == 429 else first.title,  # others may quote arguments
         )
 
 
