@@ -15,7 +15,7 @@ class Requested(Event, frozen=True, kw_only=True, tag="timetable_asked"):
     number: int
     """Sequence number of the source's requests."""
     action: str
-    """put, create, update, pause, resume, skip, trigger, backfill or cancel."""
+    """put, create, update, pause, resume, skip, unskip, trigger, backfill or cancel."""
     line: int
     """Sequence number of the source's timetables."""
     judge_us: int

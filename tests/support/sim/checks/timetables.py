@@ -331,7 +331,8 @@ def judge_skips(seen: Timetables) -> Iterator[str]:
         taken = sum(line.count for line in explained.answer.past if line.reason == "requested")
         if taken + view.skips > certain + sum(map(_is_doubtful, answers)):
             yield f"{job_id}: skips {taken} and {view.skips} times, after {len(answers)} requests"
-        if view.skipped + view.missed + view.coalesced + view.skips < certain:
+        was_undone = any((x.action, x.job_id) == ("unskip", job_id) for x in seen.asked)
+        if view.skipped + view.missed + view.coalesced + view.skips < certain and not was_undone:
             yield f"{job_id}: {certain} skips were acknowledged: {view}"
 
 

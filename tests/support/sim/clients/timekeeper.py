@@ -76,7 +76,8 @@ class Timekeeper(Client):
         elif roll < 0.34:
             await self._cancel()
         elif roll < 0.5 and self._style != "left alone":
-            await rng.choice([self._pause, self._pause, self._pause_briefly, self._skip])()
+            skip = rng.choice([self._skip, self._skip_twice_at_once, self._unskip])
+            await rng.choice([self._pause, self._pause, self._pause_briefly, skip, skip])()
         elif roll < 0.95 and self._style == "edited":
             await (self._make() if self._named and rng.random() < 0.4 else self._update())
 
@@ -123,7 +124,7 @@ class Timekeeper(Client):
                     **_told(answer),
                 )
             )
-        if _is_problem(answer) and answer.status in (404, 409) and action != "skip":
+        if _is_problem(answer) and answer.status in (404, 409) and action not in ("skip", "unskip"):
             self._start_over()
         return answer
 
@@ -213,6 +214,29 @@ class Timekeeper(Client):
     async def _skip(self) -> None:
         path = f"/v1/jobs/{self._job_id}/skip"
         answer = await self._ask("skip", "POST", path, kind=messages.JobChanged)
+        self._expect(answer, 404, 409, 429)
+
+    async def _skip_twice_at_once(self) -> None:
+        """Two requests name the same time, as after a double click."""
+        path = f"/v1/jobs/{self._job_id}"
+        view = await self.ask("GET", path, kind=messages.JobView)
+        if not isinstance(view, messages.JobView) or not view.next_fires:
+            return
+        body = messages.SkipRequest(view.next_fires[0])
+        answers = await asyncio.gather(
+            self._ask("skip", "POST", f"{path}/skip", body, kind=messages.JobChanged),
+            self._ask("skip", "POST", f"{path}/skip", body, kind=messages.JobChanged),
+        )
+        for answer in answers:
+            self._expect(answer, 404, 409, 429)
+        if all(answer is not None and answer.status == "changed" for answer in answers):
+            self.around.violated(f"skip: job {view.job_id} has skipped twice for {body.at}")
+
+    async def _unskip(self) -> None:
+        await self._skip()
+        await asyncio.sleep(self.rng.choice([0.0, 0.3, 1.5]))
+        path = f"/v1/jobs/{self._job_id}/unskip"
+        answer = await self._ask("unskip", "POST", path, kind=messages.JobChanged)
         self._expect(answer, 404, 409, 429)
 
     async def _pause_briefly(self) -> None:

@@ -237,6 +237,13 @@ class Operator:
     async def act_skip_next(self) -> None:
         await self._client.skip_next(self._schedule_id())
 
+    async def act_skip_and_undo(self) -> None:
+        job = await self._client.job(self._schedule_id())
+        for at in job.next_fires[:1]:
+            await self._client.skip(job.job_id, at)
+        await self._later()
+        await self._client.unskip(job.job_id)
+
     async def act_park_schedule(self) -> None:
         self._workload.unplannable.add(job_id := self._schedule_id())
         await asyncio.sleep(2)
