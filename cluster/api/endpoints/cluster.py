@@ -28,9 +28,10 @@ from timeball.cluster.http.messages import Request
 from timeball.cluster.maintenance.compaction import begin_compaction
 from timeball.cluster.maintenance.log_time import ClocksDisagree
 from timeball.cluster.raft.interface import PeerStatus
-from timeball.cluster.runtime.advice import for_this_node
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning
+from timeball.cluster.services.wait_reasons import remedy_of
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import SetClusterPaused
@@ -182,12 +183,11 @@ def _memory_problem(services: Services) -> str | None:
         more = f" (and {len(names) - 1:,} more)" if len(names) > 1 else ""
         jobs = services.dispatcher.waiting_for_room(names[0])
         full = Delay(Cause.QUEUE_FULL, 0, bound_of(services.state, names[0]), jobs)
-        remedy = for_this_node(full.cause.remedy)
-        return f"queue {names[0]}{more} is full. {full.describe()}. {remedy}"
+        return f"queue {names[0]}{more} is full. {full.describe()}. {remedy_of(full.cause)}"
     if services.state.memory.free > 0:
         return None
-    return for_this_node(
-        "the memory budget is full, so new work gets 429: cancel jobs, or add memory"
+    return (
+        f"the memory budget is full, so new work gets 429: cancel jobs, or {advice().more_memory}"
     )
 
 
