@@ -19,6 +19,8 @@ from timeball.client import (
     NotificationJob,
     Success,
     Worker,
+    current_execution,
+    task,
 )
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.backup.restore import fence_old_cluster, load_backup
@@ -116,6 +118,27 @@ async def test_sleeping_run_neither_delays_the_wait_nor_wakes_in_the_pause(site)
     await site.client.pause_cluster(wait=timedelta(0))
     await site.cluster.advance(2 * MINUTE)
     assert (await site.client.wait_reason(job.id)).cause == "cluster_paused"
+    await site.client.resume_cluster()
+    await job.result(wait=SECOND)
+
+
+@task(queue=QUEUE)
+async def waits_in_its_worker() -> None:
+    """Behind an event, the worker cannot tell that the run is at rest."""
+    done = asyncio.Event()
+    sleep = asyncio.ensure_future(current_execution().sleep("sleep", MINUTE))
+    sleep.add_done_callback(lambda _: done.set())
+    await done.wait()
+    await sleep
+
+
+async def test_run_that_waits_in_its_worker_neither_delays_the_wait_nor_goes_on(site):
+    await site.start_worker(waits_in_its_worker)
+    job = await waits_in_its_worker.submit(site.client)
+    await site.cluster.advance(10 * SECOND)
+    await site.client.pause_cluster(wait=timedelta(0))
+    await site.cluster.advance(MINUTE)
+    assert [one.is_idle for one in site.node.group.state.leased.values()] == [True]
     await site.client.resume_cluster()
     await job.result(wait=SECOND)
 
