@@ -261,12 +261,12 @@ record-release: $(TOOLS) core-0
 
 # Pins the newest version of every dependency, so that a later release of one cannot break CI.
 # The oldest Python limits the versions. tests/project/test_distribution.py checks the others.
-# No version of numpy covers all Pythons, so its two pins are edited by hand.
+# No version of numpy covers all Pythons, so its two pins are edited by hand, like that of winloop.
 pins:
 	rm -rf build/pins
 	"$(OLDEST_PYTHON)" -m venv build/pins
 	TIMEBALL_COMPILE=0 build/pins/bin/python $(INSTALL) '.[dev]' uv
-	grep '^numpy==' constraints.txt > build/pins/kept.txt
+	grep -E '^(numpy|winloop)==' constraints.txt > build/pins/kept.txt
 	build/pins/bin/python -m pip freeze --all --exclude pip --exclude timeball --exclude numpy \
 		| sort -f - build/pins/kept.txt > constraints.txt
 
@@ -327,7 +327,7 @@ $(COMPILED_STAMP): $(BUILT_STAMP)
 $(SERVER) $(BENCH_TOOLS) $(TEST_TOOLS): | build/types/timeball
 build/types/timeball:
 	mkdir -p $@
-	for source in client wheel cluster bench client/toplevel/*.*; do ln -sf ../../../$$source $@/; done
+	for source in client wheel cluster bench client/toplevel/*.* client/toplevel/_system; do ln -sf ../../../$$source $@/; done
 
 clean:
 	$(REMOVE_COMPILED)

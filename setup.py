@@ -94,7 +94,8 @@ def packages() -> list[str]:
         for layer in LAYERS
         for path in sorted((ROOT / layer).rglob("__init__.py"))
     ]
-    return ["timeball", *(".".join(("timeball", *x.parts)) for x in folders if x != TOP_LEVEL)]
+    installed = [x.relative_to(TOP_LEVEL) if x.is_relative_to(TOP_LEVEL) else x for x in folders]
+    return [".".join(("timeball", *folder.parts)) for folder in installed]
 
 
 def link_package() -> None:
@@ -103,7 +104,7 @@ def link_package() -> None:
     for link in TYPES.iterdir():
         if not link.exists():
             link.unlink(missing_ok=True)
-    for source in (*map(Path, LAYERS), *TOP_LEVEL.glob("*.*")):
+    for source in (*map(Path, LAYERS), *TOP_LEVEL.glob("*.*"), TOP_LEVEL / "_system"):
         with suppress(FileExistsError):
             (TYPES / source.name).symlink_to("../../.." / source)
 
@@ -373,6 +374,8 @@ def main() -> None:
     commands = {"bdist_wheel": CleanWheel, "editable_wheel": LinkedInstall}
     if wanted == "0":
         setup(packages=packages(), cmdclass=commands)
+    elif wanted == "1" and sys.platform == "win32":
+        sys.exit("timeball: the compiled core is not available on Windows; unset TIMEBALL_COMPILE")
     elif wanted == "1":
         setup(
             packages=packages(),

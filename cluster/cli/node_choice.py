@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from timeball._system import production_problem
 from timeball.client.runtime.directory_layout import SCHEME, is_directory, parse_directory
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.config.single_node import DATA_DIR, NODE, single_node_settings
@@ -20,7 +21,7 @@ def choose_node(config: Path | None, name: str | None) -> tuple[Settings, str]:
     A node with a name never starts without its file: it would found a cluster of its own.
     """
     if config is not None and name is not None:
-        return load_settings(config), name
+        return load_node_settings(config), name
     source = click.get_current_context().get_parameter_source("config")
     # The image sets TIMEBALL_CONFIG, whether or not a file is mounted there.
     has_file = config is not None and (source is ParameterSource.COMMANDLINE or config.exists())
@@ -33,12 +34,29 @@ def choose_node(config: Path | None, name: str | None) -> tuple[Settings, str]:
             f"pass --config and --node; or set {DATA_DIR}, for one node without a file"
         )
     settings = single_node_settings()
+    _require_supported(settings)
     if JoinMarker(settings, NODE).found():
         detail = (
             "its node has been joined by others; use the cluster's file, with --config and --node"
         )
         raise ConfigError(settings.path, DATA_DIR, detail)
     return settings, NODE
+
+
+def load_node_settings(config: Path) -> Settings:
+    """Load the file of a cluster that is to have a node on this machine. Raises ConfigError."""
+    settings = load_settings(config)
+    _require_supported(settings)
+    return settings
+
+
+def _require_supported(settings: Settings) -> None:
+    if problem := production_problem():
+        for node in settings.nodes:
+            for address in (node.raft, node.http, node.raft_bind, node.http_bind):
+                if not address.is_loopback:
+                    detail = f"{problem}, but {address} is not on loopback; run it on Linux"
+                    raise ConfigError(settings.path, f"node {node.name}", detail)
 
 
 def choose_directory(url: str, option: str) -> Path:

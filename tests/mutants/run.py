@@ -79,9 +79,12 @@ class Copy:
             shutil.copytree(ROOT / name, self.root / name, ignore=unwanted)
         shutil.copy(ROOT / "pyproject.toml", self.root)
         packages = directory / "packages" / "timeball"
-        shutil.copytree(self.root / "client/toplevel", packages)
-        for layer in LAYERS:
-            (packages / layer).symlink_to(self.root / layer)
+        packages.mkdir(parents=True)
+        for source in (
+            *(self.root / "client/toplevel").iterdir(),
+            *map(self.root.joinpath, LAYERS),
+        ):
+            (packages / source.name).symlink_to(source)
         self._stale_names = directory / "stale-names"
         self._log = directory / "pytest-output"
         self._forks: Connection | None = None

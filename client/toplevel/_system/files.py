@@ -1,0 +1,136 @@
+"""Files as Unix has them: binary, written at an offset, renamed while open, and synced."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from pathlib import Path
+
+if sys.platform == "win32":
+    import shutil
+
+    from timeball._system.windows import files as windows
+
+    _DIRECTORY_ONLY = 0
+    NO_FOLLOW = 0
+else:
+    _DIRECTORY_ONLY = os.O_DIRECTORY
+    NO_FOLLOW = os.O_NOFOLLOW
+
+MOVES_DIRECTORY_IN_USE = sys.platform != "win32"
+"""Whether a directory can be renamed while any process has one of its files open."""
+_UNSUPPORTED = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
+"""How file systems on macOS reject F_FULLFSYNC, depending on their driver."""
+
+
+def open_descriptor(path: str | Path, flags: int, mode: int = 0o666) -> int:
+    """Like `os.open`. The file may be renamed or removed while it is open."""
+    if sys.platform == "win32":
+        return windows.open_descriptor(path, flags)
+    return os.open(path, flags, mode)
+
+
+def pread(descriptor: int, length: int, offset: int) -> bytes:
+    """Like `os.pread`."""
+    if sys.platform == "win32":
+        return windows.pread(descriptor, length, offset)
+    return os.pread(descriptor, length, offset)
+
+
+def pwrite(descriptor: int, data: bytes | memoryview, offset: int) -> int:
+    """Like `os.pwrite`."""
+    if sys.platform == "win32":
+        return windows.pwrite(descriptor, data, offset)
+    return os.pwrite(descriptor, data, offset)
+
+
+def truncate(descriptor: int, size: int) -> None:
+    """Like `os.ftruncate`, also while another thread calls `pread` or `pwrite`."""
+    if sys.platform == "win32":
+        windows.truncate(descriptor, size)
+    else:
+        os.ftruncate(descriptor, size)
+
+
+def replace(source: str | Path, target: str | Path) -> None:
+    """Like `os.replace`. On Windows, this waits a moment for a virus scanner to close the file."""
+    if sys.platform == "win32":
+        windows.replace(source, target)
+    else:
+        os.replace(source, target)
+
+
+def remove(path: str | Path, *, missing_ok: bool = False) -> None:
+    """Like `Path.unlink`, and as patient as `replace`."""
+    try:
+        if sys.platform == "win32":
+            windows.remove(path)
+        else:
+            os.unlink(path)
+    except FileNotFoundError:
+        if not missing_ok:
+            raise
+
+
+def sync(descriptor: int) -> None:
+    """Write a file's content and attributes, or a directory's entries, to stable storage."""
+    if not _flush_drive(descriptor):
+        os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Write a file's content and size to stable storage."""
+    if not _flush_drive(descriptor):
+        getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
+def _flush_drive(descriptor: int) -> bool:
+    """On macOS, fsync leaves the data in the drive's cache; only F_FULLFSYNC flushes that.
+
+    Return False on other systems. A file system without F_FULLFSYNC, such as a network share, gets
+    fsync. Any other error is raised: a second sync could succeed although the first lost the data.
+    """
+    try:
+        import fcntl
+    except ImportError:
+        return False
+    full_sync = getattr(fcntl, "F_FULLFSYNC", None)
+    if sys.platform == "win32" or full_sync is None:
+        return False
+    try:
+        fcntl.fcntl(descriptor, full_sync)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        os.fsync(descriptor)
+    return True
+
+
+def sync_directory(path: Path) -> None:
+    """Keep a power cut from losing a file that was created or renamed in this directory."""
+    if hasattr(os, "geteuid"):  # not on Windows, which cannot open a directory
+        descriptor = os.open(path, os.O_RDONLY | _DIRECTORY_ONLY)
+        try:
+            sync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def free_bytes(directory: Path, spare_files: int = 0) -> int:
+    """Return the free space, or 0 if fewer than `spare_files` files can still be created."""
+    if sys.platform == "win32":
+        return shutil.disk_usage(directory).free
+    found = os.statvfs(directory)
+    if spare_files and found.f_files and found.f_favail < spare_files:
+        return 0
+    return found.f_bavail * found.f_frsize
+
+
+def open_report() -> tuple[int, int]:
+    """Return the reading and the writing end of a pipe, whose reads never block."""
+    if sys.platform == "win32":
+        return windows.open_report()
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+    return reading, writing

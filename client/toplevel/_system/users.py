@@ -1,0 +1,94 @@
+"""Who owns a file, and who else may use it. Windows has no root, and no modes but access lists."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+if sys.platform == "win32":
+    from timeball._system.windows import security as windows
+
+    PRIVACY_ADVICE = "in the Security tab of its properties"
+else:
+    PRIVACY_ADVICE = "with `chmod 700`"
+
+
+def user_id() -> int | None:
+    """Return this process's user, as `chown` takes it. None on Windows."""
+    if sys.platform == "win32":
+        return None
+    return os.geteuid()
+
+
+def is_own(path: Path) -> bool:
+    """Return whether this process's user owns a file."""
+    if sys.platform == "win32":
+        return windows.is_own(path)
+    return path.stat().st_uid == os.geteuid()
+
+
+def owner_name(path: Path) -> str:
+    """Return the name of a file's owner, or else its id."""
+    if sys.platform == "win32":
+        return windows.owner(path)
+    with suppress(KeyError):
+        return path.owner()
+    return str(path.stat().st_uid)
+
+
+def is_planted(path: Path, directory: os.stat_result) -> bool:
+    """Return whether a file belongs neither to its directory's owner nor to root."""
+    try:
+        if sys.platform == "win32":
+            return not windows.is_own(path)
+        return path.lstat().st_uid not in (0, directory.st_uid)
+    except FileNotFoundError:  # a node has just removed it
+        return False
+
+
+def is_private(directory: Path) -> bool:
+    """Return whether only the owner and the administrators have access."""
+    if sys.platform == "win32":
+        return windows.is_private(directory)
+    return not directory.stat().st_mode & 0o077
+
+
+def make_private(directory: Path) -> None:
+    """Deny all other users access to a directory and its content. Raises OSError."""
+    if sys.platform == "win32":
+        windows.make_private(directory)
+    else:
+        directory.chmod(0o700)
+
+
+def as_owner_of(path: Path) -> dict[str, Any]:
+    """Return the options with which `Popen` runs a program as a file's owner."""
+    owner = path.stat()
+    if user_id() in (None, owner.st_uid):
+        return {}
+    return {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": ()}
+
+
+def give(descriptor: int, owner: os.stat_result) -> None:
+    """Give an open file to the owner of another. Only root may. Raises OSError."""
+    if sys.platform != "win32":
+        os.fchown(descriptor, owner.st_uid, owner.st_gid)
+
+
+def give_tree(top: Path, owner: os.stat_result) -> None:
+    """Like `give`, for a tree. Links are left alone, because they may lead to root's own files."""
+    if sys.platform != "win32":
+        for _, _, names, folder in os.fwalk(top):
+            give(folder, owner)
+            for name in names:
+                if os.lstat(name, dir_fd=folder).st_nlink == 1:
+                    os.chown(name, owner.st_uid, owner.st_gid, dir_fd=folder, follow_symlinks=False)
+
+
+def set_mode(descriptor: int, mode: int) -> None:
+    """Like `os.fchmod`. On Windows, a file has the access list of its directory."""
+    if sys.platform != "win32":
+        os.fchmod(descriptor, mode)

@@ -1,0 +1,1 @@
+"""The calls of Windows, which only `timeball._system` uses. Elsewhere these modules are empty."""

@@ -1,0 +1,112 @@
+"""Imitates a Unix socket with a port on loopback.
+
+The socket's file holds the port and a secret, which each connection sends first. So only those who
+may read the file are served. The listener locks the file for as long as it has the port. Without
+that lock the port may be another user's, and a client sends nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform == "win32":
+    import asyncio
+    import errno
+    import os
+    import secrets
+    import socket
+    from collections.abc import Callable
+    from pathlib import Path
+    from typing import cast
+
+    from timeball._system.windows import files
+
+    _LOOPBACK = "127.0.0.1"
+    _CONNECT_S = 0.25
+    """Loopback connects at once, unless the backlog is full: Windows then retries for seconds."""
+    _SECRET_WAIT_S = 10.0
+
+    class Listener(socket.socket):
+        """A listening socket with the lock of its file."""
+
+        secret = b""
+        locked_file: int | None = None
+
+        def close(self) -> None:
+            if self.locked_file is not None:
+                files.unlock(self.locked_file)
+                os.close(self.locked_file)
+                self.locked_file = None
+            super().close()
+
+    def listen(name: str) -> Listener:
+        """Listen on a free port, and write its file."""
+        listener = Listener()
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
+        listener.bind((_LOOPBACK, 0))
+        listener.listen()
+        listener.secret = secrets.token_hex(16).encode()
+        file = files.open_descriptor(name, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+        os.write(file, b"%d %s" % (listener.getsockname()[1], listener.secret))
+        files.lock(file, shared=False, wait=True)
+        listener.locked_file = file
+        return listener
+
+    def connect(path: Path) -> socket.socket:
+        """Raises the errors of a Unix socket."""
+        with open(files.open_descriptor(path, os.O_RDONLY), "rb") as file:
+            _require_listener(file.fileno())
+            port, secret = file.read().split()
+            sock = socket.socket()
+            try:
+                sock.settimeout(_CONNECT_S)
+                has_failed = sock.connect_ex((_LOOPBACK, int(port)))
+                _require_listener(file.fileno())
+                if has_failed:
+                    raise BlockingIOError(errno.EAGAIN, "its backlog is full")
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.sendall(secret)
+                sock.setblocking(False)
+            except ConnectionError as error:
+                sock.close()
+                raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused") from error
+            except BaseException:
+                sock.close()
+                raise
+        return sock
+
+    def _require_listener(file: int) -> None:
+        if not files.is_locked(file):
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+
+    class Gate(asyncio.Protocol):
+        """Hands a connection to a new protocol, once it has sent the secret."""
+
+        def __init__(self, secret: bytes, factory: Callable[[], asyncio.BaseProtocol]) -> None:
+            self._secret = secret
+            self._factory = factory
+            self._received = b""
+
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            self._transport = cast(asyncio.Transport, transport)
+            self._timer = asyncio.get_running_loop().call_later(
+                _SECRET_WAIT_S, self._transport.abort
+            )
+
+        def connection_lost(self, _error: Exception | None) -> None:
+            self._timer.cancel()
+
+        def data_received(self, data: bytes) -> None:
+            self._received += data
+            length = len(self._secret)
+            if len(self._received) < length:
+                return
+            self._timer.cancel()
+            if not secrets.compare_digest(self._received[:length], self._secret):
+                self._transport.abort()
+                return
+            protocol = cast(asyncio.Protocol, self._factory())
+            self._transport.set_protocol(protocol)
+            protocol.connection_made(self._transport)
+            if rest := self._received[length:]:
+                protocol.data_received(rest)

@@ -1,0 +1,105 @@
+"""The owner and the access list of a file on Windows. Users are named by their SID, as text."""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform == "win32":
+    import ctypes
+    import errno
+    import functools
+    import os
+    from contextlib import ExitStack
+    from ctypes import byref, c_void_p
+    from ctypes.wintypes import BOOL, DWORD, HANDLE, LPWSTR
+    from pathlib import Path
+
+    from timeball._system.windows.api import check, error_of, kernel, security
+
+    _SYSTEM, _ADMINISTRATORS, _EVERYONE = "S-1-5-18", "S-1-5-32-544", "S-1-1-0"
+    _NO_OTHER_USER = ("S-1-3-", "S-1-15-")
+    """These stand for a file's owner, and for sandboxes, whose user must have access too."""
+    _FILE = 1
+    _OWNER, _ACCESS_LIST, _NOT_INHERITED = 1, 4, 0x8000_0000
+    _TOKEN_QUERY, _TOKEN_USER = 8, 1
+    _ALLOWS, _DENIES = 0, 1
+    _SID_OFFSET = 8
+    """An entry of an access list has its type, flags, size and rights, and then its SID."""
+
+    def owner(path: Path) -> str:
+        """Return a file's owner."""
+        return _read(path)[0]
+
+    def is_own(path: Path) -> bool:
+        """What a program creates that runs as administrator belongs to that group."""
+        return owner(path) in _trusted()
+
+    def is_private(directory: Path) -> bool:
+        """Return whether the access list admits no other user."""
+        admitted = _read(directory)[1] - _trusted()
+        return all(each.startswith(_NO_OTHER_USER) for each in admitted)
+
+    def make_private(directory: Path) -> None:
+        """Replace the access list. The files in the directory inherit the new one."""
+        text = "D:P" + "".join(f"(A;OICI;FA;;;{each})" for each in sorted(_trusted()))
+        descriptor, entries = c_void_p(), c_void_p()
+        parse = security.ConvertStringSecurityDescriptorToSecurityDescriptorW
+        check(parse(text, 1, byref(descriptor), None))
+        try:
+            security.GetSecurityDescriptorDacl(
+                descriptor, byref(BOOL()), byref(entries), byref(BOOL())
+            )
+            parts = _ACCESS_LIST | _NOT_INHERITED
+            if code := security.SetNamedSecurityInfoW(
+                os.fspath(directory), _FILE, parts, None, None, entries, None
+            ):
+                raise error_of(directory, code)
+        finally:
+            kernel.LocalFree(descriptor)
+        if not is_private(directory):
+            reason = "its file system cannot keep other users out; choose a drive with NTFS"
+            raise OSError(errno.ENOTSUP, reason, os.fspath(directory))
+
+    def _read(path: Path) -> tuple[str, set[str]]:
+        """Return the owner, and those whom the access list grants any right."""
+        sid, entries, descriptor = c_void_p(), c_void_p(), c_void_p()
+        results = (byref(sid), None, byref(entries), None, byref(descriptor))
+        parts = _OWNER | _ACCESS_LIST
+        if code := security.GetNamedSecurityInfoW(os.fspath(path), _FILE, parts, *results):
+            raise error_of(path, code)
+        try:
+            return _text_of(sid.value) if sid else _EVERYONE, _admitted_by(entries)
+        finally:
+            kernel.LocalFree(descriptor)
+
+    def _admitted_by(entries: c_void_p) -> set[str]:
+        if not entries:
+            return {_EVERYONE}
+        admitted = set()
+        entry = c_void_p()
+        index = 0
+        while security.GetAce(entries, index, byref(entry)) and entry.value:
+            kind = ctypes.c_ubyte.from_address(entry.value).value
+            if kind != _DENIES:
+                admitted.add(_text_of(entry.value + _SID_OFFSET) if kind == _ALLOWS else _EVERYONE)
+            index += 1
+        return admitted
+
+    @functools.cache
+    def _trusted() -> frozenset[str]:
+        """Return this process's user, and those who can take any file anyway."""
+        token = HANDLE()
+        check(security.OpenProcessToken(kernel.GetCurrentProcess(), _TOKEN_QUERY, byref(token)))
+        with ExitStack() as stack:
+            stack.callback(kernel.CloseHandle, token)
+            user = ctypes.create_string_buffer(256)
+            check(security.GetTokenInformation(token, _TOKEN_USER, user, 256, byref(DWORD())))
+        return frozenset((_text_of(c_void_p.from_buffer(user).value), _SYSTEM, _ADMINISTRATORS))
+
+    def _text_of(sid: int | None) -> str:
+        text = LPWSTR()
+        check(security.ConvertSidToStringSidW(sid, byref(text)))
+        try:
+            return text.value or ""
+        finally:
+            kernel.LocalFree(text)
