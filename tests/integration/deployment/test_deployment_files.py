@@ -52,7 +52,7 @@ def test_the_files_that_the_dockerfile_copies_build_the_whole_package(tmp_path):
     with zipfile.ZipFile(*tmp_path.glob("dist/*.whl")) as wheel:
         packages = {name.split("/")[1] for name in wheel.namelist() if name.startswith("timeball/")}
     top_level = {path.name for path in (ROOT / "client/toplevel").glob("*.*")}
-    assert packages == {"client", "wheel", "cluster", "bench", *top_level}
+    assert packages == {"client", "wheel", "cluster", "bench", "_system", *top_level}
 
 
 def test_the_manifests_match_the_kubernetes_schemas():
