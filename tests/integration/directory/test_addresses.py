@@ -160,3 +160,18 @@ def test_dev_is_quiet_if_programs_use_it(product, configured):
     output = dev_output(product, configured, "http://127.0.0.1:PORT")
     assert "WARNING" not in output
     assert "their jobs" not in output
+
+
+@pytest.mark.parametrize(
+    ("before", "inside"),
+    [
+        ("greet.declare_schedule('ann', Cron('0 9 * * *'), 'Ann')", "pass"),
+        ("pass", "for x in 'ab': greet.put_schedule(x, Cron('0 9 * * *'), x)"),
+    ],
+    ids=["declared", "put"],
+)
+def test_cron_without_a_zone_is_warned_of_once_in_new_york(product, before, inside):
+    product.write("tasks.py", DEFAULT)
+    program = f"from tasks import *\n{before}\nwith app.running():\n {inside}"
+    output = product.python("-c", program, TZ="America/New_York")
+    assert output.count("runs in UTC") == output.count("time_zone='America/New_York'") == 1
