@@ -130,7 +130,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
 
         with needing_durable_tasks("requests"):
             view = await self._following(execution_id, poll)
-        return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
+        return await self._load_result(view, self._deadline_after_wait(by_ms))
 
     @facts.changes(takes="message", one_deadline=False)
     async def send_or_start(
