@@ -10,11 +10,11 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from msgspec.structs import replace
 
+from timeball.client.definitions.cron_dialects import zone_suggestion
 from timeball.client.definitions.times import ScheduleWarning, duration_ms, normalized
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Cron, CronRule, Every, Interval, Recurring, Union
 from timeball.client.messages.schedules import DAY_MS, UNSTATED_ZONE, time_zone_of
-from timeball.client.messages.validation import suggestion
 from timeball.client.messages.warnings import counted_from, slipping_time
 from timeball.client.runtime import django_project
 from timeball.client.runtime.local_zone import is_local_time_utc, local_time_zone
@@ -37,7 +37,7 @@ def checked_zone(zone: str | tzinfo | None, app: str) -> str | None:
         known = available_timezones()
         if isinstance(zone, str) and not known:  # this host has no zone data, but the nodes do
             return zone
-        hint = suggestion(zone, known) if isinstance(zone, str) else ""
+        hint = zone_suggestion(zone, frozenset(known)) if isinstance(zone, str) else ""
         raise ValueError(
             f"app {app!r}: time_zone takes a name such as 'Europe/Berlin', got {zone!r}{hint}"
         ) from None
