@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from timeball._system import users
+
 DEV_DIRECTORY, DEV_PORTS_FILE = "timeball-data", "ports"
 DEV_WORKER_VARIABLE = "_TIMEBALL_DEV"
 """Marks the worker of `timeball dev`. Its value is the `TIMEBALL_URLS` of the user's shell."""
@@ -28,7 +30,7 @@ def project_urls() -> list[str]:
     with suppress(OSError, ValueError, StopIteration):
         here = Path.cwd()
         data = next(filter(Path.is_dir, (each / DEV_DIRECTORY for each in (here, *here.parents))))
-        if os.name == "posix" and data.stat().st_uid == os.getuid():
+        if users.is_own(data):
             ports = (data / DEV_PORTS_FILE).read_text("ascii").split()
             return [f"http://127.0.0.1:{int(port)}" for port in ports]
     return []

@@ -19,9 +19,9 @@ if __name__ == "__main__":
     gc.disable()  # collections would take a sixth of the time of the imports
 
 import click
-import uvloop
 from msgspec.structs import replace
 
+from timeball._system import loops, processes, users
 from timeball.client.runtime.dev_ports import DEV_DIRECTORY, DEV_PORTS_FILE, is_dev_cluster
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
@@ -35,9 +35,9 @@ from timeball.cluster.cli.dev_config import (
     prepare_config,
     urls_at,
 )
-from timeball.cluster.cli.node_choice import choose_node
+from timeball.cluster.cli.node_choice import choose_node, load_node_settings
 from timeball.cluster.cli.ownership import chown_command, keeping_owner
-from timeball.cluster.config import DEVELOPMENT_STORE, Settings, load_settings
+from timeball.cluster.config import DEVELOPMENT_STORE, Settings
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.dev.local_cluster import BOOT_S, Companion, LocalCluster, NodeFailed
 from timeball.cluster.health.roster import JoinMarker
@@ -100,18 +100,17 @@ def server(
     faulthandler.enable(sys.__stderr__ or 2)  # msgspec crashes if it cannot grow its output buffer
     for warning in settings.warnings:
         _log.warning("%s: %s", settings.path, warning)
-    sys.exit(uvloop.run(_serve(settings, name, lifeline)))
+    sys.exit(loops.run(_serve(settings, name, lifeline)))
 
 
 async def _serve(settings: Settings, name: str, lifeline: bool) -> int:
     if lifeline:
-        asyncio.get_running_loop().add_reader(sys.stdin, _stop_at_end_of_input)
+        loops.on_end_of_input(_stop_at_end_of_input)
     with best_timers() as timers:
         return await _run_node(settings, name, timers)
 
 
 def _stop_at_end_of_input() -> None:
-    asyncio.get_running_loop().remove_reader(sys.stdin)
     _log.info("stopping, because `timeball dev` has ended")
     signal.raise_signal(signal.SIGTERM)
 
@@ -141,8 +140,7 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         node.group.roster.on_change.append(marker.update)
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(log_loop_error)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, node.request_stop)
+    loops.on_stop_signals(node.request_stop)
     try:
         await node.start()
     except OSError as error:
@@ -172,8 +170,9 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Command
                     f"{path} is a file, not a directory; move it, or change {key}", EXIT_DAMAGED
                 )
     problem = f"{error.filename or directory}: {error.strerror or error}"
-    if isinstance(error, PermissionError) and os.access(directory, os.F_OK):
-        problem += f"; as root, run: {chown_command(directory, os.geteuid())}"
+    user = users.user_id()
+    if isinstance(error, PermissionError) and user is not None and os.access(directory, os.F_OK):
+        problem += f"; as root, run: {chown_command(directory, user)}"
     return CommandFailed(problem, EXIT_DAMAGED)
 
 
@@ -230,7 +229,6 @@ def dev(
 
 async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
     stopping = asyncio.Event()
-    loop = asyncio.get_running_loop()
 
     def signalled() -> None:
         if stopping.is_set():
@@ -239,8 +237,7 @@ async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
         stopping.set()
 
     # The nodes run in their own sessions, so a closing terminal sends SIGHUP only to this process.
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        loop.add_signal_handler(number, signalled)
+    loops.on_stop_signals(signalled, hangup=True)
     stopped = asyncio.ensure_future(stopping.wait())
     running = asyncio.ensure_future(_run_all(cluster, companions))
     try:
@@ -293,7 +290,7 @@ def _print_address_for_programs(cluster: LocalCluster) -> None:
         click.echo(f"Programs{outside} look for a cluster on other ports. For them, first run:")
     else:
         return
-    click.echo(f"  export TIMEBALL_URLS={','.join(cluster.urls)}")
+    click.echo(f"  {processes.export_command('TIMEBALL_URLS', ','.join(cluster.urls))}")
 
 
 async def _watch(companion: Companion, cluster: LocalCluster) -> None:
@@ -345,7 +342,7 @@ def recover(config: Path, survivor: str, force_new_cluster: bool, generation: in
     If nodes were ever added, removed or moved, the nodes in the configuration file become the
     members. The file may then list only the survivor, to grow again with `timeball cluster add`.
     """
-    settings = load_settings(config)
+    settings = load_node_settings(config)
     settings.node(survivor)
     names = [node.name for node in settings.nodes]
     if not force_new_cluster:

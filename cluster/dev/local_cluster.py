@@ -3,16 +3,15 @@
 Each node runs in its own session, so Ctrl-C reaches only the parent, which stops the nodes in
 order. A node's log is written to `<name>.log` beside the configuration.
 
-If `timeball dev` is killed, its processes still stop in that order. Linux sends each companion
-SIGTERM. The nodes read a pipe, the *lifeline*, which `timeball dev` and its companions hold open,
-and stop at its end. So a worker can still report the jobs that it finishes.
+If `timeball dev` is killed, its processes still stop in that order. Each companion gets SIGTERM,
+except on macOS. The nodes read a pipe, the *lifeline*, which `timeball dev` and its companions hold
+open, and stop at its end. So a worker can still report the jobs that it finishes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import errno
 import hashlib
 import os
@@ -21,7 +20,6 @@ import secrets
 import signal
 import socket
 import ssl
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, Self
@@ -29,6 +27,7 @@ from typing import Any, BinaryIO, Self
 import aiohttp
 import msgspec
 
+from timeball._system import processes, signals
 from timeball.client.messages import ClusterView, Membership, MemberView
 from timeball.client.runtime.dev_ports import DEV_WORKER_VARIABLE
 from timeball.cluster.config import ConfigError, Settings, load_settings
@@ -52,7 +51,6 @@ ADMIN_KEY_FILE = "admin.key"
 PORTS = range(12_000, 32_000)
 NODE_COMMAND = ("timeball.cluster.cli.server", "server")
 """The module that a node's process runs, and its first argument."""
-_PR_SET_PDEATHSIG = 1
 
 _views = msgspec.json.Decoder(ClusterView)
 
@@ -318,11 +316,11 @@ class LocalCluster:
         self, options: Sequence[str], log: BinaryIO
     ) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(
-            *(*self.launcher, sys.executable, "-P", "-m", *NODE_COMMAND, *options),
+            *(*self.launcher, processes.python(), "-P", "-m", *NODE_COMMAND, *options),
             stdin=self._stdin,
             stdout=log,
             stderr=log,
-            start_new_session=True,
+            **processes.apart_options(os.environ),
         )
 
     def signal(self, name: str, number: signal.Signals) -> None:
@@ -331,7 +329,7 @@ class LocalCluster:
 
     async def kill(self, name: str) -> None:
         """Kill a node with SIGKILL."""
-        self.signal(name, signal.SIGKILL)
+        self.signal(name, signals.KILL)
         await self.wait(name)
 
     async def restart(self, *names: str, timeout_s: float = START_S) -> None:
@@ -348,8 +346,8 @@ class LocalCluster:
         """Stop a node with SIGTERM, and kill it after `STOP_S`. Returns its exit code."""
         process = self._processes[name]
         with contextlib.suppress(ProcessLookupError):  # it has ended by itself
-            process.send_signal(signal.SIGCONT)
-            process.terminate()
+            signals.resume(process)
+            signals.terminate(process)
         try:
             async with asyncio.timeout(STOP_S):
                 return await process.wait()
@@ -523,7 +521,7 @@ class Companion:
     def __init__(self, name: str, lifeline: int, module: str, *arguments: str) -> None:
         self.name = name
         self._lifeline = lifeline
-        self._command = (sys.executable, "-P", "-m", module, *arguments)
+        self._command = (processes.python(), "-P", "-m", module, *arguments)
         self._process: asyncio.subprocess.Process | None = None
 
     async def run(self, cluster: LocalCluster) -> int:
@@ -536,11 +534,7 @@ class Companion:
             **cluster.client_environment,
         }
         self._process = await asyncio.create_subprocess_exec(
-            *self._command,
-            env=inherited | own,
-            start_new_session=True,
-            pass_fds=[self._lifeline],
-            preexec_fn=_ending_with_parent(),
+            *self._command, **processes.companion_options(inherited | own, self._lifeline)
         )
         return await self._process.wait()
 
@@ -548,23 +542,9 @@ class Companion:
         """Send SIGTERM. A worker drains after the first, and interrupts its jobs at the second."""
         if self._process is not None and self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                self._process.terminate()
+                signals.terminate(self._process)
 
     async def wait(self) -> None:
         """Wait until the process has exited, if it was started."""
         if self._process is not None:
             await self._process.wait()
-
-
-def _ending_with_parent() -> Callable[[], None] | None:
-    """Return a `preexec_fn` by which a child gets SIGTERM when this process dies. Linux only."""
-    if sys.platform != "linux":
-        return None
-    prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
-
-    def prepare() -> None:
-        prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM))
-        if os.getppid() != parent:
-            os._exit(1)
-
-    return prepare
