@@ -298,6 +298,7 @@ class _Retries:
     ) -> None:
         self._call, self._policy, self._breaker = call, policy, breaker
         self._began_ms = now_ms
+        self._was_frozen = False
         self.now_ms = now_ms
         """When the current attempt began."""
         self._spare_ms = call.spare_ms
@@ -349,7 +350,9 @@ class _Retries:
     def excuse_freeze(self, limit_ms: int) -> None:
         """Move the deadline by a freeze in the step that has ended, which had this limit."""
         call, now_ms = self._call, self._policy.now_ms()
-        if not (excused_ms := frozen_ms(now_ms - self.now_ms, limit_ms)):
+        excused_ms = frozen_ms(now_ms - self.now_ms, limit_ms)
+        self._was_frozen = excused_ms > 0
+        if not self._was_frozen:
             return
         if call.writes and now_ms >= self._began_ms + MAX_REPEAT_MS:
             return  # the cluster may have forgotten its request id
@@ -403,7 +406,8 @@ class _Retries:
             call.on_lost()
         is_full = failure is FailureKind.OVERLOADED and not attempts.maybe_applied
         if following is not None and not call.once and (call.waits_for_room or not is_full):
-            failures.outage.before(following, now_ms)
+            if not self._was_frozen:  # or the node's silence says nothing
+                failures.outage.before(following, now_ms)
             return following.pause_ms
 
         cause, error = failures.explained()
