@@ -50,6 +50,8 @@ _CANCEL_S = 2.0
 """How long a second Ctrl-C waits for the worker to hand over its leases."""
 _CELL_S = 1.0
 """A cell that defines tasks reaches its `start` within this time."""
+_TOO_MANY_EQUAL = 3
+"""Two are no mistake: a web server may import its script a second time."""
 
 _started: dict[EmbeddedWorker, WorkerPlan] = {}
 """The workers that `start` has started, until they end."""
@@ -133,6 +135,13 @@ class EmbeddedWorker(Running):
         self._surprises_tests = self._test is None and not guards.ALLOWED
         self._start(plan)
         _started[self] = plan
+        if sum(each._settings == self._settings for each in _started.copy()) == _TOO_MANY_EQUAL:
+            log.warning(
+                "each app.running().start() adds a worker, and app %r now has %d equal ones; if "
+                "this script is run again and again, move that call to a module that it imports",
+                self._app.name,
+                _TOO_MANY_EQUAL,
+            )
         return self
 
     def stop(self) -> None:

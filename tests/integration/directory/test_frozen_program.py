@@ -17,7 +17,7 @@ app = App("shop")
 
 @app.task(run_in=sys.argv[1])
 def add(a: int, b: int) -> int:
-    return current_execution().checkpoint("sum", sum, [a, b])
+    return current_execution().sync.checkpoint("sum", sum, [a, b])
 
 @app.task(schedule=Cron("0 9 * * mon", "Europe/Berlin"))
 def weekly_report() -> None: ...
