@@ -23,6 +23,11 @@ def _in(directory, names):
     return [f"{directory}/test_{name}" for name in names.split()]
 
 
+def _of(file, names):
+    """Return the prefixes of the tests `test_NAME…` in a file."""
+    return [f"{file}::test_{name}" for name in names.split()]
+
+
 TIERS = {
     # These need only the extra `test`, and no program but Python and make.
     "quick": (
@@ -67,10 +72,17 @@ TIERS = {
         *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),
         *_in("integration/deployment", "checklist"),
         "integration/deployment/test_growing.py::test_emptied_first_node_with_its_original_file",
-        "integration/directory/test_directory_commands.py::test_web_ui_opens_only",
-        "integration/directory/test_directory_node.py::test_only_a_directory_of_its_own",
-        "integration/directory/test_directory_node.py::test_twenty_processes",
-        "integration/directory/test_small_products.py::test_readme_example",
+        *_in("integration/directory", "readme grow_command"),
+        *_of("integration/directory/test_addresses.py", "worker_command_and job_just_before"),
+        *_of("integration/directory/test_app_run.py", "run_does"),
+        *_of("integration/directory/test_directory_commands.py", "web_ui_opens_only commands_work"),
+        *_of("integration/directory/test_directory_disks.py", "git_adds folder_"),
+        *_of(
+            "integration/directory/test_directory_node.py",
+            "only_a_directory twenty_processes idle_client newer_client long_path settings_apply",
+        ),
+        *_of("integration/directory/test_program_workers.py", "worker_outlives"),
+        *_of("integration/directory/test_small_products.py", "readme_example"),
         *_in("integration/outbox", "outbox_adapters"),
         *_in("integration/transactions", "transaction_libraries"),
         *_in("integration/ui", "durable_page"),
