@@ -426,6 +426,10 @@ async def test_web_ui_works_behind_a_proxy_with_a_path_prefix(open_tab, tmp_path
             await tab.go("queues/proxied")
             await tab.click("Pause queue proxied")
             await tab.shows("Queue proxied is paused.")
+            await tab.go("notifications")
+            await tab.shows(f"export TIMEBALL_URLS={tab.base}")
+            await tab.page.get_by_role("button", name="New rule").first.click()
+            await expect(tab.page.get_by_label("Links begin with")).to_have_value(f"{tab.base}/ui/")
             await tab.page.close()
         finally:
             await runner.cleanup()
