@@ -17,8 +17,10 @@ from contextlib import asynccontextmanager, closing
 
 import aiohttp
 from aiohttp import web
+from aiohttp.client_proto import ResponseHandler
 from yarl import URL
 
+from timeball._system import local_sockets
 from timeball.client.transport.directory.access import UnusableDirectory
 from timeball.client.transport.directory.link import POLL_S, DirectoryLink
 
@@ -77,6 +79,19 @@ def _matches(given: str, secret: str) -> bool:
     return given.isascii() and secrets.compare_digest(given, secret)
 
 
+class _NodeConnector(aiohttp.BaseConnector):
+    """Connects to a directory's node, whatever the URL is."""
+
+    def __init__(self, link: DirectoryLink) -> None:
+        super().__init__()
+        self._link = link
+
+    async def _create_connection(self, *_: object, **_options: object) -> ResponseHandler:
+        protocol = ResponseHandler(asyncio.get_running_loop())
+        await local_sockets.adopt(self._link.connect(), lambda: protocol)
+        return protocol
+
+
 async def _forward(
     request: web.BaseRequest, target: str, link: DirectoryLink
 ) -> web.StreamResponse:
@@ -86,7 +101,7 @@ async def _forward(
             await asyncio.sleep(POLL_S)
         async with (
             aiohttp.ClientSession(
-                connector=aiohttp.UnixConnector(link.socket_path),
+                connector=_NodeConnector(link),
                 timeout=aiohttp.ClientTimeout(),
                 auto_decompress=False,
             ) as session,
@@ -103,7 +118,7 @@ async def _forward(
             await response.prepare(request)
             async for part in reply.content.iter_any():
                 await response.write(part)
-    except (UnusableDirectory, aiohttp.ClientError, ConnectionError) as error:
+    except (UnusableDirectory, aiohttp.ClientError, OSError) as error:
         if response is None:
             return web.Response(status=502, text=f"{link.path} cannot be reached: {error}\n")
         if request.transport is not None:  # or the browser would take the part for the whole

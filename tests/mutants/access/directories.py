@@ -7,7 +7,7 @@ RULES = (
         "directory-stays-open",
         "A node's directory is private.",
         "client/transport/directory/access.py::_make_private",
-        "if not status.st_mode & 0o077:",
+        "if users.is_private(path):",
         "if True:",
         ["test_only_a_directory_of_its_own_is_made_private"],
     ),
