@@ -87,7 +87,7 @@ def run(page: Path) -> None:
     for action, name, text in steps(page):
         if action == "save":
             save({name: text}, Path())
-            if name not in commands or (".running(" in text and "__main__" in text):
+            if name not in commands:
                 assert not name.startswith("test_"), f"the page never runs `$ pytest {name}`"
                 modules = list(dict.fromkeys([*modules, name]))
                 apps = import_apps(modules)
