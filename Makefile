@@ -54,7 +54,7 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo bench wheel core core-0 core-1 test check static test-virtual test-realtime \
-	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest lint types layers docs \
+	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-windows lint types layers docs \
 	format fuzz simulate chaos timetables mutants cost record-cost setup chromium valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
 
@@ -185,14 +185,29 @@ build/oldest/.installed build/newest/.installed: build/%/.installed: pyproject.t
 		|| $(BIN)/python -m pip --python $(@D)/bin/python install --quiet $(PREVIOUS_SQLALCHEMY)
 	touch $@
 
+# What runs on Windows, from a wheel and under Wine. It takes 3 GB in build/wine. Run it on an idle
+# machine: every file and socket call waits for Wine's one server process.
+WINDOWS_TESTS ?= tests/unit/system tests/unit/wheel tests/raft/storage tests/unit/client/testing
+WINE_PYTEST := $(BIN)/python tests/support/wine.py -m pytest --timeout 600
+test-windows: $(TOOLS) core-0
+	$(call types_elsewhere,-p timeball.cluster -p timeball.client.transport -p timeball.client.testing)
+	$(BIN)/python tests/support/wine.py --install
+	$(WINE_PYTEST) --tier quick $(WINDOWS_TESTS) </dev/null
+	$(WINE_PYTEST) tests/windows </dev/null
+	$(PYTEST) tests/windows/test_wine_and_linux.py
+
 lint: $(TEST_TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(NODE_BIN)/biome ci --error-on-warnings
 	$(SCRIPT) tests/ui/vendor.py --check
 
+# Checks the packages $(1) as they run on the other systems.
+types_elsewhere = for system in win32 darwin; do \
+	$(BIN)/mypy --platform $$system --cache-dir .mypy_cache/$$system --follow-imports silent $(1) || exit; done
 types: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/mypy
+	$(call types_elsewhere,-p timeball._system)
 	for example in agent django fastapi flask; do MYPYPATH=examples/$$example $(BIN)/mypy examples/$$example || exit; done
 	$(SCRIPT) tests/ui/api_types.py > build/types/api.d.ts
 	$(NODE_BIN)/tsc

@@ -17,9 +17,9 @@ from typing import Any
 
 import msgspec
 
+from timeball._system import files
 from timeball.bench.harness.probes import TICKS_S
 from timeball.cluster.monitoring import build_info
-from timeball.cluster.raft.storage.filesystem import make_durable
 
 LOOPS = 200_000
 ROUNDS = 3
@@ -48,7 +48,7 @@ def measure_speed(directory: Path) -> dict[str, Any]:
 
         def sync() -> None:
             file.write(b"\0" * SYNC_BYTES)
-            make_durable(file.fileno())
+            files.sync_data(file.fileno())
 
         syncs = sorted(took_s * 1e3 for took_s in timeit.repeat(sync, number=1, repeat=SYNCS))
     path.unlink()

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
+from timeball._system import files
 from timeball.client import errors
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
@@ -19,7 +20,6 @@ from timeball.client.messages.backup import (
     BackupDecoder,
     BackupInfo,
 )
-from timeball.client.runtime.directory_sync import sync_directory
 from timeball.client.store.objects import find_object
 from timeball.client.transport.flow import HttpCall, NoReply
 from timeball.client.transport.sse import SILENCE_MS, ResponseStream, open_stream, stream_request
@@ -180,12 +180,12 @@ def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
         with os.fdopen(descriptor, "wb") as file:
             yield file
             file.flush()
-            os.fsync(descriptor)
-        Path(partial).replace(path)
+            files.sync(descriptor)
+        files.replace(partial, path)
     except BaseException:
         Path(partial).unlink(missing_ok=True)
         raise
-    sync_directory(path.parent)
+    files.sync_directory(path.parent)
 
 
 def _delete_abandoned(directory: Path) -> None:

@@ -5,26 +5,14 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 
-_OF_UNIX = ("fcntl", "grp", "pwd", "resource", "termios", "uvloop")
-
 
 def needs_extra(extra: str, error: BaseException | None = None) -> str:
     """Return the rest of a sentence about something that has failed to import with `error`."""
-    if getattr(error, "name", None) in _OF_UNIX and _lacks_unix():
-        return "needs a node, which does not run on Windows: use WSL or a Linux container"
     return (
         f'requires the {extra} extra: pass "timeball[{extra}] @ {_origin()}" to `pip install` or '
         f"`uv add`, or run pip install '.[{extra}]' in a clone of Timeball"
         + (f" ({error})" if error else "")
     )
-
-
-def _lacks_unix() -> bool:
-    with suppress(ImportError):
-        import fcntl  # noqa: F401
-
-        return False
-    return True
 
 
 def _origin() -> str:

@@ -14,8 +14,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Protocol
 
+from timeball._system import files
 from timeball.client.errors import InvalidRequest
-from timeball.client.runtime.directory_sync import sync_directory
 from timeball.client.runtime.extras import needs_extra
 from timeball.client.store.bucket_options import BucketOptions, summary
 
@@ -74,8 +74,8 @@ class Directory:
                 _share(partial, root)
                 file.write(data)
                 file.flush()
-                os.fsync(file.fileno())
-            partial.replace(path)
+                files.sync(file.fileno())
+            files.replace(partial, path)
         except OSError:
             self.delete(key + PARTIAL)
             raise
@@ -83,8 +83,8 @@ class Directory:
         return False
 
     def confirm(self, key: str) -> None:
-        sync_directory((self._root / key).parent)
-        sync_directory(self._root)
+        files.sync_directory((self._root / key).parent)
+        files.sync_directory(self._root)
 
     def get(self, key: str, on_progress: Callable[[], None]) -> memoryview:
         with (self._root / key).open("rb", buffering=0) as file:

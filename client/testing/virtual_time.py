@@ -107,7 +107,7 @@ class VirtualTime:
     def __init__(self, start_ms: int, max_freeze_s: float) -> None:
         loop: Any = asyncio.get_running_loop()
         selector = getattr(loop, "_selector", None)
-        if not isinstance(loop, asyncio.SelectorEventLoop) or selector is None:
+        if not isinstance(loop, asyncio.BaseEventLoop) or selector is None:
             raise RuntimeError(
                 f"virtual time needs asyncio's own event loop, not {type(loop).__module__}."
                 f"{type(loop).__qualname__}: run these tests without uvloop"
@@ -247,11 +247,12 @@ class VirtualTime:
     def _select(self, timeout: float | None = None) -> list[Any]:
         """Wait as a selector does; `timeout` is how far the next timer is away."""
         events = self._real_select(0)
-        if events or (timeout is not None and timeout <= 0):
+        # The loop of Windows returns no events, but makes their callbacks ready.
+        if events or self._loop._ready or (timeout is not None and timeout <= 0):
             return events
         if busy_until_s := [work.until_s for work in self._outside if not work.is_waiting]:
             left_s = max(busy_until_s) - real_s()
-            if left_s > 0 and (events := self._real_select(left_s)):
+            if left_s > 0 and ((events := self._real_select(left_s)) or self._loop._ready):
                 return events
         if self._come_to_rest():
             return []

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-import sys
-from contextlib import suppress
+
+from timeball._system import c_library
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _USER_SETTINGS = {"MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES"}
@@ -21,18 +21,12 @@ def return_large_blocks(min_bytes: int) -> None:
     By default glibc raises that size to the largest block so far, up to 32 MiB. Each thread then
     keeps several copies of a large value.
     """
-    _set_option(_M_MMAP_THRESHOLD, min_bytes)
-    _set_option(_M_TRIM_THRESHOLD, 2 * min_bytes)  # the ratio that glibc itself uses
+    c_library.set_malloc_option(_M_MMAP_THRESHOLD, min_bytes)
+    c_library.set_malloc_option(
+        _M_TRIM_THRESHOLD, 2 * min_bytes
+    )  # the ratio that glibc itself uses
 
 
 def use_one_arena() -> None:
     """Keep each new thread from reserving 64 MiB of address space."""
-    _set_option(_M_ARENA_MAX, 1)
-
-
-def _set_option(option: int, value: int) -> None:
-    if sys.platform == "linux":
-        with suppress(ImportError, OSError, AttributeError):  # another C library
-            import ctypes
-
-            ctypes.CDLL(None).mallopt(option, value)
+    c_library.set_malloc_option(_M_ARENA_MAX, 1)

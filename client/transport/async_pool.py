@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Sequence
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
+from timeball._system import local_sockets
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.gates import Gates
 from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoint, Endpoints
@@ -81,10 +82,10 @@ class AsyncPool:
             raise
 
     async def adopt(self, sock: socket.socket) -> Connection:
-        """Make a connection of a connected Unix socket. Raises OSError."""
+        """Make a connection of a socket to a directory's node. Raises OSError."""
         await self._begin_lifetime()
         connection = Connection(sock, self._open)
-        await self.loop.create_unix_connection(lambda: connection, sock=sock)
+        await local_sockets.adopt(sock, lambda: connection)
         return connection
 
     async def _begin_lifetime(self) -> None:

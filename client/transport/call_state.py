@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from timeball._system import limits
 from timeball.client.transport.scopes import PerProcess
 
 MAX_OPEN = 1_024
@@ -22,7 +22,7 @@ def open_limit() -> int:
 
     Without this limit, waits could leave no descriptor for a heartbeat or the program's files.
     """
-    descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
+    descriptors = limits.open_files_limit()
     return min(MAX_OPEN, descriptors // 4) if descriptors > 0 else MAX_OPEN
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import subprocess
-import sys
 from collections import deque
 from collections.abc import Awaitable
 from pathlib import Path
@@ -14,6 +12,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from timeball._system import processes
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import LONG, LOOKUPS, READERS, SHORT, Failure, Reply
 from timeball.cluster.archive.rows import encode
@@ -130,7 +129,7 @@ class ProcessLink:
         channels = (self._changes, *self._reads)
         ours, theirs = zip(*[socket.socketpair() for _ in channels], strict=True)
         try:
-            self._process = _spawn([end.fileno() for end in theirs])
+            self._process = processes.start_with_sockets(_CHILD, theirs)
             for end, channel in zip(ours, channels, strict=True):
                 await loop.create_connection(channel.itself, sock=end)
         except BaseException:
@@ -168,14 +167,3 @@ class ProcessLink:
                 if process.poll() is not None:
                     break
             self._process = None
-
-
-def _spawn(descriptors: list[int]) -> subprocess.Popen[bytes]:
-    """Start the child, so that it imports the same Timeball as this process."""
-    return subprocess.Popen(
-        [sys.executable, "-P", "-m", _CHILD, *map(str, descriptors)],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        pass_fds=descriptors,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-    )

@@ -11,6 +11,7 @@ from shlex import quote
 import click
 import msgspec
 
+from timeball._system import production_problem
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS
 from timeball.cluster.backup.restore import data_files, require_empty
 from timeball.cluster.cli.node_choice import choose_directory
@@ -27,7 +28,12 @@ from timeball.cluster.directory.stopped import (
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import FILE, Metadata, MetadataStore, cluster_id
-from timeball.cluster.server.exit_codes import EXIT_DAMAGED, CommandFailed, reporting_errors
+from timeball.cluster.server.exit_codes import (
+    EXIT_CONFIG,
+    EXIT_DAMAGED,
+    CommandFailed,
+    reporting_errors,
+)
 
 _NOT_EMPTY = "if a node was started there by mistake, stop it and move that directory away"
 
@@ -52,6 +58,11 @@ def grow(url: str, config: Path) -> None:
 
     Exit codes: 2 invalid options or configuration; 3 the data cannot be read or written.
     """
+    if problem := production_problem():
+        raise CommandFailed(
+            f"{problem}; stop its programs, copy the directory to Linux, and run this there",
+            EXIT_CONFIG,
+        )
     directory = choose_directory(url, "dir:PATH")
     settings = load_settings(config)
     settings.node(DATA)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import click
 
+from timeball._system import users
+
 
 def chown_command(directory: Path, user: object) -> str:
     """Return the command that gives a data directory to a user."""
@@ -25,7 +27,7 @@ def keeping_owner(
     If that is root too, the owner of `default` gets it. Without one, the node's user is unknown,
     and a note says what to do if it `advises`.
     """
-    if os.geteuid() != 0:
+    if users.user_id() != 0:
         yield
         return
     top = directory = directory.resolve()
@@ -38,15 +40,7 @@ def keeping_owner(
         yield
     finally:
         with suppress(OSError):  # nothing was written, or the file system has no owners
-            _hand_over(top, owner)
+            if owner.st_uid != 0:
+                users.give_tree(top, owner)
     if advises and directory.exists() and directory.stat().st_uid == 0:
         click.echo(f"Unless the node runs as root, now run: {chown_command(directory, 'USER')}")
-
-
-def _hand_over(top: Path, owner: os.stat_result) -> None:
-    """Links are left alone, because they may lead to root's own files."""
-    for _, _, names, folder in os.fwalk(top) if owner.st_uid else ():
-        os.fchown(folder, owner.st_uid, owner.st_gid)
-        for name in names:
-            if os.lstat(name, dir_fd=folder).st_nlink == 1:
-                os.chown(name, owner.st_uid, owner.st_gid, dir_fd=folder, follow_symlinks=False)

@@ -6,12 +6,12 @@ cannot write into a new one of the same name.
 
 from __future__ import annotations
 
-import fcntl
 import gc
 import os
-import signal
 import sys
 from contextlib import suppress
+
+from timeball._system import locks, processes
 
 
 class _Launcher:
@@ -27,16 +27,13 @@ class _Launcher:
             with suppress(OSError), open(self._errors, "wb") as pipe:  # the client may have ended
                 pipe.write(error.replace("\n", " ").encode(errors="replace"))
             self._errors = None
-            fcntl.flock(self._start_lock, fcntl.LOCK_UN)
+            locks.unlock_for_child(self._start_lock)
 
 
 def main() -> None:
     """Detach and serve. The exit code is 0: gunicorn halts for some, even of an adopted process."""
-    if os.fork():
-        os._exit(0)
+    processes.detach()
     launcher = _Launcher(int(sys.argv[2]))
-    os.umask(0o077)
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
     gc.disable()  # collections would take a sixth of the time of the imports
     try:
         from timeball.cluster.directory.node import serve

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import logging
-import os
-import signal
 import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
-from timeball.client.runtime.directory_layout import STOP_SOCKET
+from timeball._system import local_sockets, locks, loops
+from timeball.client.runtime.directory_layout import STOP_SOCKET, USERS_LOCK
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.server.planned_restart import HEARTBEAT_WAIT_MS
 
@@ -37,11 +36,9 @@ _NO_SOCKETS = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EPERM, errno.ENOSYS, errno
 
 
 def listen(name: str) -> socket.socket:
-    """Listen on a Unix socket, in place of one that a dead node has left."""
-    Path(name).unlink(missing_ok=True)
-    listener = socket.socket(socket.AF_UNIX)
+    """Listen on a socket, in place of one that a dead node has left."""
     try:
-        listener.bind(name)
+        return local_sockets.listen(name)
     except OSError as error:
         if error.errno not in _NO_SOCKETS:
             raise
@@ -50,8 +47,6 @@ def listen(name: str) -> socket.socket:
             "under WSL and some shared folders; choose a directory on a local disk, such as "
             "dir:~/jobs, or use a Docker volume"
         ) from error
-    listener.listen()
-    return listener
 
 
 class Lifetime:
@@ -62,22 +57,22 @@ class Lifetime:
         self._stop = stop
         self._is_draining = is_draining
         self._is_ending = False
-        self._loop = loop = asyncio.get_running_loop()
+        self._loop = asyncio.get_running_loop()
         self._signalled = threading.Event()
         self._successors = listen(STOP_SOCKET)
-        loop.add_reader(self._successors, self._end, "another node takes over", _HANDOVER_S)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            loop.add_signal_handler(number, self._on_signal)
+        self._ignore_successors = local_sockets.on_connection(
+            self._successors, partial(self._end, "another node takes over", _HANDOVER_S)
+        )
+        loops.on_stop_signals(self._on_signal, hangup=True)
         threading.Thread(target=self._watch_users, name="timeball-users", daemon=True).start()
 
     def _watch_users(self) -> None:
-        directory = os.open(".", os.O_RDONLY)
+        directory = locks.open_directory_lock(Path(), USERS_LOCK)
         while True:
-            fcntl.flock(directory, fcntl.LOCK_EX)
-            fcntl.flock(directory, fcntl.LOCK_UN)
+            locks.lock(directory)
+            locks.unlock(directory)
             self._signalled.wait(LINGER_S)
-            with suppress(BlockingIOError):
-                fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)  # until the process ends
+            if locks.try_lock(directory):  # until the process ends
                 break
         with suppress(RuntimeError):  # the node has stopped for another reason
             self._loop.call_soon_threadsafe(self._end, "no program uses the directory", 0)
@@ -97,6 +92,6 @@ class Lifetime:
     def _end(self, reason: str, worker_wait_s: float) -> None:
         if not self._is_ending:
             self._is_ending = True
-            self._loop.remove_reader(self._successors)
+            self._ignore_successors()
             _log.info("the node ends, because %s", reason)
             self._stop(worker_wait_s)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import faulthandler
 import logging
 import os
+from contextlib import suppress
 from logging.handlers import RotatingFileHandler
 
+from timeball._system import files
 from timeball.client.runtime.directory_layout import LOG
 from timeball.client.runtime.logs import formatter
 
@@ -19,13 +21,17 @@ class _LogFile(RotatingFileHandler):
         self.baseFilename = LOG  # relative, like all paths of this node
         _redirect_stderr()
 
+    def rotate(self, source: str, dest: str) -> None:
+        with suppress(PermissionError):  # on Windows a viewer has it open; the next record retries
+            super().rotate(source, dest)
+
     def doRollover(self) -> None:  # noqa: N802
         super().doRollover()
         _redirect_stderr()
 
 
 def _redirect_stderr() -> None:
-    with open(LOG, "ab") as file:
+    with open(LOG, "ab", opener=files.open_descriptor) as file:
         os.dup2(file.fileno(), 2)
 
 

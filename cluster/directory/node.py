@@ -1,10 +1,9 @@
-"""Runs the ordinary node in a directory: on a Unix socket, without peers, and with small sizes."""
+"""Runs the ordinary node in a directory: on a local socket, without peers, and with small sizes."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import random
 import time
 from collections.abc import Callable
@@ -12,8 +11,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import uvloop
-
+from timeball._system import files, loops
 from timeball.client.runtime.directory_layout import (
     DATA,
     LOG,
@@ -64,7 +62,7 @@ def serve(path: str, started: Callable[[], None]) -> str:
             configure_malloc()
             _require_room_if_new(settings, path)
             with taking_over(path) as disk:
-                uvloop.run(_run(settings, path, disk, started))
+                loops.run(_run(settings, path, disk, started))
     except CommandFailed as error:
         _log.critical("the node cannot start: %s", error.message)
         if error.exit_code == EXIT_HALTED and BACKUP.exists():
@@ -99,7 +97,7 @@ async def _run(settings: Settings, path: str, disk: HeldDisk, started: Callable[
             await node.start()
             await _wait_until_started(group, disk.progress)
             Lifetime(node.request_stop, group.dispatcher.has_lease_of_stopping_worker)
-            os.rename(_UNPUBLISHED, SOCKET)
+            files.replace(_UNPUBLISHED, SOCKET)
             started()
             await node.run()
         finally:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from timeball._system import files, locks, users
 from timeball.client.runtime.directory_layout import NODE_LOCK
 
 _POLL_S = 0.02
@@ -18,7 +18,7 @@ def acquire(directory: Path, waiting: Callable[[], None]) -> int:
     """Return the locked file's descriptor. `waiting` is called while another process holds it."""
     path = directory / NODE_LOCK
     try:
-        lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        lock = files.open_descriptor(path, os.O_RDWR | os.O_CREAT | files.NO_FOLLOW, 0o600)
     except PermissionError:
         if not path.exists():
             raise
@@ -27,7 +27,7 @@ def acquire(directory: Path, waiting: Callable[[], None]) -> int:
     try:
         if (owner := directory.stat()).st_uid != os.fstat(lock).st_uid:
             with suppress(OSError):  # only root may, and some file systems have no owners
-                os.fchown(lock, owner.st_uid, owner.st_gid)
+                users.give(lock, owner)
         _wait_for(lock, waiting)
     except BaseException:
         os.close(lock)
@@ -43,8 +43,6 @@ def _remove_foreign(path: Path, waiting: Callable[[], None]) -> None:
 
 
 def _wait_for(lock: int, waiting: Callable[[], None]) -> None:
-    while True:
-        with suppress(BlockingIOError):
-            return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    while not locks.try_lock(lock):
         waiting()
         time.sleep(_POLL_S)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from timeball._system import files
 from timeball.client.runtime.directory_layout import BACKUPS, DATA
 from timeball.cluster.directory import node_lock
 from timeball.cluster.raft.errors import Corrupted
@@ -55,7 +56,9 @@ def without_node(directory: Path, notify: Callable[[str], None]) -> Iterator[Non
     with ExitStack() as locks:
         locks.callback(os.close, node_lock.acquire(directory, waiting))
         if (directory / DATA).is_dir():
-            locks.enter_context(closing(RealDisk().lock(directory / DATA)))
+            data_lock = locks.enter_context(closing(RealDisk().lock(directory / DATA)))
+            if not files.MOVES_DIRECTORY_IN_USE:
+                data_lock.close()  # if another process opens the data now, moving it fails
         yield
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
+from timeball._system import local_sockets
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, STOP_SOCKET
 from timeball.cluster.directory import node_lock
 from timeball.cluster.directory.start_progress import StartProgress
@@ -84,13 +84,12 @@ def taking_over(path: str) -> Iterator[HeldDisk]:
 def _wait_for_predecessor() -> int:
     """Ask a running node to stop, and return the node's lock once it is free."""
     check_s = float("inf")
-    with socket.socket(socket.AF_UNIX) as predecessor:
-        try:
-            predecessor.connect(STOP_SOCKET)
-        except ConnectionRefusedError:
-            check_s = time.monotonic() + _UNREACHABLE_S
-        except OSError:
-            pass
+    try:
+        local_sockets.connect(Path(STOP_SOCKET)).close()
+    except ConnectionRefusedError:
+        check_s = time.monotonic() + _UNREACHABLE_S
+    except OSError:
+        pass
 
     def waiting() -> None:
         nonlocal check_s

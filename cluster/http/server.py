@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import socket
 from collections import Counter
@@ -13,6 +12,7 @@ from collections.abc import Callable
 from email.utils import formatdate
 from typing import cast
 
+from timeball._system import local_sockets, sockets
 from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.connection import PART_BYTES, Connection, ConnectionOwner
 from timeball.cluster.http.handshakes import HandshakeQueue
@@ -32,7 +32,7 @@ CONNECTIONS_PER_PEER = 4_000
 its address with clients.
 """
 BACKLOG = 1024
-LISTENERS = 16
+LISTENERS = 16 if sockets.SHARES_LISTENERS else 1
 """Listeners on the one address. uvloop accepts one connection per listener and loop iteration, so
 with a single one a burst of connections would overflow the backlog of a busy node.
 """
@@ -114,19 +114,16 @@ class HttpServer(ConnectionOwner):
         self._socket = socket.create_server(
             (self._host, self._port), family=family, dualstack_ipv6=self._dual_stack
         )
-        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-            # Or the kernel would hold megabytes for each slow reader, which a cgroup counts too.
-            with contextlib.suppress(OSError):
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, PART_BYTES)
+        # Or the kernel would hold megabytes for each slow reader, which a cgroup counts too.
+        sockets.limit_unsent(self._socket, PART_BYTES)
 
     async def start(self) -> None:
         """Accept connections on the bound address."""
         assert self._socket is not None, "bind() comes first"
         loop = asyncio.get_running_loop()
+        factory = local_sockets.guarded(self._socket, self._make_connection)
         for _ in range(LISTENERS):
-            listener = await loop.create_server(
-                self._make_connection, sock=self._socket.dup(), backlog=BACKLOG
-            )
+            listener = await loop.create_server(factory, sock=self._socket.dup(), backlog=BACKLOG)
             self._listeners.append(listener)
 
     def _make_connection(self) -> asyncio.BaseProtocol:

@@ -24,14 +24,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import logging
 import ssl
-import sys
-import termios
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
+from timeball._system import sockets
 from timeball.cluster.http.connection import Connection
 from timeball.cluster.http.handshakes import HandshakeQueue
 from timeball.cluster.http.interface import bad_request
@@ -276,16 +274,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def _watch(self) -> None:
         """Note whether the client sent something, maybe close_notify, before this response."""
         self._watching = True
-        self._input_preceded_response = self._queued_bytes(termios.FIONREAD) > 0
+        self._input_preceded_response = sockets.unread_bytes(self._socket) > 0
 
     def _unacknowledged_bytes(self) -> int:
         """Count what the client had not received when it sent its latest packet."""
-        return self.get_write_buffer_size() + self._queued_bytes(termios.TIOCOUTQ)
-
-    def _queued_bytes(self, request: int) -> int:
-        """Return the length of one of the socket's kernel queues, or 0 if it is not available."""
-        try:
-            length = fcntl.ioctl(self._socket.get_extra_info("socket").fileno(), request, bytes(4))
-        except (OSError, ValueError):
-            return 0
-        return int.from_bytes(length, sys.byteorder)
+        return self.get_write_buffer_size() + sockets.unacknowledged_bytes(self._socket)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import importlib.metadata
 import os
 
+from timeball._system import c_library
 from timeball.cluster.state import store
 
 
@@ -25,4 +25,4 @@ def core() -> str:
 def allocator() -> str:
     """Return the name of the allocator for Python objects, which the environment selects."""
     name = os.environ.get("PYTHONMALLOC") or "pymalloc"
-    return "jemalloc" if name == "malloc" and hasattr(ctypes.CDLL(None), "mallctl") else name
+    return "jemalloc" if name == "malloc" and c_library.has("mallctl") else name

@@ -13,6 +13,7 @@ from shlex import quote
 
 import click
 
+from timeball._system.files import open_descriptor, sync
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.config import Address, ConfigError, Settings, parse_settings
 from timeball.cluster.config.editing import node_table, quoted
@@ -256,9 +257,10 @@ def _create_all(files: Sequence[File]) -> None:
                 if not parent.exists():
                     parent.mkdir(0o755)
                     undo.callback(parent.rmdir)
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+            with open(descriptor, "wb") as file:
                 undo.callback(path.unlink)
                 file.write(content)
                 file.flush()
-                os.fsync(file.fileno())
+                sync(file.fileno())
         undo.pop_all()

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import gc
-import os
-import resource
 from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, Self
 
 from timeball._allocator import return_large_blocks, use_one_arena
+from timeball._system import limits
 
 MIB: Final = 1024 * 1024
 _BASE_BYTES: Final = 128 * MIB
@@ -75,13 +73,12 @@ def plan_memory(configured_mib: int, nodes_on_host: int, root: Path = Path("/"))
 
     The nodes on one host share its physical memory. `root` is where `/proc` and `/sys` are.
     """
-    limits = [*_process_limits(root)]
+    found = [*_process_limits(root)]
     if configured_mib:
         return MemoryPlan.of(configured_mib * MIB, "process.memory_mib")
-    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    limits.append((physical // nodes_on_host, "physical memory"))
-    limits += [(limit, "cgroup limit") for limit in _cgroup_limits(root)]
-    return MemoryPlan.of(*min(limits))
+    found.append((limits.physical_memory() // nodes_on_host, "physical memory"))
+    found += [(limit, "cgroup limit") for limit in _cgroup_limits(root)]
+    return MemoryPlan.of(*min(found))
 
 
 def _process_limits(root: Path) -> Iterator[tuple[int, str]]:
@@ -90,12 +87,12 @@ def _process_limits(root: Path) -> Iterator[tuple[int, str]]:
         line.partition(":")[0]: line.split()[1:] for line in _lines(root / "proc/self/status")
     }
     kib = {name: int(words[0]) for name, words in status.items() if name.startswith("Vm")}
-    for kind, field, source in (
-        (resource.RLIMIT_AS, "VmSize", "address space limit"),
-        (resource.RLIMIT_DATA, "VmData", "data size limit"),
+    address_space, data_size = limits.memory_limits()
+    for limit, field, source in (
+        (address_space, "VmSize", "address space limit"),
+        (data_size, "VmData", "data size limit"),
     ):
-        limit = resource.getrlimit(kind)[0]
-        if limit != resource.RLIM_INFINITY:
+        if limit is not None:
             unused = max(kib.get(field, 0) - kib.get("VmRSS", 0), 0) * 1024
             yield max(limit - unused - _THREAD_BYTES, 0), source
 
@@ -170,13 +167,4 @@ class GrowthCollector:
 
 def raise_open_files_limit() -> int:
     """Raise the soft limit, often 1,024 or less, as far as the system allows; returns it."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY:
-        return _WANTED[0]
-    for wanted in _WANTED:
-        limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        if limit > soft:
-            with contextlib.suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-                return limit
-    return soft
+    return limits.raise_open_files_limit(_WANTED)

@@ -13,12 +13,15 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 
+from timeball._system import c_library
 from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers
 
-_libc = ctypes.CDLL(None, use_errno=True)
+_libc = c_library.load()
 AVAILABLE = hasattr(_libc, "timerfd_create")
 """Whether this system has timerfd."""
 
+_MONOTONIC, _CLOSE_ON_EXEC = 1, 0o2_000_000
+"""CLOCK_MONOTONIC and TFD_CLOEXEC of timerfd_create(2)."""
 _ABSOLUTE = 1
 """TFD_TIMER_ABSTIME of timerfd_settime(2)."""
 _itimerspec = struct.Struct("4l").pack
@@ -41,7 +44,7 @@ class TimerFd:
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._fd = _checked(_libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_CLOEXEC))
+        self._fd = _checked(_libc.timerfd_create(_MONOTONIC, _CLOSE_ON_EXEC))
         self._loop.add_reader(self._fd, callback)
         self._closed = False
 

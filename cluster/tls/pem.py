@@ -13,6 +13,9 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
+from timeball._system import users
+from timeball._system.files import replace, sync
+
 PUBLIC_MODE = 0o644
 PRIVATE_MODE = 0o600
 _MALFORMED = (
@@ -97,14 +100,14 @@ def replace_files(files: Iterable[tuple[Path, bytes, int]]) -> None:
             staged.append((Path(temporary), path))
             with os.fdopen(descriptor, "wb") as file:
                 old = path.stat() if path.exists() else None
-                if old is not None and os.geteuid() == 0:
-                    os.fchown(descriptor, old.st_uid, old.st_gid)
-                os.fchmod(descriptor, mode if old is None else stat.S_IMODE(old.st_mode))
+                if old is not None and users.user_id() == 0:
+                    users.give(descriptor, old)
+                users.set_mode(descriptor, mode if old is None else stat.S_IMODE(old.st_mode))
                 file.write(content)
                 file.flush()
-                os.fsync(descriptor)
+                sync(descriptor)
         for source, path in staged:
-            source.replace(path)
+            replace(source, path)
     finally:
         for source, _ in staged:
             source.unlink(missing_ok=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 PARTS = (
     *("check", "test-long", "test-oldest", "test-newest", "mutants", "test-upgrade"),
-    *("test-compiled", "cost", "chaos", "simulate"),
+    *("test-compiled", "cost", "chaos", "simulate", "test-windows"),
 )
 RECORD = Path("build/release-check.json")
 UNCOMMITTED = "uncommitted"

@@ -7,7 +7,6 @@ of the same name on PATH is used.
 
 from __future__ import annotations
 
-import fcntl
 import shutil
 import subprocess
 import sys
@@ -82,6 +81,8 @@ def library_path(name: str) -> str:
 
 
 def _install(package: Package) -> None:
+    import fcntl  # not on Windows, whose tests import this module too
+
     CACHE.mkdir(parents=True, exist_ok=True)
     complete = package.directory / ".complete"
     with (CACHE / ".lock").open("w") as lock:

@@ -67,6 +67,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.virtual = VirtualSelector()
         self.failures: list[dict[str, Any]] = []
         super().__init__(self.virtual)
+        self._clock_resolution = 1e-9  # with the 15.6 ms of Windows, timers would fire early
         self.set_exception_handler(lambda _loop, context: self.failures.append(context))
 
     def time(self) -> float:

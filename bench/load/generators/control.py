@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import uvloop
 
+from timeball._system import loops
 from timeball.bench.load.plan import Plan
 from timeball.bench.load.records import Record
 
@@ -81,7 +81,7 @@ def serve(generate: Generate) -> None:
         # A garbage collection pause in the generator would be measured as cluster lag. It creates
         # no reference cycles, and the process is short-lived.
         gc.disable()
-        uvloop.run(_main(generate, plan))
+        loops.run(_main(generate, plan))
 
 
 async def _main(generate: Generate, plan: Plan) -> None:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS, START_LOCK
-from timeball.client.runtime.directory_sync import sync_directory
+from timeball._system import files, locks, users
+from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS, START_LOCK, USERS_LOCK
 
 _HARMLESS = {DATA, BACKUPS, SETTINGS, ".gitignore", ".gitkeep", ".keep", "lost+found"}
 _only_existing: list[None] = []
@@ -36,7 +35,7 @@ def is_short_command() -> bool:
 
 
 def open_private(path: Path) -> int:
-    """Return a descriptor of the directory, which may be new. Raises UnusableDirectory, OSError."""
+    """Open the lock of the directory, which may be new. Raises UnusableDirectory, OSError."""
     if not path.exists() and not _only_existing:
         _create(path)
     if path.exists():
@@ -44,7 +43,7 @@ def open_private(path: Path) -> int:
     if _only_existing and not any((path / name).exists() for name in (DATA, START_LOCK)):
         raise UnusableDirectory("no program has stored jobs there; check the path")
     _make_private(path)
-    return os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    return locks.open_directory_lock(path, USERS_LOCK)
 
 
 def _create(path: Path) -> None:
@@ -53,45 +52,36 @@ def _create(path: Path) -> None:
     path.mkdir(0o700, parents=True, exist_ok=True)
     for each in new:
         with suppress(PermissionError):
-            sync_directory(each.parent)
+            files.sync_directory(each.parent)
 
 
 def _check_owner(path: Path) -> None:
-    status = path.stat()
-    if not stat.S_ISDIR(status.st_mode):
+    if not path.is_dir():
         raise UnusableDirectory("it is a file, not a directory")
-    if os.geteuid() not in (0, status.st_uid):
-        owner = str(status.st_uid)
-        with suppress(KeyError):
-            owner = path.owner()
+    if users.user_id() != 0 and not users.is_own(path):
         raise UnusableDirectory(
-            f"it belongs to user {owner}; run this as that user, or name a directory of your own"
+            f"it belongs to user {users.owner_name(path)}; run this as that user, or name a "
+            "directory of your own"
         )
 
 
 def _make_private(path: Path) -> None:
-    """Change the mode of a directory that was made for the node, but of no other."""
-    status = path.stat()
-    if not status.st_mode & 0o077:
+    """Change the permissions of a directory that was made for the node, but of no other."""
+    if users.is_private(path):
         return
+    status = path.stat()
+    is_public = status.st_mode & stat.S_ISVTX
     foreign = [
         each.name
         for each in path.iterdir()
         if not (each.name in _HARMLESS or each.name.startswith("node."))
-        or _owner_of(each) not in (0, status.st_uid)
+        or users.is_planted(each, status)
     ]
-    if foreign or status.st_mode & stat.S_ISVTX:
+    if foreign or is_public:
         raise UnusableDirectory(
             "other users have access to it"
             + (f", and it holds other files, such as {min(foreign)!r}" if foreign else "")
             + f"; name a directory of its own, such as {shlex.quote(f'dir:{path}/jobs')}"
-            + ", or make it private with `chmod 700`" * (not status.st_mode & stat.S_ISVTX)
+            + ("" if is_public else f", or make it private {users.PRIVACY_ADVICE}")
         )
-    path.chmod(0o700)
-
-
-def _owner_of(path: Path) -> int:
-    try:
-        return path.lstat().st_uid
-    except FileNotFoundError:  # a node has just removed it
-        return 0
+    users.make_private(path)

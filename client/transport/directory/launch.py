@@ -10,13 +10,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from timeball._system import processes, users
 from timeball.client.runtime.extras import needs_extra
 from timeball.client.transport.directory.access import UnusableDirectory, is_short_command
 
 log = logging.getLogger("timeball.client")
 
 _NODE = "timeball.cluster.directory"
-_INHERITED = ("PATH", "PYTHON", "LANG", "LC_", "TZ", "LD_", "DYLD_", "MALLOC_", "TMPDIR")
+_INHERITED = ("PATH", "PYTHON", "LANG", "LC_", "TZ", *processes.SYSTEM_VARIABLES)
 """Prefixes of variables. The others may be secrets, which another user's node must not get."""
 
 
@@ -36,24 +37,15 @@ def launch(path: Path, start_lock: int, errors: int) -> None:
     The node releases `start_lock` when it serves, or when it has written to `errors` why not.
     """
     require_server()
-    owner, python = path.stat(), _python()
-    user: dict[str, Any] = {}
-    if owner.st_uid != os.geteuid():
-        user = {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": ()}
+    python = processes.standalone_python()
+    user = users.as_owner_of(path)
+    environment = _variables() | {"PYTHONPATH": os.pathsep.join(_import_path())}
     try:
         if user:
             _check_reachable(path, python, user)
-        subprocess.run(  # it forks before its imports, so this takes milliseconds
-            [python, "-P", "-m", _NODE, path, str(start_lock)],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=errors,
-            pass_fds=[start_lock],
-            cwd=path,
-            env=_variables() | {"PYTHONPATH": os.pathsep.join(_import_path())},
-            start_new_session=True,
-            check=False,
-            **user,
+        arguments = ["-P", "-m", _NODE, str(path)]
+        processes.start_detached(
+            arguments, environment, start_lock, stderr=errors, cwd=path, **user
         )
     except OSError as error:
         raise UnusableDirectory(f"its owner cannot run {python}: {error.strerror}") from error
@@ -79,13 +71,6 @@ def _check_reachable(path: Path, python: str, user: dict[str, Any]) -> None:
 
 def _variables() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name.startswith(_INHERITED)}
-
-
-def _python() -> str:
-    """Under uWSGI and mod_wsgi, `sys.executable` is the web server."""
-    if Path(sys.executable or "").name.lower().startswith("python"):
-        return sys.executable
-    return str(Path(sys.prefix, "bin", f"python3.{sys.version_info.minor}"))
 
 
 def _import_path() -> list[str]:

@@ -12,8 +12,15 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from timeball.client.runtime.directory_layout import LOG, NODE_LOCK, SCHEME, SOCKET, START_LOCK
-from timeball.client.runtime.extras import needs_extra
+from timeball._system import files, local_sockets, locks, users
+from timeball.client.runtime.directory_layout import (
+    LOG,
+    NODE_LOCK,
+    SCHEME,
+    SOCKET,
+    START_LOCK,
+    USERS_LOCK,
+)
 from timeball.client.transport.directory.access import UnusableDirectory, open_private
 from timeball.client.transport.directory.launch import launch, require_server
 
@@ -25,7 +32,6 @@ RELAUNCH_S = 5.0
 """After a node has failed to start, calls get its error for this long, and launch no other."""
 _MAX_LAUNCHES = 3
 """The limit on consecutive launches of nodes that die without a reason."""
-_MAX_SOCKET_PATH = 100
 _NOTICE_AFTER_STEPS = 3
 """A starting node reports its progress once a second."""
 
@@ -42,6 +48,8 @@ class DirectoryLink:
         self._pid = os.getpid()
         self._polling = threading.Lock()
         self._directory: int | None = None
+        self._is_user = False
+        """Whether `_directory` has its shared lock."""
         self._errors: io.FileIO | None = None
         """The pipe from the node that this link has launched, until that serves or has ended."""
         self._launches = 0
@@ -55,6 +63,7 @@ class DirectoryLink:
     def close(self) -> None:
         """Let the node end, unless it has other users."""
         self.is_up = False
+        self._is_user = False
         directory, self._directory = self._directory, None
         if directory is not None and os.getpid() == self._pid:  # a daemon closes what it inherits
             os.close(directory)
@@ -62,26 +71,13 @@ class DirectoryLink:
 
     __del__ = close
 
-    @property
-    def socket_path(self) -> str:
-        """A path of the node's socket that is short enough to connect to."""
-        if len(bytes(path := self.path / SOCKET)) <= _MAX_SOCKET_PATH:
-            return str(path)
-        if not os.path.isdir("/proc/self/fd"):
-            raise UnusableDirectory("its path is too long for a socket; choose a shorter one")
-        return f"/proc/self/fd/{self._directory}/{SOCKET}"
-
     def connect(self) -> socket.socket:
         """Return a non-blocking connection to the node, at once. Raises OSError."""
-        path, sock = self.socket_path, socket.socket(socket.AF_UNIX)
         try:
-            sock.setblocking(False)
-            sock.connect(path)
+            return local_sockets.connect(self.path / SOCKET, self._directory)
         except BaseException:
             self.is_up = False
-            sock.close()
             raise
-        return sock
 
     def poll(self, now_s: float) -> bool:
         """Take the next step to a node, and return whether it serves. Raises UnusableDirectory."""
@@ -103,16 +99,14 @@ class DirectoryLink:
 
     def _hold(self) -> bool:
         """Become a user of the directory. That fails while a node without users ends."""
-        try:
-            import fcntl
-        except ImportError as error:
-            raise UnusableDirectory(f"it {needs_extra('server', error)}") from None
         if self._directory is None or not _is_at(self._directory, self.path):
             self.close()
             if not self.path.exists():
                 require_server()
             self._directory = open_private(self.path)
-        return _try_lock(self._directory, fcntl.LOCK_SH)
+        if not self._is_user:
+            self._is_user = locks.try_lock(self._directory, shared=True)
+        return self._is_user
 
     def _finds_node(self) -> bool:
         try:
@@ -139,17 +133,15 @@ class DirectoryLink:
 
     def _start_node(self, now_s: float) -> bool:
         """Launch a node unless one is starting. Return True if one turns out to serve."""
-        import fcntl
-
         if now_s < self._failed_until_s:
             raise UnusableDirectory(self._failure)
         with ExitStack() as stack:
             stack.callback(os.close, lock := self._open_start_lock())
-            if not _try_lock(lock, fcntl.LOCK_EX):
+            if not locks.try_lock_for_child(lock):
                 self._follow_start(os.fstat(lock).st_mtime_ns, now_s)
                 return False
             unlocking = stack.enter_context(ExitStack())
-            unlocking.callback(fcntl.flock, lock, fcntl.LOCK_UN)  # a fork may have copied it
+            unlocking.callback(locks.unlock_for_child, lock)  # a fork may have copied it
             if self._finds_node():
                 return True
             self._require_exclusion()
@@ -176,10 +168,8 @@ class DirectoryLink:
 
     def _require_exclusion(self) -> None:
         """Test the start lock, which this link holds."""
-        import fcntl
-
         with io.FileIO(self._open_start_lock()) as other:
-            if _try_lock(other.fileno(), fcntl.LOCK_EX):
+            if locks.try_lock_for_child(other.fileno()):
                 raise UnusableDirectory(
                     "file locks have no effect on its file system, so programs cannot share one "
                     "node there; choose a directory on a local disk, or use `timeball server`"
@@ -187,13 +177,13 @@ class DirectoryLink:
 
     def _open_start_lock(self) -> int:
         """Open the file, which root must not leave as its own."""
-        path, flags = self.path / START_LOCK, os.O_RDONLY | os.O_NOFOLLOW
+        path, flags = self.path / START_LOCK, os.O_RDONLY | files.NO_FOLLOW
         try:
-            lock = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o644)
+            lock = files.open_descriptor(path, flags | os.O_CREAT | os.O_EXCL, 0o644)
         except FileExistsError:
-            return os.open(path, flags)
-        if (owner := self.path.stat()).st_uid != os.geteuid():
-            os.fchown(lock, owner.st_uid, owner.st_gid)
+            return files.open_descriptor(path, flags)
+        if not users.is_own(self.path):
+            users.give(lock, self.path.stat())
         return lock
 
     def _launch(self, start_lock: int) -> None:
@@ -203,9 +193,8 @@ class DirectoryLink:
         if self._launches == _MAX_LAUNCHES:
             raise UnusableDirectory(f"its node dies while it starts; see {self.path / LOG}")
         self._launches += 1
-        reading, writing = os.pipe()
+        reading, writing = files.open_report()
         try:
-            os.set_blocking(reading, False)
             self._errors = io.FileIO(reading)
             launch(self.path, start_lock, writing)
         finally:
@@ -219,19 +208,10 @@ class DirectoryLink:
             return (errors.read() or b"").decode(errors="replace").strip().rpartition("\n")[2]
 
 
-def _try_lock(descriptor: int, kind: int) -> bool:
-    import fcntl
-
-    try:
-        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
 def _is_at(directory: int, path: Path) -> bool:
     """Return False if the directory was deleted or moved after it was opened."""
-    return path.exists() and os.path.samestat(os.fstat(directory), path.stat())
+    locked = locks.directory_lock_path(path, USERS_LOCK)
+    return locked.exists() and os.path.samestat(os.fstat(directory), locked.stat())
 
 
 def _release(text: str) -> tuple[int, ...]:

@@ -6,7 +6,6 @@ import base64
 import ipaddress
 import math
 import re
-import signal
 import struct
 import threading
 import time
@@ -25,6 +24,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from timeball._system import signals
 from timeball.client.errors import InvalidRequest
 from timeball.client.values.numpy_values import ARRAY_KEY
 from timeball.client.values.schemas.keyword import PythonFacts
@@ -92,17 +92,15 @@ class Budget:
             return pattern.search(text) is not None
         if self._matching_s > _MAX_MATCHING_S:
             _give_up()
-        handler, start_s = signal.signal(signal.SIGVTALRM, _give_up), time.thread_time()
+        start_s = time.thread_time()
         try:
-            signal.setitimer(signal.ITIMER_VIRTUAL, _MAX_MATCHING_S)
-            return pattern.search(text) is not None
+            with signals.cpu_limit(_MAX_MATCHING_S, _give_up):
+                return pattern.search(text) is not None
         finally:
-            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
             self._matching_s += time.thread_time() - start_s
-            signal.signal(signal.SIGVTALRM, handler)
 
 
-def _give_up(*_: object) -> NoReturn:
+def _give_up() -> NoReturn:
     detail = "checking them takes too long; send less, or simplify the task's patterns and unions"
     raise InvalidRequest.at("args", detail)
 

@@ -10,7 +10,6 @@ So expensive reads wait only for each other, and no cost has to be estimated.
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import os
 import signal
@@ -23,6 +22,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from timeball._system import processes, signals
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.archive.storage.index_budget import TimedIndexBudget
@@ -45,18 +45,16 @@ def _serve(descriptor: int, kind: Any, execute: Callable[[Any], object]) -> NoRe
 
 
 def main() -> None:
-    """Serve the descriptors on the command line."""
-    for number in (signal.SIGINT, signal.SIGTERM):  # the node stops it, after its last write
+    """Serve the sockets that the node has passed."""
+    for number in signals.stop_signals():  # the node stops it, after its last write
         signal.signal(number, signal.SIG_IGN)
-    with contextlib.suppress(OSError, AttributeError):  # never take a CPU from the node
-        os.nice(NICENESS)
-        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    processes.lower_priority(NICENESS)  # never take a CPU from the node
     configure_malloc()
     gc.freeze()
     gc.set_threshold(20_000)
     engine = StorageEngine(TimedIndexBudget())
     sys.setswitchinterval(_SWITCH_S)
-    changes, *reads = map(int, sys.argv[1:])
+    changes, *reads = processes.inherited_sockets()
     for reader, descriptor in zip(commands.READERS, reads, strict=True):
         serving = (descriptor, commands.Read, partial(engine.read, reader=reader))
         threading.Thread(target=_serve, args=serving, daemon=True).start()

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from timeball._system import files
 from timeball.cluster.archive.commands import CellKey, Evicted, Gap, RetentionByQueue
 
 SCHEMA_VERSION = 1
@@ -100,6 +101,7 @@ INSERT INTO indexed SELECT id, {WAITING}, 0, x'' FROM blocks;
 return to an earlier release: the triggers then note the blocks that it adds and deletes."""
 _WRITER_PRAGMAS = (
     "synchronous = FULL",  # the log is compacted once the archive has confirmed a write
+    "fullfsync = ON",  # on macOS, a plain sync leaves the data in the drive's cache
     "secure_delete = ON",  # a purge leaves no copy in a free page
     "recursive_triggers = ON",  # so that REPLACE fires the triggers for deletes
     "journal_size_limit = 4194304",
@@ -183,7 +185,7 @@ def _connect(path: str) -> sqlite3.Connection:
 def delete_files(directory: Path) -> None:
     """Delete the archive. No connection may be open."""
     for suffix in ("-wal", "-shm", ""):
-        (directory / f"{FILE_NAME}{suffix}").unlink(missing_ok=True)
+        files.remove(directory / f"{FILE_NAME}{suffix}", missing_ok=True)
 
 
 @contextmanager

@@ -21,6 +21,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+from timeball._system import files
 from timeball.cluster.archive.storage.database import (
     FILE_NAME,
     ORDINARY,
@@ -69,8 +70,7 @@ class ArchiveDisk:
         """Measure the free space."""
         if self._directory is None:
             return 2**62
-        found = os.statvfs(self._directory)
-        return found.f_bavail * found.f_frsize
+        return files.free_bytes(self._directory)
 
     def is_full(self, free: int) -> bool:
         """Return whether the rest of the space is needed to delete rows."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sqlite3
 import threading
@@ -13,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from timeball._system import files, locks
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import LONG, READERS, SHORT, Failure, Summary
 from timeball.cluster.archive.rows import end_of
@@ -82,9 +82,9 @@ class StorageEngine:
 
     def close(self) -> None:
         """Close the files. Safe to call twice."""
-        with ExitStack() as locks:
+        with ExitStack() as held:
             for lock in reversed(self._reading):
-                locks.enter_context(lock)
+                held.enter_context(lock)
             self.writer, self._readers = None, []
             self._resources.close()
 
@@ -96,12 +96,13 @@ class StorageEngine:
         if directory is not None:
             directory.mkdir(mode=0o700, exist_ok=True)
             # The process of a node that was killed may still be finishing a write.
-            fcntl.flock(
-                self._resources.enter_context((directory / "lock").open("a")), fcntl.LOCK_EX
-            )
+            lock = self._resources.enter_context((directory / "lock").open("a"))
+            locks.lock(lock.fileno())
             if command.reset:
                 database.delete_files(directory)
-            file = os.open(directory / database.FILE_NAME, os.O_RDWR | os.O_CREAT, 0o644)
+            file = files.open_descriptor(
+                directory / database.FILE_NAME, os.O_RDWR | os.O_CREAT, 0o644
+            )
             self._resources.callback(os.close, file)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
         replayed, scrubber = Replayed(), Scrubber(db, file)

@@ -9,10 +9,10 @@ content (https://sqlite.org/fileformat.html#b_tree_pages).
 
 from __future__ import annotations
 
-import os
 import sqlite3
 import struct
 
+from timeball._system import files
 from timeball.cluster.archive.storage.database import empty_log, scalar
 
 _STEP_BYTES = 8 * 1024 * 1024
@@ -48,16 +48,16 @@ class Scrubber:
             return True
         end = min(self._pages_left, count) if number == self._pass else count
         start = max(end - _STEP_BYTES // size, 0)
-        pages = os.pread(file, (end - start) * size, start * size)
+        pages = files.pread(file, (end - start) * size, start * size)
         changed = False
         for at in range(0, len(pages), size):
             kind, cells, content = _LEAF.unpack_from(pages, at)
             first, last = at + _LEAF.size + 2 * cells, at + min(content or size, size)
             if kind in _LEAF_KINDS and pages.count(0, first, last) < last - first:
-                os.pwrite(file, bytes(last - first), start * size + first)
+                files.pwrite(file, bytes(last - first), start * size + first)
                 changed = True
         if changed:
-            os.fsync(file)
+            files.sync(file)
             db.execute("PRAGMA shrink_memory")  # or a cached page could be written back
         self._pass, self._pages_left = number, start
         return start == 0

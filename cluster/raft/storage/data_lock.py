@@ -23,7 +23,6 @@ file fits on a full disk. Different releases share these names and times, so the
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import logging
 import os
@@ -32,10 +31,11 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from timeball._system import files, local_sockets, locks
 from timeball.cluster.raft.errors import HeldElsewhere, Misconfigured
 
 _log = logging.getLogger(__name__)
@@ -124,12 +124,10 @@ class DataLock:
         self._resources.close()
 
     def _open_locked(self, name: str, resources: ExitStack) -> int:
-        descriptor = os.open(self._directory / name, os.O_RDWR | os.O_CREAT, 0o640)
+        descriptor = files.open_descriptor(self._directory / name, os.O_RDWR | os.O_CREAT, 0o640)
         resources.callback(os.close, descriptor)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise Misconfigured(f"{self._directory} is in use by another process") from error
+        if not locks.try_lock(descriptor):
+            raise Misconfigured(f"{self._directory} is in use by another process")
         return descriptor
 
     def _release(self) -> None:
@@ -172,7 +170,7 @@ class DataLock:
         """Return whether a record's process holds its lock or its socket; None if unknown."""
         if record.lock_scope and record.lock_scope == self._own.lock_scope:
             with suppress(OSError):
-                return _is_locked(self._directory / record.name)
+                return locks.is_locked(self._directory / record.name)
         if record.socket_scope and record.socket_scope == self._own.socket_scope:
             with suppress(OSError):
                 return _is_bound(record.token)
@@ -218,27 +216,18 @@ class DataLock:
         return {_Record(*match.groups()) for match in matches if match}
 
     def _remove(self, record: _Record) -> None:
-        (self._directory / record.name).unlink(missing_ok=True)
+        files.remove(self._directory / record.name, missing_ok=True)
 
 
 class _Lost(OSError):
     """This process's record is gone."""
 
 
-def _is_locked(path: Path) -> bool:
-    with path.open("rb") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
-
-
 def _lock_scope(path: Path, held: int) -> str:
     """Test a lock that this process holds, and name the kernel and the mount that it is in."""
-    if not _is_locked(path):
+    if not locks.is_locked(path):
         return ""
-    return _digest(_boot_id() or socket.gethostname(), os.fstat(held).st_dev)
+    return _digest(locks.kernel_name(_boot_id()), os.fstat(held).st_dev)
 
 
 def _bind_socket(token: str, resources: ExitStack) -> str:
@@ -248,7 +237,7 @@ def _bind_socket(token: str, resources: ExitStack) -> str:
     """
     try:
         network = os.readlink("/proc/self/ns/net")
-        resources.enter_context(socket.socket(socket.AF_UNIX)).bind(_socket_name(token))
+        resources.enter_context(local_sockets.hold_name(_socket_name(token)))
     except OSError:
         return ""
     boot_id = _boot_id()
@@ -256,18 +245,17 @@ def _bind_socket(token: str, resources: ExitStack) -> str:
 
 
 def _is_bound(token: str) -> bool:
-    with closing(socket.socket(socket.AF_UNIX)) as probe:
-        try:
-            probe.bind(_socket_name(token))
-        except OSError as error:
-            if error.errno != errno.EADDRINUSE:
-                raise
-            return True
+    try:
+        local_sockets.hold_name(_socket_name(token)).close()
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return True
     return False
 
 
 def _socket_name(token: str) -> str:
-    return f"\0timeball-{token}"
+    return f"timeball-{token}"
 
 
 def _boot_id() -> str:

@@ -10,21 +10,19 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
+from timeball._system import files
 from timeball.cluster.raft.errors import DiskFull
 from timeball.cluster.raft.storage.data_lock import DataLock
 from timeball.cluster.raft.storage.io_thread import DiskWriter, IoThread
 from timeball.cluster.runtime.eager_task import shielded
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
-_UNSUPPORTED = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
-"""How file systems on macOS reject F_FULLFSYNC, depending on their driver."""
 SPARE_FILES = 16
 """A file system that can hold fewer new files than this counts as full."""
 
@@ -38,27 +36,6 @@ def raising_disk_full() -> Iterator[None]:
         if error.errno in _DISK_FULL_ERRNOS:
             raise DiskFull(str(error)) from error
         raise
-
-
-def make_durable(fd: int, *, directory: bool = False) -> None:
-    """Write a file's content and size, or a directory's entries, to stable storage.
-
-    On macOS, fsync leaves the data in the drive's cache; only F_FULLFSYNC flushes that. A file
-    system without F_FULLFSYNC, such as a network share, gets fsync. Any other error is raised: a
-    second sync could succeed although the first one has lost the data.
-    """
-    full_sync = getattr(fcntl, "F_FULLFSYNC", None)
-    if full_sync is not None:
-        try:
-            fcntl.fcntl(fd, full_sync)
-        except OSError as error:
-            if error.errno not in _UNSUPPORTED:
-                raise
-            os.fsync(fd)
-    elif not directory and hasattr(os, "fdatasync"):
-        os.fdatasync(fd)
-    else:
-        os.fsync(fd)
 
 
 class _AddFilename:
@@ -145,7 +122,7 @@ class RealFile:
     def __init__(self, path: Path, flags: int, confirm: Callable[[], None]) -> None:
         self._confirm = confirm
         self._naming = _AddFilename(path)
-        self._fd = os.open(path, flags | os.O_RDWR | os.O_CLOEXEC, 0o640)
+        self._fd = files.open_descriptor(path, flags | os.O_RDWR, 0o640)
         self._size = os.fstat(self._fd).st_size
 
     def append(self, data: bytes) -> None:
@@ -156,7 +133,7 @@ class RealFile:
         with self._naming:
             while view:  # a write may be partial, as on a full disk
                 self._confirm()
-                written = os.pwrite(self._fd, view, offset)
+                written = files.pwrite(self._fd, view, offset)
                 offset += written
                 self._size = max(self._size, offset)
                 view = view[written:]
@@ -165,7 +142,7 @@ class RealFile:
         parts = []
         with self._naming:
             while length > 0:
-                part = os.pread(self._fd, length, offset)
+                part = files.pread(self._fd, length, offset)
                 if not part:
                     break
                 parts.append(part)
@@ -179,12 +156,12 @@ class RealFile:
     def truncate(self, size: int) -> None:
         self._confirm()
         with self._naming:
-            os.ftruncate(self._fd, size)
+            files.truncate(self._fd, size)
         self._size = size
 
     def sync(self) -> None:
         with self._naming:
-            make_durable(self._fd)
+            files.sync_data(self._fd)
         self._confirm()  # a successor may have read the file before the data arrived
 
     def close(self) -> None:
@@ -220,26 +197,19 @@ class RealDisk:
 
     def replace(self, source: Path, target: Path) -> None:
         self.confirm_locks()
-        os.replace(source, target)
+        files.replace(source, target)
 
     def remove(self, path: Path) -> None:
         self.confirm_locks()
-        os.unlink(path)
+        files.remove(path)
 
     def sync_directory(self, directory: Path) -> None:
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            with _AddFilename(directory):
-                make_durable(fd, directory=True)
-        finally:
-            os.close(fd)
+        with _AddFilename(directory):
+            files.sync_directory(directory)
 
     def free_bytes(self, directory: Path) -> int:
         self.confirm_locks()  # this periodic call halts an idle node too
-        found = os.statvfs(directory)
-        if found.f_files and found.f_favail < SPARE_FILES:
-            return 0
-        return found.f_bavail * found.f_frsize
+        return files.free_bytes(directory, SPARE_FILES)
 
     def writer(self) -> DiskWriter:
         return IoThread()

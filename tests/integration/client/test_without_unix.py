@@ -105,8 +105,6 @@ def test_schedules_are_listed(run, cluster):
     [
         ((COMMAND, "worker", "--queue=q", "--exec=true"), 2),
         ((COMMAND, "worker", "--queue=q", "--allow-commands"), 2),
-        ((COMMAND, "dev"), 2),
-        (("from timeball.testing import ImmediateCluster",), 1),
     ],
 )
 def test_what_needs_unix_says_so(run, program, code, cluster):

@@ -144,7 +144,7 @@ def test_another_user_is_refused_and_root_leaves_no_files_of_its_own(of_service)
     assert {each.stat().st_uid for each in product.jobs.rglob("*")} == {owner}
 
 
-@pytest.mark.parametrize(("lacks", "text"), [("pysyncobj", "server extra"), ("fcntl", "Windows")])
+@pytest.mark.parametrize(("lacks", "text"), [("pysyncobj", "server extra")])
 def test_program_that_cannot_run_a_node_says_why(product, lacks, text):
     source = f"import sys; sys.modules[{lacks!r}] = None; {CREATE}"
     assert text in product.python("-c", source, code=1)

@@ -1,7 +1,6 @@
 """One process writes a data directory, also where file locks are not shared or have no effect."""
 
 import errno
-import fcntl
 import os
 import random
 import shutil
@@ -18,6 +17,7 @@ from timeball.cluster.raft.storage import data_lock
 from timeball.cluster.raft.storage.data_lock import ANSWER_S, VALID_S, DataLock
 from timeball.cluster.raft.storage.filesystem import RealDisk
 
+fcntl = pytest.importorskip("fcntl", reason="needs Unix: it replaces calls of fcntl")
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
 KILLED = """
 import fcntl, os, sys

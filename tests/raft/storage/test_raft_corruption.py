@@ -7,7 +7,6 @@ refuses to start.
 from __future__ import annotations
 
 import errno
-import os
 import random
 from collections.abc import Callable
 from pathlib import Path
@@ -29,6 +28,7 @@ from raft.storage.test_raft_storage import (
     opened,
 )
 from support.raft_harness import ListMachine, SimDisk
+from timeball._system import files
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull
 from timeball.cluster.raft.interface import MemberStatus
@@ -326,7 +326,7 @@ def test_short_write_to_a_real_file_leaves_no_partial_data(tmp_path: Path, monke
     storage.sync()
     journal = next(tmp_path.glob("journal-*"))
     before = journal.read_bytes()
-    pwrite = os.pwrite
+    pwrite = files.pwrite
 
     def short(fd: int, data: bytes, offset: int) -> int:
         if len(data) < 3000:
@@ -334,7 +334,7 @@ def test_short_write_to_a_real_file_leaves_no_partial_data(tmp_path: Path, monke
         return pwrite(fd, bytes(data[:1000]), offset)
 
     storage.append(Entry(b"x" * 9000, 2, 0))
-    monkeypatch.setattr("timeball.cluster.raft.storage.filesystem.os.pwrite", short)
+    monkeypatch.setattr(files, "pwrite", short)
     with pytest.raises(DiskFull, match="journal-"):
         storage.sync()
     assert journal.read_bytes() == before

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from contextlib import closing
 
@@ -11,6 +10,7 @@ import pytest
 
 from timeball.cluster.raft.storage.filesystem import RealDisk
 
+fcntl = pytest.importorskip("fcntl", reason="needs Unix: it replaces calls of fcntl")
 F_FULLFSYNC = 51
 """Its value on macOS."""
 
