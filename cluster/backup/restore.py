@@ -20,10 +20,10 @@ from pathlib import Path
 from timeball.client.messages.backup import BackupDecoder, BackupInfo
 from timeball.cluster.backup.source import Readable
 from timeball.cluster.raft.errors import Misconfigured
-from timeball.cluster.raft.storage.data_lock import is_lock_file
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataStore
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
+from timeball.cluster.runtime.data_lock import is_lock_file
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome
 from timeball.cluster.state.schema.audit import DEFAULT_RETENTION, RESTORE, AuditNote

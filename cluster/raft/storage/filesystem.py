@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Protocol
 
 from timeball._system import files
-from timeball.cluster.raft.errors import DiskFull
-from timeball.cluster.raft.storage.data_lock import DataLock
+from timeball.cluster.raft.errors import DiskFull, HeldElsewhere, Misconfigured
 from timeball.cluster.raft.storage.io_thread import DiskWriter, IoThread
+from timeball.cluster.runtime.data_lock import DataLock, InUse, InUseElsewhere
 from timeball.cluster.runtime.eager_task import shielded
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
@@ -177,7 +177,12 @@ class RealDisk:
     def lock(self, directory: Path, waiting: Callable[[], None] = lambda: None) -> Lock:
         """See `DataLock` for `waiting`."""
         directory.mkdir(parents=True, exist_ok=True)
-        self._locks[directory] = DataLock(directory, waiting)
+        try:
+            self._locks[directory] = DataLock(directory, waiting)
+        except InUseElsewhere as error:
+            raise HeldElsewhere(str(error)) from error
+        except InUse as error:
+            raise Misconfigured(str(error)) from error
         return self._locks[directory]
 
     def confirm_locks(self) -> None:

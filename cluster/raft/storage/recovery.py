@@ -19,11 +19,11 @@ from timeball.cluster.raft.errors import Halted, Misconfigured
 from timeball.cluster.raft.interface import StateMachine
 from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
 from timeball.cluster.raft.observer import Applied
-from timeball.cluster.raft.storage.data_lock import is_lock_file
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.storage.metadata import VOTER, MetadataStore
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
 from timeball.cluster.raft.storage.storage import Storage
+from timeball.cluster.runtime.data_lock import is_lock_file
 
 
 def recover_from_survivor(

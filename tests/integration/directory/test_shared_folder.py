@@ -25,7 +25,7 @@ for number in itertools.count():
     time.sleep(0.02)
 """
 ELSEWHERE = """
-from timeball.cluster.raft.storage import data_lock
+from timeball.cluster.runtime import data_lock
 data_lock._boot_id = lambda: "another kernel"
 """
 

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-_LOCK = "cluster/raft/storage/data_lock.py::DataLock"
+_LOCK = "cluster/runtime/data_lock.py::DataLock"
 _REPLACED = "test_silent_holder_is_replaced_and_changes_nothing_afterwards"
 
 RULES = (

@@ -12,17 +12,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from timeball.cluster.raft.errors import HeldElsewhere
-from timeball.cluster.raft.storage import data_lock
-from timeball.cluster.raft.storage.data_lock import ANSWER_S, VALID_S, DataLock
 from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.runtime import data_lock
+from timeball.cluster.runtime.data_lock import ANSWER_S, VALID_S, DataLock, InUseElsewhere
 
 fcntl = pytest.importorskip("fcntl", reason="needs Unix: it replaces calls of fcntl")
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
 KILLED = """
 import fcntl, os, sys
 from pathlib import Path
-from timeball.cluster.raft.storage.data_lock import DataLock
+from timeball.cluster.runtime.data_lock import DataLock
 if sys.argv[2] == "False":
     fcntl.flock = lambda *_: None
 lock = DataLock(Path(sys.argv[1]))
@@ -67,7 +66,7 @@ def test_holder_on_another_machine_answers_and_keeps_the_data(tmp_path, machines
     monkeypatch.setattr(data_lock, "LIST_EVERY_S", 0.01)
     with closing(DataLock(tmp_path)) as holder:
         before = records(tmp_path)
-        with pytest.raises(HeldElsewhere, match=f"process {os.getpid()} on .* not its locks"):
+        with pytest.raises(InUseElsewhere, match=f"process {os.getpid()} on .* not its locks"):
             DataLock(tmp_path)
         holder.confirm()
         assert records(tmp_path) == before
@@ -77,7 +76,7 @@ def test_holder_on_another_machine_answers_and_keeps_the_data(tmp_path, machines
 @linux_only
 def test_frozen_holder_on_this_machine_keeps_the_data(tmp_path, no_locks, clock):
     with closing(DataLock(tmp_path)) as holder:
-        with pytest.raises(HeldElsewhere, match="runs but does not answer"):
+        with pytest.raises(InUseElsewhere, match="runs but does not answer"):
             DataLock(tmp_path)
         holder.confirm()
 
@@ -201,7 +200,7 @@ def writers_of(directory, seed, patch):
     def process():
         for _ in range(2):
             threads.pause(threads.random.choice([0, 0, 1, 7]))
-            with suppress(HeldElsewhere, OSError):
+            with suppress(InUseElsewhere, OSError):
                 lock = DataLock(directory)
                 locks.append(lock)
                 for _ in range(threads.random.randrange(1, 8)):

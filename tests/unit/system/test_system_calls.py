@@ -12,8 +12,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from timeball._system import files, local_sockets, locks, processes, signals, users
-from timeball.cluster.raft.errors import Misconfigured
-from timeball.cluster.raft.storage.data_lock import DataLock
+from timeball.cluster.runtime.data_lock import DataLock, InUse
 
 CONTENT = b"a\nb\r\n\x1ac"
 
@@ -87,7 +86,7 @@ input()
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, env=processes.variables(os.environ), **pipes) as holder:
         assert holder.stdout.readline()
-        with pytest.raises(Misconfigured, match="in use by another process"):
+        with pytest.raises(InUse, match="in use by another process"):
             DataLock(tmp_path)
         holder.kill()
         holder.wait()

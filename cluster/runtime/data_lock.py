@@ -36,7 +36,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from timeball._system import files, local_sockets, locks
-from timeball.cluster.raft.errors import HeldElsewhere, Misconfigured
 
 _log = logging.getLogger(__name__)
 
@@ -49,6 +48,14 @@ ANSWER_S = 6.0
 _POLL_S = 0.05
 _LOCK_FILE = "lock"
 _RECORD = re.compile(r"holder\.(\w*)\.(\w*)\.(\w+)\.(\d+)\.(.*)")
+
+
+class InUse(Exception):
+    """Another process has the data directory."""
+
+
+class InUseElsewhere(InUse):
+    """A process that the file lock does not exclude has the data directory."""
 
 
 def is_lock_file(name: str) -> bool:
@@ -79,7 +86,7 @@ class _Record(NamedTuple):
 class DataLock:
     """The exclusive right to write a data directory. Call `confirm` before each write.
 
-    Raises Misconfigured if another process has it, and OSError. `waiting` is called repeatedly
+    Raises InUse if another process has it, and OSError. `waiting` is called repeatedly
     while an earlier holder has time to answer.
     """
 
@@ -127,7 +134,7 @@ class DataLock:
         descriptor = files.open_descriptor(self._directory / name, os.O_RDWR | os.O_CREAT, 0o640)
         resources.callback(os.close, descriptor)
         if not locks.try_lock(descriptor):
-            raise Misconfigured(f"{self._directory} is in use by another process")
+            raise InUse(f"{self._directory} is in use by another process")
         return descriptor
 
     def _release(self) -> None:
@@ -135,7 +142,7 @@ class DataLock:
             self._remove(self._own)
 
     def _take_over(self, waiting: Callable[[], None]) -> None:
-        """Wait until no earlier record can permit a write. Raises HeldElsewhere."""
+        """Wait until no earlier record can permit a write. Raises InUseElsewhere."""
         earlier = self._list() - {self._own}
         holders = " or ".join(sorted(each.process for each in earlier)) or "another process"
         try:
@@ -153,14 +160,14 @@ class DataLock:
                 _log.info("taking over from %s, which does not answer", record.process)
             self._renew()
         except _Lost:
-            raise HeldElsewhere(
+            raise InUseElsewhere(
                 f"{self._directory} is in use by {holders}, which shares its files but not its "
                 "locks, as between a container and its host; run this there, or stop that process"
             ) from None
 
     def _require_not_alive(self, record: _Record) -> None:
         if self._is_alive(record):
-            raise HeldElsewhere(
+            raise InUseElsewhere(
                 f"{self._directory} is held by {record.process}, which runs but does not answer; "
                 "resume or stop it. If that process uses another copy of this directory, delete "
                 f"the file {record.name} in this one"
