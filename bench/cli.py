@@ -22,7 +22,6 @@ from timeball.bench.harness.console import (
     json_option,
     keep_option,
     report_and_exit,
-    require_unix,
     run_in_directory,
 )
 from timeball.bench.history import history
@@ -56,7 +55,6 @@ def demo(as_json: bool, keep: Path | None) -> None:
     Takes under a minute. Exits with 0 if every guarantee held and every planned failure occurred,
     and with 1 otherwise.
     """
-    require_unix()
     outcome = run_in_directory("demo", _in_time, keep)
     report_and_exit(
         outcome.report(), outcome.failures, None if as_json else partial(render, outcome)

@@ -21,7 +21,6 @@ from rich.console import Console, RenderableType
 from rich.progress import Progress, SpinnerColumn, TimeElapsedColumn
 from rich.table import Table
 
-from timeball._system import WINDOWS
 from timeball.client.cli.options import Decorator, flag, option
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import ChangeRefused, NodeFailed
@@ -131,12 +130,6 @@ def run_or_exit(run: Callable[[Show], Coroutine[Any, Any, T]]) -> T:
         for line in dict.fromkeys(f"FAILED: {_describe(leaf)}" for leaf in errors):
             click.echo(line, err=True)
         sys.exit(EXIT_BROKEN)
-
-
-def require_unix() -> None:
-    """The demo and the benchmarks suspend processes, and read their use of the machine."""
-    if WINDOWS:
-        raise click.UsageError("this command does not run on Windows: use WSL or a Linux container")
 
 
 def run_in_directory(

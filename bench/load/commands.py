@@ -16,13 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from timeball.bench.harness.compiler import compiler_problem
-from timeball.bench.harness.console import (
-    EXIT_BROKEN,
-    Show,
-    progress_printer,
-    require_unix,
-    run_in_directory,
-)
+from timeball.bench.harness.console import EXIT_BROKEN, Show, progress_printer, run_in_directory
 from timeball.bench.load import headline as headlines
 from timeball.bench.load import peak as peaks
 from timeball.bench.load import scenarios
@@ -47,7 +41,6 @@ def bench() -> None:
 
     Commands that have --urls can use an existing cluster instead.
     """
-    require_unix()
 
 
 _RATES = click.FloatRange(1, 1_000_000)

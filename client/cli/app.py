@@ -15,10 +15,13 @@ from typing import Any
 
 import click
 
+from timeball._system import WINDOWS
 from timeball.client.cli.command_list import BUILT_IN, LISTED, SECTIONS
 from timeball.client.runtime.extras import needs_extra
 
 COMMANDS = "timeball.commands"
+_BENCHMARKS = "timeball.bench.cli"
+"""Its commands suspend processes, and read their use of the machine, as only Unix allows."""
 _WORDS = "timeball.words"
 """The key of the whole command line in `Context.meta`."""
 
@@ -116,12 +119,15 @@ def _explain_option(error: click.NoSuchOption) -> click.UsageError:
 
 
 def _load(entry: EntryPoint) -> click.Command:
+    if WINDOWS and entry.module == _BENCHMARKS:
+        reason = "does not run on Windows: use WSL or a Linux container"
+        return _placeholder(entry.name, reason, "(not on Windows)")
     collecting = gc.isenabled()
     gc.disable()  # collections would take a sixth of the time of the server's imports
     try:
         command = entry.load()
     except (ImportError, AttributeError) as error:
-        return _missing(entry.name, error)
+        return _placeholder(entry.name, needs_extra("server", error), "(requires the server extra)")
     finally:
         if collecting:
             gc.enable()
@@ -137,16 +143,16 @@ def server_command(group: str, name: str) -> click.Command:
     raise NotInstalled(needs_extra("server"))
 
 
-def _missing(name: str, why: Exception) -> click.Command:
-    """Build a placeholder command that reports what to install."""
+def _placeholder(name: str, reason: str, short_help: str) -> click.Command:
+    """Build a command that only says why it cannot run."""
 
     def fail() -> None:
-        raise NotInstalled(f"`timeball {name}` {needs_extra('server', why)}")
+        raise NotInstalled(f"`timeball {name}` {reason}")
 
     return click.Command(
         name,
         callback=fail,
-        short_help="(requires the server extra)",
+        short_help=short_help,
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )
 

@@ -27,7 +27,7 @@ from typing import Any, BinaryIO, Self
 import aiohttp
 import msgspec
 
-from timeball._system import processes, signals
+from timeball._system import files, processes, signals
 from timeball.client.messages import ClusterView, Membership, MemberView
 from timeball.client.runtime.dev_ports import DEV_WORKER_VARIABLE
 from timeball.cluster.config import ConfigError, Settings, load_settings
@@ -147,7 +147,7 @@ def write_config(
 
 
 def _write_private(path: Path, lines: Sequence[str]) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    descriptor = files.open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write("\n".join(lines) + "\n")
 
