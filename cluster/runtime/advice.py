@@ -34,8 +34,3 @@ def advise_for_directory(url: str, settings: Path, log: Path) -> None:
         repair_time=f"{Advice().repair_time} --url {shlex.quote(url)}",
         is_directory=True,
     )
-
-
-def for_this_node(text: str) -> str:
-    """Return the text."""
-    return text

@@ -25,6 +25,6 @@ RULES = (
         "client/cli/ui_proxy.py::Ticket.redeem",
         "        self._valid_until_s = -math.inf\n",
         "",
-        ["test_browser_gets_a_link_that_works_once"],
+        ["test_ticket_is_valid_once"],
     ),
 )

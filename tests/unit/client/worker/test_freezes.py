@@ -18,6 +18,7 @@ from timeball.client.transport.http import drive
 ONCE = Retry(max_attempts=1)
 TWICE = Retry(max_attempts=2, backoff="list", delays_ms=(10,))
 WARNING = "could not run"
+LOGGERS = ("timeball.worker", "timeball.client")
 
 
 class Machine(Nodes):
@@ -81,7 +82,7 @@ async def test_a_job_outlasts_a_freeze_of_its_machine(how, names, seconds, after
         await asyncio.sleep(after_s)
         getattr(machine, how)(seconds)
         assert (await waiting).result == "done"
-    assert [one.getMessage() for one in caplog.records if one.name == "timeball.worker"] == []
+    assert [one.getMessage() for one in caplog.records if one.name in LOGGERS] == []
 
 
 @pytest.mark.parametrize("options", [{}, {"timeout_ms": 2_000}, {"failover_wait_ms": 3_000}])

@@ -138,7 +138,7 @@ class ApiHarness:
             serving=lambda: self.leads,
             take_snapshot=lambda: 0,
             ready=lambda: True,
-            log_time=None,  # type: ignore[arg-type]
+            log_time=SimpleNamespace(problem=None),  # type: ignore[arg-type]
             wall_clock_ms=lambda: log.now_ms,
             scrape_metrics=None,
             openapi_document=b"",
