@@ -72,9 +72,9 @@ class TimeballBackend(backends.BaseTaskBackend):
     @property
     def client(self) -> SyncClient:
         """The client, which all threads share. Raises `ImproperlyConfigured`."""
-        where = self._where(Where())
+        where: Any = self._where(Where())  # the key of a cache, which a list cannot be part of
         if isinstance(where.urls, list):
-            where = where._replace(urls=tuple(where.urls))  # it is the key of a cache
+            where = where._replace(urls=tuple(where.urls))
         with self._checking_options():
             wait_ms = configured_failover_wait(self.options.get("FAILOVER_WAIT_MS"))
             return _client(where, wait_ms, self.options.get("REQUEST_TIMEOUT_MS"), address_inputs())
