@@ -125,8 +125,9 @@ class HttpTransport:
                 await self._sleep(POLL_S)
         except UnusableDirectory as error:
             return NoReply(FailureKind.UNUSABLE, str(error))
-        ticket.excuse(pool.now_s() - ticket.began_s)
-        ticket.restart(pool.now_s())
+        finally:  # also after a failure, or the wait would count as a freeze
+            ticket.excuse(pool.now_s() - ticket.began_s)
+            ticket.restart(pool.now_s())
         return None
 
     async def _sleep(self, seconds: float) -> None:

@@ -1,5 +1,6 @@
 """A directory on an unsuitable disk, with much data, and in a Git repository."""
 
+import asyncio
 import os
 import shutil
 import subprocess
@@ -7,7 +8,9 @@ import subprocess
 import pytest
 
 from support.directories import CREATE, payloads, refusal
-from timeball.client import SyncClient
+from support.raft_harness import virtual
+from timeball._system import locks
+from timeball.client import Client, SyncClient, Unavailable
 
 SLOW_READS = """
 import time
@@ -65,6 +68,20 @@ def test_node_that_hangs_while_it_loads_gives_an_error(product):
     hangs = product.in_node(SLOW_READS.format(pauses=[1.5, 3600]))
     output = product.timeball("queue", "show", "default", "--timeout-ms", "4s", code=1, **hangs)
     assert "still starting; see its node.log" in output
+
+
+@virtual
+async def test_wait_for_a_node_that_hangs_ends_at_the_timeout(product):
+    """The wait outlasts the limit of an attempt, which must not be taken for a freeze."""
+    product.write("data/jobs/node.start", "")
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
+    with (product.jobs / "node.start").open() as start_lock:
+        assert locks.try_lock_for_child(start_lock.fileno())
+        async with Client(product.url, timeout_ms=30_000) as client:
+            with pytest.raises(Unavailable, match="still starting"):
+                await client.cluster()
+    assert loop.time() - began_s == pytest.approx(30, abs=1)
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
