@@ -175,14 +175,18 @@ class Lease:
         return self.deadline_ms > now_ms
 
     def outlast_freeze(self, now_ms: int) -> None:
-        """Keep the lease for as long as one heartbeat may take, and make that heartbeat due."""
+        """Keep the lease for as long as one heartbeat may take, and make that heartbeat due.
+
+        It gets that time only once without an answer. Otherwise C code that holds the GIL again
+        and again would keep a job running beside its next attempt.
+        """
         answer_by_ms = now_ms + self.delivery.lease_ms // BEATS_PER_LEASE
-        if self.deadline_ms < answer_by_ms:
-            self.in_doubt = True
+        if self.deadline_ms < answer_by_ms and not self.in_doubt:
             self.extended_ms = now_ms  # the response to an earlier heartbeat is outdated
             self.beat_due_ms = now_ms
             self.deadline_ms = answer_by_ms
             self._clip_deadline()
+            self.in_doubt = True  # last, because the watchdog's thread may be checking too
 
     def extend(self, sent_ms: int, remaining_ms: int) -> None:
         """Apply the response to a heartbeat. Less than a whole lease ends with the timeout."""

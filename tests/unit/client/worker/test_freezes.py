@@ -210,3 +210,28 @@ async def test_a_worker_that_was_frozen_alone_stops_its_job(is_reachable, within
         await asyncio.wait_for(stopped.wait(), within_s)
         machine.is_reachable = True
     assert WARNING in caplog.text
+
+
+@virtual
+async def test_a_worker_that_is_cut_off_stops_its_job_although_freezes_recur():
+    """A task's C code may hold the GIL again and again, so that no heartbeat gets through."""
+    machine = Machine()
+    client = await machine.client()
+    stopped = asyncio.Event()
+
+    async def work(_context):
+        try:
+            await asyncio.Future()
+        finally:
+            stopped.set()
+
+    await client.create(retry=ONCE)
+    async with Worker(client, "default", work):
+        await asyncio.sleep(1)
+        machine.is_reachable = False
+        for _ in range(3):
+            machine.freeze(6)
+            await asyncio.sleep(0.1)
+        machine.is_reachable = True
+        has_stopped = stopped.is_set()
+    assert has_stopped
