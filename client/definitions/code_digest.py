@@ -39,6 +39,7 @@ from itertools import groupby
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
+from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.runtime.loaded_sources import (
     Source,
     Sources,
@@ -95,7 +96,7 @@ class LoadedCode:
 
 @functools.cache
 def _thread(_pid: int) -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(1, "timeball-digest")
+    return LastingPool(1, "timeball-digest")
 
 
 def _places_of(function: object) -> Iterator[tuple[str, int]]:

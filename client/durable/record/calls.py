@@ -56,6 +56,7 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.internal_records import DEADLINE_MESSAGE, HANDLES_KEY, NEXT, SKIP
 from timeball.client.runtime import django_project
+from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.bindings import Binding, has_changed, is_part_of, snapshot_of
@@ -447,7 +448,7 @@ def runs_alone(blocking: bool) -> bool:
 @functools.cache
 def _threads(_pid: int) -> ThreadPoolExecutor:
     """The loop's own executor has too few threads, and resolves the worker's host names."""
-    return ThreadPoolExecutor(_MAX_THREADS, "timeball-checkpoint")
+    return LastingPool(_MAX_THREADS, "timeball-checkpoint")
 
 
 def run_in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[Any]:

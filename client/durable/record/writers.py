@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,10 +16,11 @@ from timeball.client.durable.record.calls import DurableCall
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite
+from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.transport.scopes import ContextValue, PerProcess
 
 _UNSTORED_IN_PROCESS: OrderedDict[str, Any] = OrderedDict()
-_sender = PerProcess(partial(ThreadPoolExecutor, 1, "timeball-stream"))
+_sender = PerProcess(partial(LastingPool, 1, "timeball-stream"))
 """Its thread starts with the first item, and serves all later handlers of the process."""
 
 

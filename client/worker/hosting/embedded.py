@@ -21,6 +21,7 @@ from timeball.client.api.current import current_client
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.handlers.process_pool import is_handler_process
+from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks import App
 from timeball.client.tasks.running import DEFINED_IN_CELLS, SERVED_APPS, Running
@@ -36,8 +37,8 @@ from timeball.client.worker.hosting.process import HostedWorker, shut_down, star
 from timeball.client.worker.hosting.run import run_in_program
 from timeball.client.worker.hosting.start_mistakes import (
     BacklogCheck,
-    PoolCheck,
     is_django_maintenance,
+    warn_if_in_pool,
 )
 
 log = logging.getLogger("timeball.worker")
@@ -48,6 +49,8 @@ _IMPORT_HINT = (
 )
 _CANCEL_S = 2.0
 """How long a second Ctrl-C waits for the worker to hand over its leases."""
+_LOOP_THREADS = min(32, (os.cpu_count() or 1) + 4)
+"""As in asyncio's own executor."""
 _CELL_S = 1.0
 """A cell that defines tasks reaches its `start` within this time."""
 _TOO_MANY_EQUAL = 3
@@ -74,7 +77,6 @@ class EmbeddedWorker(Running):
         self._test: guards.Guard | None = None
         self._surprises_tests = False
         self._has_warned_of_cell = False
-        self._pool: PoolCheck | None = None
         self._backlog: BacklogCheck | None = None
         self._sessions: Sessions | None = None
         self._stopping = asyncio.Event()
@@ -128,8 +130,7 @@ class EmbeddedWorker(Running):
             if earlier._test is self._test and self._redefines(plan, earlier._app, its_plan):
                 earlier._make_way(its_plan)
         DEFINED_IN_CELLS.pop(self._app.name, None)
-        self._pool = PoolCheck()
-        self._pool.warn()
+        warn_if_in_pool()
         if self._app.module == "__main__":  # any other module may be a web server's
             self._backlog = BacklogCheck()
         self._surprises_tests = self._test is None and not guards.ALLOWED
@@ -260,6 +261,7 @@ class EmbeddedWorker(Running):
 
     def _run_thread(self, plan: WorkerPlan, started: concurrent.futures.Future[None]) -> None:
         async def main() -> None:
+            asyncio.get_running_loop().set_default_executor(LastingPool(_LOOP_THREADS, "asyncio"))
             life = await self._open(plan)
             started.set_result(None)
             try:
@@ -347,14 +349,10 @@ class EmbeddedWorker(Running):
             grace_ms = self._drain_ms
         finally:
             await sessions.end(grace_ms, is_interrupted=self._is_interrupted)
-        if self._pool is not None:
-            self._pool.warn()
         if self._backlog is not None:
             await self._backlog.warn(worker.client, plan.slots)
 
     def _on_claim(self, has_jobs: bool) -> None:
-        if self._pool is not None:
-            self._pool.warn()
         if has_jobs and self._app.name in DEFINED_IN_CELLS and not self._has_warned_of_cell:
             asyncio.get_running_loop().call_later(_CELL_S, self._warn_of_cell)
 

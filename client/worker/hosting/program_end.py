@@ -1,18 +1,19 @@
 """Stops the workers inside a program when that program ends.
 
-A program runs until its last thread that is no daemon has ended. But Python shuts all thread pools
-down as soon as the main thread ends, and both workers and jobs need them. So if other threads go
-on, that step is put off until they have ended and the workers have stopped.
+A program runs until its last thread that is no daemon has ended. Python closes all thread pools as
+soon as the main thread ends. So the workers drain before that, unless other threads go on.
 """
 
 from __future__ import annotations
 
 import atexit
-import concurrent.futures.thread
 import functools
+import re
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
+
+from timeball.client.runtime.lasting_pool import MAIN_THREAD_HAS_ENDED
 
 _stops: list[Callable[[], None]] = []
 
@@ -31,36 +32,28 @@ def forget(stop: Callable[[], None]) -> None:
 
 @functools.cache
 def _register() -> None:
-    # Python makes these calls in reverse order, so the pools' own come after this one.
-    calls: list[Callable[[], None]] = threading._threading_atexits  # type: ignore[attr-defined]
-    threading._register_atexit(_on_main_thread_end, calls, calls.copy())  # type: ignore[attr-defined]
+    # Unlike `atexit`, this runs while jobs can still use thread pools.
+    threading._register_atexit(_on_main_thread_end)  # type: ignore[attr-defined]
 
 
-def _on_main_thread_end(
-    calls: list[Callable[[], None]], remaining: Sequence[Callable[[], None]]
-) -> None:
+def _on_main_thread_end() -> None:
     if not (_stops and _threads_of_program()):
         _stop_all()
         return
     # This thread must not wait here: another one may be waiting for it to end.
-    last = threading.Thread(target=_outlast_program, args=(remaining,), name="timeball-end")
     try:
-        last.start()
+        threading.Thread(target=_outlast_program, name="timeball-end").start()
     except RuntimeError:  # Python 3.12.0 to 3.12.2 start no thread now, so no job could run
         _stop_all()
         return
-    calls.clear()
+    MAIN_THREAD_HAS_ENDED.set()
     atexit.register(_stop_all)  # after Ctrl-C, Python waits for no thread
 
 
-def _outlast_program(remaining: Sequence[Callable[[], None]]) -> None:
-    try:
-        while threads := _threads_of_program():
-            threads[0].join()
-        _stop_all()
-    finally:
-        for call in reversed(remaining):
-            call()
+def _outlast_program() -> None:
+    while threads := _threads_of_program():
+        threads[0].join()
+    _stop_all()
 
 
 def _stop_all() -> None:
@@ -80,5 +73,6 @@ def _threads_of_program() -> list[threading.Thread]:
 
 
 def _is_of_pool(thread: threading.Thread) -> bool:
-    is_of_process_pool = type(thread).__name__ == "_ExecutorManagerThread"  # also of joblib's
-    return is_of_process_pool or thread in concurrent.futures.thread._threads_queues
+    """A thread pool names its threads after itself, as in "ThreadPoolExecutor-0_1"."""
+    is_of_process_pool = type(thread).__module__ == "concurrent.futures.process"
+    return is_of_process_pool or re.search(r"_\d+$", thread.name) is not None

@@ -43,33 +43,18 @@ def is_django_maintenance() -> bool:
     return django_project.has_models() and (is_of_django or not django_project.is_ready())
 
 
-class PoolCheck:
-    """Warns once if a process of a pool has started a worker. Create it at that start.
-
-    A web server spawns its processes in the same way. What tells them apart is the function that
-    the process runs, and that is known only after its imports.
-    """
-
-    def __init__(self) -> None:
-        name = multiprocessing.current_process().name
-        script = getattr(sys.modules.get("__mp_main__"), "__name__", "")
-        is_importing = script == "__mp_main__" and multiprocessing.parent_process() is None
-        is_fork_server = is_importing and name == "MainProcess"
-        self._is_pool = is_fork_server or "PoolWorker" in name
-        self._is_undecided = self._is_pool or is_importing
-
-    def warn(self) -> None:
-        """Warn, if it is known by now."""
-        if not self._is_undecided:
-            return
-        target = getattr(multiprocessing.current_process(), "_target", None)
-        if self._is_pool or getattr(target, "__module__", "") == "concurrent.futures.process":
-            self._is_undecided = False
-            log.warning(
-                "a process of a multiprocessing pool has imported a module that calls "
-                "app.running().start(), so it takes jobs, which may be killed with the pool; put "
-                'that call under `if __name__ == "__main__":`'
-            )
+def warn_if_in_pool() -> None:
+    """Warn if a process of a pool starts a worker. A web server's processes have other names."""
+    name = multiprocessing.current_process().name
+    script = getattr(sys.modules.get("__mp_main__"), "__name__", "")
+    is_importing = script == "__mp_main__" and multiprocessing.parent_process() is None
+    is_fork_server = is_importing and name == "MainProcess"
+    if is_fork_server or "PoolWorker" in name:
+        log.warning(
+            "a process of a multiprocessing pool has imported a module that calls "
+            "app.running().start(), so it takes jobs, which may be killed with the pool; put "
+            'that call under `if __name__ == "__main__":`'
+        )
 
 
 class BacklogCheck:

@@ -12,7 +12,7 @@ TASKS = """
 import asyncio, os, sys, threading, time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from datetime import timedelta
-from timeball import App, Retry
+from timeball import App, Retry, current_execution
 
 app = App("shop", retry=Retry(max_attempts=1))
 
@@ -32,8 +32,7 @@ def nap() -> None:
 
 @app.task
 async def in_pools() -> int:
-    with ThreadPoolExecutor() as pool:
-        return await asyncio.to_thread(pool.submit(int, "7").result)
+    return await asyncio.to_thread(int, await current_execution().checkpoint("step", str, 7))
 
 def begin():
     print(slow.enqueue().id, file=open("job", "w", buffering=1))
@@ -73,6 +72,24 @@ app.running().start()
 threading.Thread(target=serve).start()
 """
     assert run(product, main) == "7\n"
+
+
+def test_job_that_drains_at_the_end_of_a_script_can_use_a_pool(product):
+    main = """
+pool = ThreadPoolExecutor(1, "uploads")
+pool.submit(int).result()
+
+@app.task(name="upload")
+def upload() -> None:
+    open("began", "w").close()
+    time.sleep(1)
+    pool.submit(print, "uploaded").result()
+
+app.running().start()
+upload.enqueue()
+wait_for("began")
+"""
+    assert "uploaded" in run(product, main)
 
 
 @pytest.mark.parametrize("pool", ["ThreadPoolExecutor", "ProcessPoolExecutor"])
@@ -185,7 +202,6 @@ with app.running(concurrency=1):
 
 POOLS = {
     "Pool": "multiprocessing.get_context('spawn').Pool(1)",
-    "executor": "ProcessPoolExecutor(1, multiprocessing.get_context('spawn'))",
     "fork server": "multiprocessing.get_context('forkserver').Pool(1)",
 }
 
