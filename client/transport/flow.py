@@ -194,12 +194,12 @@ class Policy(NamedTuple):
     """The value of the `Authorization` header."""
     breaker: Breaker | None = None
     """Set if the client has a failover wait."""
-    remedy: str = remedy(may_be_dev=True)
+    advice: str = remedy(may_be_dev=True)
     """What an error advises if no node has ever responded."""
 
     def outage(self, began_ms: int, deadline_ms: int) -> Outage:
         """Return a record for the failed attempts of one call."""
-        return Outage(self.nodes, began_ms, deadline_ms, self.seen.value > 0, self.remedy)
+        return Outage(self.nodes, began_ms, deadline_ms, self.seen.value > 0, self.advice)
 
 
 Steps = Generator[Send | Pause, Reply | NoReply | None, T]
