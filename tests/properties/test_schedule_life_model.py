@@ -21,6 +21,10 @@ KNOWN = {
     "notice during a run": (MONTHLY, [("attempt", "slow"), NOTICE, ("edit", "until", 50, "put")]),
     "repeated notice in a trial": ({"start": 10**6}, [NOTICE, LATER, ("edit", "card", 0, "put")]),
     "paid instalments": (MONTHLY | {"start": 0, "max_runs": 2}, [LATER, NEW_CARD]),
+    "more instalments": (
+        MONTHLY | {"start": 0, "max_runs": 2},
+        [LATER, ("edit", "max_runs", 4, "put")],
+    ),
     "leading clock": (MONTHLY | {"start": 3}, [SOON, ("edit", "start", 0.02, "put")]),
     "outage": ({"plan": "weekly", "catch_up": "all"}, [("outage", 40)]),
     "return after a pause": (MONTHLY, [("pause", None), NOTICE, SOON, RETURN]),

@@ -65,10 +65,16 @@ def _used_runs(job: Job, record: Recurrence, new: Timetable, now_ms: int) -> str
     planned = record.live.get(record.planned_ms)
     if planned is not None and is_planned(planned, now_ms):  # the edit withdraws it
         runs -= 1
-    if not 0 < new.max_runs <= runs:
+    if not (new.max_runs and runs > 0):
+        return ""
+    if new.max_runs <= runs:
+        effect = "will not run again"
+    elif record.ended and has_ended(job, now_ms):  # the put looks like a create
+        effect = f"has only {new.max_runs - runs} of its runs left"
+    else:
         return ""
     return (
-        f"will not run again, because its earlier runs ({runs}) count towards `max_runs` "
+        f"{effect}, because its earlier runs ({runs}) count towards `max_runs` "
         f"({new.max_runs}). {_new_round(job)}"
     )
 

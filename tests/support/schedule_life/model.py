@@ -126,7 +126,7 @@ def _obstacles(before, after, now):
     found = set()
     if before.is_paused and old.until and old.until < now:
         found.add("pause")
-    if after.is_used_up:
+    if after.is_used_up or (new.max_runs and after.runs and before.has_ended(now)):
         found.add("runs")
     elif new.immediately and not before.has_job:
         found.add("immediate run")

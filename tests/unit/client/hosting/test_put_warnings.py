@@ -111,6 +111,21 @@ async def test_second_round_with_the_same_start_is_told_to_delete(cluster, immed
     assert len(bills) == 3
 
 
+async def test_longer_second_round_with_the_same_start_is_told_what_is_left(cluster):
+    plan = partial(Every, months=1, start=MARCH_1 + DAY)
+    await put(plan(max_runs=3))
+    await cluster.advance(days=100)
+    (warning,) = (await put(plan(max_runs=5))).warnings
+    assert (
+        "has only 2 of its runs left, because its earlier runs (3) count towards `max_runs` (5)"
+        in warning
+    )
+    assert "`delete_schedule`" in warning
+    assert (await put(plan(max_runs=5))).warnings == []
+    await cluster.advance(days=200)
+    assert len(bills) == 5
+
+
 @pytest.mark.parametrize(("max_runs", "warns"), [(2, True), (3, False)])
 async def test_live_edit_warns_only_if_its_runs_are_used_up(cluster, max_runs, warns):
     await put(monthly())
