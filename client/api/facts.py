@@ -13,8 +13,8 @@ from __future__ import annotations
 import functools
 import inspect
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -32,6 +32,8 @@ T = TypeVar("T")
 
 LOGGED: ContextVar[Any] = ContextVar("timeball_logged", default=None)
 """The execution whose log has already seen the current call."""
+BY_HANDLE: ContextVar[bool] = ContextVar("timeball_by_handle", default=False)
+"""Whether a handle makes the current call, as opposed to a task that looks a job up by its id."""
 _IDS = ("execution_id", "job_id", "workflow_id", "bulk_id", "job")
 _MANNERS = ("consistency", "min_index", "wait_ms", "timeout_ms", "page_size", "on_progress")
 """The arguments that say how to read, and not what."""
@@ -174,6 +176,17 @@ async def remembered(read: Read, send: Callable[[], Awaitable[T]]) -> T:
     if (context := calling_execution()) is None:
         return await send()
     return cast("T", await context.enqueues().reads().read(read, send))
+
+
+@contextmanager
+def by_handle() -> Iterator[None]:
+    """Mark reads as those of a handle, which may repeat the outcome of a job that is gone."""
+    outer = BY_HANDLE.set(True)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # an abandoned coroutine is closed in another context
+            BY_HANDLE.reset(outer)
 
 
 async def is_own(given: str, owner: str, check: Callable[[], Awaitable[bool]]) -> bool:

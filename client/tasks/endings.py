@@ -84,8 +84,9 @@ class Ending:
         task = defined_task(self.task, "", self.queue)
         client = reading_client(self.id, task and task.app, blocking=blocking)
         decode = task._result_type if task else lambda x, types: decode_result(ANY, x, types)
-        result = wait_for_result(client, self.task, decode, self.id, 0)
-        return result if blocking else await result
+        with facts.by_handle():
+            result = wait_for_result(client, self.task, decode, self.id, 0)
+            return result if blocking else await result
 
 
 def reaction_of(task: Any) -> Reaction:

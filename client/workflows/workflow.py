@@ -85,7 +85,8 @@ class _Run:
     async def _call(self, method: str, /, **options: Any) -> Any:
         if self._client is None:
             raise ValueError(f"this handle has no client: use workflow.job({self.id!r})")
-        return await invoke(self._client, method, self.id, **options)
+        with facts.by_handle():
+            return await invoke(self._client, method, self.id, **options)
 
     async def _state(self) -> WorkflowState:
         try:
@@ -139,7 +140,8 @@ class SyncWorkflowRun(_Run, Generic[T_co]):
 
     def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T_co:
         """Wait for at most `wait`, or without a limit. Raises as `Workflow.result` does."""
-        value: T_co = self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
+        with facts.by_handle():
+            value: T_co = self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
         return value
 
     def cancel(self, *, force: bool = False) -> bool:
@@ -176,7 +178,8 @@ class WorkflowRun(_Run, Generic[T_co]):
         self, *, wait: timedelta | None = None, wait_ms: Duration | None = None
     ) -> T_co:
         """Like `SyncWorkflowRun.result`."""
-        value: T_co = await self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
+        with facts.by_handle():
+            value: T_co = await self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
         return value
 
     async def cancel(self, *, force: bool = False) -> bool:
