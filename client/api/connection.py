@@ -98,9 +98,21 @@ class Where(NamedTuple):
     api_key_file: FilePath | None = None
     ca_file: FilePath | None = None
 
+    @property
+    def has_key(self) -> bool:
+        """Whether it gives the key, in either form."""
+        return self.api_key is not None or self.api_key_file is not None
+
+    @property
+    def names_cluster(self) -> bool:
+        """Whether it has an address, or a key, which is then for the variable's cluster."""
+        if self.urls is not None:
+            return True
+        return self.has_key and bool(os.environ.get(URLS_VARIABLE, "").strip())
+
     def over(self, other: Where) -> Where:
         """Fill in from `other` what is not given. The two forms of the key count as one."""
-        with_key = other if self.api_key is None and self.api_key_file is None else self
+        with_key = self if self.has_key else other
         return Where(
             urls=other.urls if self.urls is None else self.urls,
             api_key=with_key.api_key,

@@ -284,12 +284,12 @@ def _current() -> Pair:
 
 
 def _configuration() -> Configuration | None:
-    """Return the settings of `configure`, with those of Django's `TASKS` unless it has an address.
+    """Return the settings of `configure`, over those of Django's `TASKS` if it names no cluster.
 
     Of `TASKS`, that is the backend "default", or else the first that is Timeball's.
     """
     global _of_django
-    if _configured is not None and _configured.where.urls is not None:
+    if _configured is not None and _configured.where.names_cluster:
         return _configured
     for given in backend_options():
         where = Where(*map(given.get, BACKEND_WHERE))

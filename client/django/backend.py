@@ -92,11 +92,11 @@ class TimeballBackend(backends.BaseTaskBackend):
             return resolve(*self._where(changes))
 
     def _where(self, changes: Where) -> Where:
-        """Return the `OPTIONS`' cluster. Without the option `URLS`, it is that of `configure`."""
+        """Return the `OPTIONS`' cluster. If they name none, it is that of `configure`."""
         own = changes.over(Where(*map(self.options.get, BACKEND_WHERE)))
         configured = configured_where()
-        if own.urls is not None and configured.urls is not None:
-            return own  # the key that `configure` has is for its own cluster
+        if own.names_cluster and configured.names_cluster:
+            return own  # neither key may go to the other's cluster
         return own.over(configured)
 
     @contextmanager

@@ -87,7 +87,7 @@ class Discovered:
             raise WorkerStartError(str(error)) from None
 
     def _cluster_of_application(self, given: ConnectionSettings) -> ConnectionSettings:
-        if given.is_default and self.connection and configured_where().urls is None:
+        if given.is_default and self.connection and not configured_where().names_cluster:
             return self.connection()
         try:
             configured = configured_connection(given)

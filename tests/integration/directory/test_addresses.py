@@ -115,6 +115,29 @@ def test_both_kinds_of_task_and_the_worker_use_a_django_projects_address(product
     assert ("ran own" in output, "ran of_django" in output) == (True, True)
 
 
+@pytest.mark.parametrize(
+    ("configured", "options", "expected"),
+    [
+        ("'http://127.0.0.1:2'", {"API_KEY": "secret"}, f"{NOWHERE} secret"),
+        ("api_key='secret'", {"URLS": "http://127.0.0.1:2"}, "http://127.0.0.1:2 None"),
+        ("api_key='secret'", {}, f"{NOWHERE} secret"),
+    ],
+    ids=["key of the backend", "key of configure", "one cluster"],
+)
+def test_key_without_an_address_goes_only_to_the_variables_cluster(
+    product, configured, options, expected
+):
+    settings = f"timeball.configure({configured})\nTASKS['default']['OPTIONS'] = {options}"
+    django_project(product, settings)
+    program = """
+import django; django.setup()
+from shop.tasks import root
+used = root.task_backends["default"].connection()
+print(*used.urls, used.api_key)
+"""
+    assert product.python("-c", program, TIMEBALL_URLS=NOWHERE) == f"{expected}\n"
+
+
 def test_django_check_reports_an_address_that_is_invalid_or_misnamed(product):
     django_project(product, "del TASKS\nTIMEBALL_URLS = 'data/jobs'\nURLS = 'dir:data/jobs'")
     output = product.python("-m", "django", "check", code=1)

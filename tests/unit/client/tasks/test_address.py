@@ -171,6 +171,14 @@ def test_call_without_an_address_keeps_that_of_the_django_backend(settings):
     assert client.timeout_ms == 3_000
 
 
+def test_key_for_the_variables_cluster_does_not_go_to_that_of_the_backend(settings, monkeypatch):
+    settings.TASKS = backend(URLS=OF_TASKS)
+    configure(api_key="secret")
+    assert (address(), current_client().connection_settings.api_key) == (OF_TASKS, "secret")
+    monkeypatch.setenv("TIMEBALL_URLS", OF_VARIABLE)
+    assert (address(), current_client().connection_settings.api_key) == (OF_VARIABLE, "secret")
+
+
 @pytest.mark.parametrize("exported", [OF_VARIABLE, "dir:elsewhere"])
 @pytest.mark.parametrize("is_loaded_later", [False, True])
 def test_directory_in_the_code_wins_over_the_variable_with_one_warning(
