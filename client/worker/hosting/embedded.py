@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextvars
+import inspect
 import logging
 import os
 import sys
@@ -211,9 +212,15 @@ class EmbeddedWorker(Running):
     def _redefines(self, plan: WorkerPlan, other_app: App, other: WorkerPlan) -> bool:
         if plan.key_of(self._app) != other.key_of(other_app):
             return False
-        return any(
-            plan.functions.get(name, old) is not old for name, old in other.functions.items()
-        )
+        changed = [
+            (new, old)
+            for name, old in other.functions.items()
+            if (new := plan.functions.get(name, old)) is not old
+        ]
+        if other.slots.keys() <= plan.slots.keys():
+            return bool(changed)
+        # A queue would lose its worker, as would a tenant's if a function makes an app for each.
+        return any(_is_from_later_run(new, old) for new, old in changed)
 
     def _make_way(self, plan: WorkerPlan) -> None:
         """Take no more jobs. The running ones go on, unless the hooks need an end first."""
@@ -388,6 +395,16 @@ def warn_of_real_workers() -> None:
                 'move that call under `if __name__ == "__main__":`, or to a module that the tests '
                 "do not import, such as wsgi.py"
             )
+
+
+def _is_from_later_run(new: Any, old: Any) -> bool:
+    """Whether the module or cell of a task has run again, and not only a function in it."""
+    new = inspect.unwrap(new)
+    old = inspect.unwrap(old)
+    if not (inspect.isfunction(new) and inspect.isfunction(old)):
+        return False
+    is_same_run = new.__code__ is old.__code__ and new.__globals__ is old.__globals__
+    return new.__module__ == old.__module__ and not is_same_run
 
 
 def _current_test() -> guards.Guard | None:
