@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import PurePath
@@ -83,6 +84,14 @@ BEFORE_WAIT: list[Callable[[], None]] = []
 """Every client calls these before it waits for what a job does."""
 
 
+class _Caller(threading.local):
+    has_enqueued = False
+
+
+CALLER = _Caller()
+"""What the current thread has done."""
+
+
 def guarded_route(own: Route, named_by_test: bool) -> Route:
     """Return the route that a client with the route `own` must take now."""
     if not any(urls is None or urls.issuperset(own.policy.nodes.urls) for urls in ALLOWED):
@@ -93,7 +102,8 @@ def guarded_route(own: Route, named_by_test: bool) -> Route:
 
 
 def before_enqueue() -> None:
-    """Call the functions in `BEFORE_ENQUEUE`."""
+    """Note the call in `CALLER`, and call the functions in `BEFORE_ENQUEUE`."""
+    CALLER.has_enqueued = True
     for notify in BEFORE_ENQUEUE.copy():
         notify()
 

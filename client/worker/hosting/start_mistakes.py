@@ -31,6 +31,8 @@ _MAINTENANCE_COMMANDS = frozenset(
 )
 """Django's own commands, except for those that run the application: servers, `shell` and `test`."""
 _BACKLOG_CHECK_S = 2.0
+_RELEASE_S = 0.3
+"""What a stopped worker's last claim was granted counts as running, until the node releases it."""
 
 
 def is_django_maintenance() -> bool:
@@ -65,11 +67,13 @@ class BacklogCheck:
 
     def __init__(self) -> None:
         self._owner = running_branch()
+        self._has_enqueued = guards.CALLER.has_enqueued
         self._is_script = False
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Notice the enqueues during the block."""
+        """Notice the enqueues before and during the block."""
+        self._is_script = self._has_enqueued
         guards.BEFORE_ENQUEUE.append(self._note_enqueue)
         try:
             yield
@@ -89,6 +93,9 @@ class BacklogCheck:
             async with asyncio.timeout(_BACKLOG_CHECK_S):
                 for queue in queues:
                     slots = await client.queue_slots(queue)
+                    if slots.running:
+                        await asyncio.sleep(_RELEASE_S)
+                        slots = await client.queue_slots(queue)
                     if not slots.running:
                         due += slots.usable_slots
         if due:

@@ -169,8 +169,9 @@ ENQUEUE = "[nap.enqueue() for _ in range(40)]"
         "async def main():\n async with app.running(concurrency=1):\n"
         "  await nap.aenqueue_many([()] * 40)\nasyncio.run(main())",
         f"app.running(concurrency=1).start(); {ENQUEUE}",
+        f"{ENQUEUE}\nwith app.running(concurrency=1): pass",
     ],
-    ids=["with", "async with", "start"],
+    ids=["with", "async with", "start", "before the block"],
 )
 def test_script_that_leaves_due_jobs_is_warned(product, main):
     product.write("script.py", f"{TASKS}\n{main}")
