@@ -1,4 +1,4 @@
-"""The process of a directory's node. Its arguments are the directory and the open start lock.
+"""The process of a directory's node. It gets the directory's path and the open start lock.
 
 It is started in the directory, and uses only relative paths. So if that is deleted or moved, it
 cannot write into a new one of the same name.
@@ -32,8 +32,7 @@ class _Launcher:
 
 def main() -> None:
     """Detach and serve. The exit code is 0: gunicorn halts for some, even of an adopted process."""
-    processes.detach()
-    launcher = _Launcher(int(sys.argv[2]))
+    launcher = _Launcher(processes.detach())
     gc.disable()  # collections would take a sixth of the time of the imports
     try:
         from timeball.cluster.directory.node import serve

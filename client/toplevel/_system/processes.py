@@ -34,8 +34,11 @@ def python() -> str:
 
 def standalone_python() -> str:
     """Like `python`, also under uWSGI and mod_wsgi, where `sys.executable` is the web server."""
-    if sys.platform == "win32" or Path(sys.executable or "").name.lower().startswith("python"):
-        return python()
+    if sys.platform == "win32":
+        # The children of pythonw.exe would not get its redirected standard error.
+        return windows.python().replace("pythonw.exe", "python.exe")
+    if Path(sys.executable or "").name.lower().startswith("python"):
+        return sys.executable
     return str(Path(sys.prefix, "bin", f"python3.{sys.version_info.minor}"))
 
 
@@ -90,12 +93,12 @@ def start_detached(
 ) -> None:
     """Start a `python` that calls `detach`, and belongs to no program. Raises OSError.
 
-    Its last argument is its descriptor of `lock`, from `locks.try_lock_for_child`.
+    It gets a copy of `lock`, from `locks.try_lock_for_child`.
     """
     command = [standalone_python(), *arguments]
     options |= {"env": variables(environment), "stdout": subprocess.DEVNULL}
     if sys.platform == "win32":
-        windows.start_detached([*command, "0"], stdin=lock, **options)
+        windows.start_detached(command, lock, **options)
     else:
         subprocess.run(  # it forks before its imports, so this takes milliseconds
             [*command, str(lock)],
@@ -107,13 +110,15 @@ def start_detached(
         )
 
 
-def detach() -> None:
-    """Leave the parent of `start_detached`, and drop its umask and its blocked signals."""
-    if sys.platform != "win32":
-        if os.fork():
-            os._exit(0)
-        os.umask(0o077)
-        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+def detach() -> int:
+    """Leave the parent of `start_detached`, its umask and its blocked signals. Return the lock."""
+    if sys.platform == "win32":
+        return windows.receive_lock()
+    if os.fork():
+        os._exit(0)
+    os.umask(0o077)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    return int(sys.argv[-1])
 
 
 def start_with_sockets(module: str, sockets: Sequence[socket.socket]) -> subprocess.Popen[bytes]:

@@ -4,7 +4,6 @@ import asyncio
 import os
 import re
 import subprocess
-import sys
 import threading
 import time
 from contextlib import ExitStack, closing
@@ -119,8 +118,7 @@ async def test_local_socket_serves_until_it_is_closed(tmp_path, monkeypatch):
 def test_shared_directory_is_made_private(tmp_path):
     directory = tmp_path / "jobs"
     directory.mkdir()
-    if sys.platform != "win32":
-        directory.chmod(0o755)
+    directory.chmod(0o755)
     users.make_private(directory)
     assert users.is_private(directory)
     assert users.is_own(directory)

@@ -30,6 +30,7 @@ if sys.platform == "win32":
     _declare(kernel, "LockFileEx", BOOL, HANDLE, DWORD, DWORD, DWORD, DWORD, pointer)
     _declare(kernel, "UnlockFileEx", BOOL, HANDLE, DWORD, DWORD, DWORD, pointer)
     _declare(kernel, "CloseHandle", BOOL, HANDLE)
+    _declare(kernel, "DuplicateHandle", BOOL, HANDLE, HANDLE, HANDLE, pointer, DWORD, BOOL, DWORD)
     _declare(kernel, "LocalFree", pointer, pointer)
     _declare(kernel, "CreateEventW", HANDLE, pointer, BOOL, BOOL, LPCWSTR)
     _declare(kernel, "OpenEventW", HANDLE, DWORD, BOOL, LPCWSTR)
@@ -49,6 +50,7 @@ if sys.platform == "win32":
     _declare(security, "GetAce", BOOL, pointer, DWORD, pointer)
     _declare(security, "GetNamedSecurityInfoW", DWORD, LPCWSTR, DWORD, DWORD, *[pointer] * 5)
     _declare(security, "SetNamedSecurityInfoW", DWORD, LPCWSTR, DWORD, DWORD, *[pointer] * 4)
+    _declare(security, "SetFileSecurityW", BOOL, LPCWSTR, DWORD, pointer)
     _declare(security, "GetSecurityDescriptorDacl", BOOL, *[pointer] * 4)
     _PARSE = "ConvertStringSecurityDescriptorToSecurityDescriptorW"
     _declare(security, _PARSE, BOOL, LPCWSTR, DWORD, pointer, pointer)

@@ -124,7 +124,7 @@ if sys.platform == "win32":
         return False
 
     def exclude_writers(descriptor: int) -> bool:
-        """Become a file's only writer. A child inherits that, but none of `lock`'s locks."""
+        """Become a file's only writer. A copy in a child keeps that, but no lock of `lock`."""
         try:
             _reopen(descriptor, _READ | _WRITE, _SHARE_ALL & ~_SHARE_WRITE)
         except OSError as error:

@@ -15,7 +15,7 @@ if sys.platform == "win32":
     import threading
     import time
     from collections.abc import Callable, Iterator, Mapping, Sequence
-    from contextlib import contextmanager
+    from contextlib import contextmanager, suppress
     from ctypes.wintypes import HANDLE
     from pathlib import Path
     from typing import Any
@@ -26,6 +26,7 @@ if sys.platform == "win32":
     """The id of a process whose end is a request to stop."""
     _INFINITE = 0xFFFF_FFFF
     _EVENT_MODIFY_STATE, _SYNCHRONIZE = 2, 0x10_0000
+    _DUPLICATE_HANDLE, _SAME_ACCESS = 0x40, 2
     _INPUT_POLL_S = 0.2
     _TICK = signal.SIGFPE
     """Windows has no signal for timers, and Python's arithmetic never raises this one."""
@@ -52,15 +53,43 @@ if sys.platform == "win32":
         os.set_handle_inheritable(handle, True)
         return subprocess.STARTUPINFO(lpAttributeList={"handle_list": [handle]})
 
-    def start_detached(command: Sequence[str], **options: Any) -> None:
-        """Leave the console, and the job with which an editor or a terminal kills its children."""
+    def start_detached(command: Sequence[str], lock: int, **options: Any) -> None:
+        """Leave the console, and the job with which an editor or a terminal kills its children.
+
+        The child gets the lock only once it runs. If this process were killed while it creates
+        the child, that would stay suspended, and keep an inherited lock for ever.
+        """
         flags = subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
+        start = functools.partial(subprocess.Popen, command, stdin=subprocess.PIPE, **options)
         try:
-            leaving = flags | subprocess.CREATE_BREAKAWAY_FROM_JOB
-            child = subprocess.Popen(command, creationflags=leaving, **options)
+            child = start(creationflags=flags | subprocess.CREATE_BREAKAWAY_FROM_JOB)
         except PermissionError:  # the job forbids that
-            child = subprocess.Popen(command, creationflags=flags, **options)
+            child = start(creationflags=flags)
         child.returncode = 0  # or `Popen` would warn that nobody waits for it
+        assert child.stdin is not None
+        with suppress(OSError), child.stdin:  # it has died, which the free lock shows
+            os.write(child.stdin.fileno(), b"%d" % _copy_into(child.pid, lock))
+
+    def _copy_into(pid: int, descriptor: int) -> int:
+        """Give another process a handle of an open file, and return its number there."""
+        process = kernel.OpenProcess(_DUPLICATE_HANDLE, False, pid)
+        check(process)
+        copy = HANDLE()
+        source = (kernel.GetCurrentProcess(), msvcrt.get_osfhandle(descriptor))
+        try:
+            check(
+                kernel.DuplicateHandle(*source, process, ctypes.byref(copy), 0, False, _SAME_ACCESS)
+            )
+        finally:
+            kernel.CloseHandle(process)
+        return copy.value or 0
+
+    def receive_lock() -> int:
+        """Return the lock of `start_detached`, or exit if the parent has died too early."""
+        handle = sys.stdin.buffer.read()
+        if not handle:
+            os._exit(0)
+        return msvcrt.open_osfhandle(int(handle), os.O_NOINHERIT)
 
     def start_with_sockets(
         command: Sequence[str], environment: Mapping[str, str], sockets: Sequence[socket.socket]

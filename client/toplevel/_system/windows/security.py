@@ -54,6 +54,8 @@ if sys.platform == "win32":
                 os.fspath(directory), _FILE, parts, None, None, entries, None
             ):
                 raise error_of(directory, code)
+            if not is_private(directory):  # Wine has added the parent's entries again
+                security.SetFileSecurityW(os.fspath(directory), _ACCESS_LIST, descriptor)
         finally:
             kernel.LocalFree(descriptor)
         if not is_private(directory):
