@@ -15,7 +15,9 @@ import signal
 import threading
 from collections.abc import Callable
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+from timeball._system import signals
+
+STOP_SIGNALS = tuple(signals.stop_signals())
 
 _handlers: dict[int, Callable[..., None]] = {}
 _forking = threading.local()

@@ -12,8 +12,8 @@ def local_time_zone() -> str | None:
     setting = os.environ.get("TZ", "").removeprefix(":") or "/etc/localtime"
     if not setting.startswith("/"):
         return setting
-    if not Path(setting).exists():
-        return "UTC"
+    if not Path(setting).exists():  # Unix then uses UTC, but Windows has its own names of zones
+        return "UTC" if is_local_time_utc() else None
     _, found, name = str(Path(setting).resolve()).partition("/zoneinfo/")
     return name.removeprefix("posix/").replace("Etc/UTC", "UTC") if found else None
 

@@ -21,6 +21,7 @@ from typing import Any, Literal, ParamSpec, get_args
 
 import click
 
+from timeball._system import terminal
 from timeball.client.runtime.running import EXECUTION
 
 P = ParamSpec("P")
@@ -164,3 +165,4 @@ def flush_each_printed_line() -> None:
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
+    terminal.escape_unencodable()  # or a `print` could fail its job

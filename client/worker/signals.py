@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
+from timeball._system import interrupts
+from timeball._system.signals import receive_stop_requests
 from timeball.client.handlers.context import NonRetryable, RetryLater, post
 from timeball.client.handlers.error_groups import is_only, leaves
 from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_handler
@@ -50,8 +52,10 @@ def on_stop_signal(
             _install(loop, number, number in shared)
         if shared and os.name == "posix":
             _installed.enter_context(_delayed_in(loop))
+        _installed.enter_context(interrupts.waking(loop))
     _callbacks.append((callback, at_once))
     try:
+        receive_stop_requests()
         yield
     finally:
         _callbacks.remove((callback, at_once))

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import click
 from msgspec.structs import replace as with_fields
 
+from timeball._system.processes import export_command
 from timeball.client.api.client import Client
 from timeball.client.cli import health, output
 from timeball.client.cli.app import NotInstalled, server_command
@@ -125,7 +126,7 @@ def _note_urls(cli: CliContext, members: Membership) -> None:
     if address in addresses and len(cli.connection.urls) < len(addresses):
         urls = ",".join(f"{scheme}://{each}" for each in addresses)
         output.note("To outlast the loss of a node, programs need the URLs of all nodes:")
-        output.note(f"  export TIMEBALL_URLS={urls}")
+        output.note(f"  {export_command('TIMEBALL_URLS', urls)}")
 
 
 @click.command()

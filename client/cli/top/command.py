@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from timeball._system import terminal
 from timeball.client.api.client import Client
 from timeball.client.cli.context import CliContext, format_error, with_client
 from timeball.client.cli.options import duration_option, flag
@@ -41,12 +42,14 @@ def top(cli: CliContext, /, interval_ms: int, once: bool) -> None:
     """
     if interval_ms < 200:
         raise click.BadParameter("the interval must be at least 200ms", param_hint="--interval")
-    terminal = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    if terminal and not (once or cli.as_json):
+    is_terminal = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+    if is_terminal:
+        terminal.enable_escape_sequences()
+    if is_terminal and not (once or cli.as_json):
         cli.call(lambda client: _Live(client, interval_ms / 1_000).run())
         return
     overview = cli.call(read_overview)
-    width = shutil.get_terminal_size().columns if terminal else _PIPE_WIDTH
+    width = shutil.get_terminal_size().columns if is_terminal else _PIPE_WIDTH
     cli.show(overview, lambda _: "\n".join(map(_styled, render(overview, width, None))))
 
 
@@ -71,6 +74,8 @@ class _Live:
             ):
                 while not (quit_requested.is_set() or reading.done()):
                     screen.draw(self._frame(clock() - self._read_s))
+                    if "q" in terminal.console_keys().lower():
+                        break
                     with suppress(TimeoutError):
                         await asyncio.wait_for(quit_requested.wait(), _DRAW_S)
         finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 
+from timeball._system.processes import export_command
 from timeball.client.api.connection import ConnectionSettings, fallback_urls, parse_urls
 from timeball.client.runtime.dev_ports import DEV_WORKER_VARIABLE, is_dev_cluster
 from timeball.client.runtime.directory_layout import is_directory
@@ -48,7 +49,8 @@ def _report_address_of_programs(dev: ConnectionSettings) -> None:
         return
     else:
         urls = fallback_urls()
-        remedy = f"To use this cluster, first run: export TIMEBALL_URLS={','.join(dev.urls)}"
+        command = export_command("TIMEBALL_URLS", ",".join(dev.urls))
+        remedy = f"To use this cluster, first run: {command}"
     if urls and not is_dev_cluster(urls, dev.urls):
         _report(urls, remedy)
 

@@ -14,8 +14,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import signal
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -23,6 +21,7 @@ from typing import Literal
 
 import msgspec
 
+from timeball._system import interrupts, links
 from timeball.client.api.connection import (
     API_KEY_VARIABLE,
     CA_FILE_VARIABLE,
@@ -116,8 +115,7 @@ class SupervisorLink:
         self.on_hurry: Callable[[], None] = lambda: None
         self.on_relay: Callable[[], None] = lambda: None
         """Both are called in another thread."""
-        self._socket = socket.socket(fileno=descriptor)
-        self._socket.set_inheritable(False)
+        self._socket = links.inherited(descriptor)
         self._lock = threading.Lock()
         threading.Thread(target=self._listen, args=(drain_ms,), daemon=True).start()
 
@@ -139,6 +137,6 @@ class SupervisorLink:
                     self.on_relay()
                 else:
                     self.on_hurry()
-        os.kill(os.getpid(), signal.SIGTERM)
+        interrupts.terminate_self()
         time.sleep(drain_ms / 1_000 + EXIT_S)
         os._exit(1)  # nobody is left to kill a process that hangs

@@ -19,11 +19,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
+from timeball._system import files, markers
 from timeball.client.tasks.running import IMPORTED_NS
 from timeball.client.worker.hosting.locations import module_files
 
 RESTART_S = 10
 """How long a reloader may take to start its next process. The old code must not run meanwhile."""
+_MARKER_FLAGS = os.O_RDWR | os.O_CREAT | files.NO_FOLLOW
 
 _own_markers: set[str] = set()
 """Those of this process. A fork inherits them, and has no newer code either."""
@@ -54,10 +56,10 @@ def announcing(key: WorkerKey) -> Iterator[None]:
     with ExitStack() as held:
         for marker in set(_markers(key)) - _own_markers:
             with suppress(OSError):  # such as a read-only disk, which is no reason to run no jobs
-                descriptor = os.open(marker, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+                descriptor = files.open_descriptor(marker, _MARKER_FLAGS, 0o600)
                 held.callback(os.close, descriptor)
-                _lock_shared(descriptor)
-                os.utime(descriptor)
+                markers.hold(descriptor)
+                os.utime(descriptor if os.utime in os.supports_fd else marker)
         yield
 
 
@@ -76,8 +78,6 @@ class ChildWorkers:
         self._key = key
         self._marker: str | None = None
         self._seen: _Children | None = None
-        if os.name != "posix":
-            return
         with suppress(FileNotFoundError):  # there is no writable temporary directory
             self._marker = os.path.join(tempfile.gettempdir(), f"timeball-{secrets.token_hex(16)}")
             _own_markers.add(self._marker)
@@ -119,8 +119,9 @@ class ChildWorkers:
         if self._marker is None:
             return None
         try:
-            with open(self._marker, "r+b") as file:
-                return _Children(os.fstat(file.fileno()).st_mtime_ns, _is_locked(file.fileno()))
+            with open(self._marker, "r+b", opener=files.open_descriptor) as file:
+                started_ns = os.fstat(file.fileno()).st_mtime_ns
+                return _Children(started_ns, markers.is_held(file.fileno()))
         except OSError:
             return None
 
@@ -132,24 +133,6 @@ def _markers(key: WorkerKey) -> list[str]:
 def _has_source_changed(until_ns: int) -> bool:
     for path in module_files():
         with suppress(OSError):
-            # Unlike the modification time, a copy or a checkout cannot preserve this one.
-            if IMPORTED_NS < os.stat(path).st_ctime_ns <= until_ns:
+            if IMPORTED_NS < markers.changed_ns(path) <= until_ns:
                 return True
-    return False
-
-
-def _lock_shared(descriptor: int) -> None:
-    import fcntl  # not on Windows
-
-    # Unlike that of `flock`, this lock ends with its process even if a fork lives on.
-    fcntl.lockf(descriptor, fcntl.LOCK_SH)
-
-
-def _is_locked(descriptor: int) -> bool:
-    import fcntl  # not on Windows
-
-    try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
-        return True
     return False

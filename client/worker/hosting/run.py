@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from timeball._allocator import is_malloc_configured, return_large_blocks
+from timeball._system import WINDOWS
 from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, resolve
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import TimeballError
@@ -182,6 +183,11 @@ class _Hosting:
         for what in ("processes", "max_jobs", "max_memory_bytes"):
             if (count := getattr(self, what)) is not None and count < 1:
                 raise ValueError(f"{what} must be at least 1, got {count}")
+        if WINDOWS and self.max_memory_bytes is not None:
+            raise WorkerStartError(
+                "a worker cannot limit its memory on Windows: limit its number of jobs instead "
+                "(--max-jobs)"
+            )
         if not isinstance(self.health, str):
             raise TypeError(f"health takes an address such as ':9400', got {self.health!r}")
 
@@ -204,8 +210,6 @@ def _stop_timeouts(
 
 
 def _supervise(supervisor: Supervisor) -> None:
-    if os.name != "posix":
-        raise WorkerStartError("several processes, recycling and reloading need Linux or macOS")
     settle_logging()
     asyncio.run(supervisor.run())
 

@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 
+from timeball._system import WINDOWS, links, signals
 from timeball.client.handlers import process_tree
 from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.health.metrics import ProcessCounters
@@ -97,6 +98,9 @@ class _Inherited:
     def send_signal(self, number: int) -> None:
         os.kill(self.pid, number)
 
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
 
 class _Process:
     """One worker process, and what it has reported."""
@@ -139,7 +143,7 @@ class _Process:
 
     def stop(self, grace_s: float) -> None:
         if self.kill_s is None:
-            self.popen.send_signal(signal.SIGTERM)
+            signals.terminate(self.popen)
         if not grace_s:
             with contextlib.suppress(OSError):
                 self.link.send(b"!")
@@ -280,6 +284,8 @@ class Supervisor:
         is_changing = self._stopping or self._retiring or len(steady) < len(self._slots)
         if is_changing or self._watcher or self.health or not steady:
             return
+        if WINDOWS:  # its event loop has no `add_reader`
+            return
         loop, began_s = asyncio.get_running_loop(), time.monotonic()
         self._woken.clear()
         timer = loop.call_later(REST_S, self._woken.set)
@@ -322,7 +328,9 @@ class Supervisor:
             return
         self._watch_s = time.monotonic() + WATCH_S
         if (path := self._watcher.changed()) is not None:
-            log.info("%s changed: reloading", os.path.relpath(path))
+            with contextlib.suppress(ValueError):  # it is on another drive of Windows
+                path = os.path.relpath(path)
+            log.info("%s changed: reloading", path)
             self._stop_processes(self._drain_s)
             self._generation, self._code_works = 0, False
             for slot in self._slots:
@@ -350,18 +358,12 @@ class Supervisor:
                 self._generation += 1
 
     def _start(self, slot: _Slot) -> _Process:
-        ours, theirs = socket.socketpair()
-        link = f"{theirs.fileno()},{slot.number},{self._generation}"
-        index = str(slot.number - 1)
-        with theirs:
-            popen = subprocess.Popen(
-                self._command,
-                env={**self._environment, LINK_VARIABLE: link, INDEX_VARIABLE: index},
-                cwd=self._directory,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,  # so that Ctrl-C does not reach the subprocesses of tasks
-            )
-        return _Process(popen, ours)
+        def environment(descriptor: int) -> dict[str, str]:
+            link = f"{descriptor},{slot.number},{self._generation}"
+            return {**self._environment, LINK_VARIABLE: link, INDEX_VARIABLE: str(slot.number - 1)}
+
+        # Ctrl-C then does not reach the subprocesses of tasks.
+        return _Process(*links.start(self._command[1:], environment, self._directory))
 
     def _poll(self, process: _Process) -> int | None:
         """Read a process's statuses and enforce its deadlines. Return its exit code if it ended."""
@@ -379,11 +381,11 @@ class Supervisor:
                 log.error("worker process %d %s", pid, _exit(code))
         elif process.kill_s is not None and time.monotonic() >= process.kill_s:
             log.error("process %d did not stop in time: killing it", pid)
-            process.popen.send_signal(signal.SIGKILL)
+            process.popen.send_signal(signals.KILL)
             process.kill_s = float("inf")
         elif process.last is not None and process.silent_polls * POLL_S >= self._silence_s:
             log.error("process %d has not responded for %g s: killing it", pid, self._silence_s)
-            process.popen.send_signal(signal.SIGKILL)
+            process.popen.send_signal(signals.KILL)
             process.silent_polls = 0
         return code
 

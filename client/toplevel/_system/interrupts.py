@@ -1,0 +1,62 @@
+"""Lets a signal reach the main thread while that waits. On Windows, few waits end for one."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TypeVar
+
+T = TypeVar("T")
+
+_SLICE_S = 0.2
+
+
+def must_poll() -> bool:
+    """Return whether this thread misses Ctrl-C while it waits for a lock or a socket."""
+    return sys.platform == "win32" and threading.current_thread() is threading.main_thread()
+
+
+def result(future: concurrent.futures.Future[T]) -> T:
+    """Like `future.result()`."""
+    while must_poll() and not future.done():
+        concurrent.futures.wait([future], _SLICE_S)
+    return future.result()
+
+
+@contextmanager
+def waking(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Wake Windows' selector loop on each signal. psycopg needs that loop; the default wakes."""
+    if sys.platform != "win32" or type(loop) is not asyncio.SelectorEventLoop:
+        yield
+        return
+    reader, writer = socket.socketpair()
+
+    def discard() -> None:
+        with suppress(BlockingIOError):
+            reader.recv(4_096)
+
+    with reader, writer:
+        reader.setblocking(False)
+        writer.setblocking(False)
+        loop.add_reader(reader, discard)
+        previous = signal.set_wakeup_fd(writer.fileno())
+        try:
+            yield
+        finally:
+            signal.set_wakeup_fd(previous)
+            loop.remove_reader(reader)
+
+
+def terminate_self() -> None:
+    """Send SIGTERM to this process, from any thread."""
+    if sys.platform == "win32":  # where `os.kill` calls no handler
+        signal.raise_signal(signal.SIGTERM)
+    else:
+        os.kill(os.getpid(), signal.SIGTERM)

@@ -1,0 +1,64 @@
+"""Starts a Python process with a socket to its parent. The child keeps the standard streams."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+
+from timeball._system import processes
+
+if sys.platform == "win32":
+    import msvcrt
+
+    from timeball._system.windows import processes as windows
+
+
+def start(
+    arguments: Sequence[str],
+    environment: Callable[[int], Mapping[str, str]],
+    directory: str,
+) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start Python apart from the terminal's Ctrl-C. Return it and the socket. Raises OSError.
+
+    `environment` gets the number that the child passes to `inherited`.
+    """
+    command = [processes.python(), *arguments]
+    ours, theirs = socket.socketpair()
+    if sys.platform == "win32":
+        # An inherited socket may be unusable, so it is shared through a pipe.
+        reading, writing = os.pipe()
+        with open(reading, "rb"), open(writing, "wb") as pipe:
+            child = subprocess.Popen(
+                command,
+                cwd=directory,
+                stdout=1,  # else a child that inherits the pipe gets no standard streams
+                startupinfo=windows.inheriting(reading),
+                **processes.apart_options(environment(msvcrt.get_osfhandle(reading))),
+            )
+            pipe.write(theirs.share(child.pid))
+        # If the last copy closed with the child, Windows would discard what that has just sent.
+        weakref.finalize(child, theirs.close)
+    else:
+        with theirs:
+            child = subprocess.Popen(
+                command,
+                cwd=directory,
+                pass_fds=[theirs.fileno()],
+                **processes.apart_options(environment(theirs.fileno())),
+            )
+    return child, ours
+
+
+def inherited(number: int) -> socket.socket:
+    """Return the child's end of the socket. Its own children do not inherit it."""
+    if sys.platform == "win32":
+        with open(msvcrt.open_osfhandle(number, os.O_RDONLY), "rb") as pipe:
+            link = socket.fromshare(pipe.read())
+    else:
+        link = socket.socket(fileno=number)
+    link.set_inheritable(False)
+    return link
