@@ -14,7 +14,7 @@ from timeball.client import After, Client
 from timeball.cluster.dev.local_cluster import free_ports, write_config
 
 TIMEBALL = str(Path(sys.executable).parent / "timeball")
-ENVIRONMENT = os.environ | {"PYTHONPATH": str(Path(__file__).parent / "without_linux")}
+ENVIRONMENT = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2] / "support/macos")}
 
 
 @asynccontextmanager

@@ -677,7 +677,8 @@ async def test_connection_beyond_the_server_limit_gets_503(
 async def test_burst_of_connections_is_accepted_in_few_loop_iterations(served: Served) -> None:
     """A busy node has few loop iterations a second, and its listen backlog is bounded."""
     loop = asyncio.get_running_loop()
-    sockets = [socket.create_connection((LOOPBACK, served.port)) for _ in range(160)]
+    # macOS has a backlog of 128, and 256 open files for both ends.
+    sockets = [socket.create_connection((LOOPBACK, served.port)) for _ in range(80)]
     iterations = 0
 
     def count() -> None:
@@ -690,7 +691,7 @@ async def test_burst_of_connections_is_accepted_in_few_loop_iterations(served: S
         while len(served.server._connections) < len(sockets):  # noqa: ASYNC110 - it counts them
             await asyncio.sleep(0)
     counting.cancel()
-    assert iterations < 160 // 2
+    assert iterations < len(sockets) // 2
     for raw in sockets:
         raw.close()
 
