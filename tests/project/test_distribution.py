@@ -118,6 +118,39 @@ def test_dependencies_of_a_node_need_no_compiler(machine: str, tmp_path: Path) -
     assert all(file.suffix != ".so" for file in metadata.files("pysyncobj"))
 
 
+@pytest.mark.parametrize(
+    ("system", "python"),
+    [
+        ("x86_64-apple-darwin", "3.11"),
+        ("x86_64-apple-darwin", "3.14"),
+        ("aarch64-apple-darwin", "3.14"),
+        ("x86_64-pc-windows-msvc", "3.14"),
+        ("x86_64-manylinux_2_28", "3.15"),
+    ],
+)
+def test_make_test_and_make_bench_find_wheels(system: str, python: str, tmp_path: Path) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    needed = [*project["dependencies"], "uv", "mypy[mypyc]"]
+    for extra in ("django", "otel", "plot", "pydantic", "sentry", "server", "store", "test"):
+        needed += project["optional-dependencies"][extra]
+    built = (x for x in needed if not x.startswith(("pysyncobj", "timeball")))
+    (tmp_path / "make.in").write_text("\n".join(built))
+    wheels = ("--only-binary", ":all:", "--python-platform", system, "--python-version", python)
+    pinned = ("--constraint", ROOT / "constraints.txt")
+    done = run(UV, "pip", "compile", *wheels, *pinned, "make.in", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+def test_unpinned_install_on_an_intel_mac_chooses_wheels() -> None:
+    """An installer prefers the newest version, even if it has to build that."""
+    options = ("--extra", "server", "--python-platform", "x86_64-apple-darwin", "pyproject.toml")
+    newest = run(UV, "pip", "compile", *options, cwd=ROOT)
+    wheels = ("--only-binary", ":all:", "--no-binary", "pysyncobj")
+    with_wheels = run(UV, "pip", "compile", *wheels, *options, cwd=ROOT)
+    assert pins_in(newest.stdout), newest.stderr
+    assert pins_in(newest.stdout) == pins_in(with_wheels.stdout), with_wheels.stderr
+
+
 def pins_in(text: str) -> set[tuple[str, str]]:
     pins = re.findall(r"(?m)^(\S+)==(\S+)", text)
     return {(canonicalize_name(name), version) for name, version in pins}
