@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Any, Self
 
+from timeball._system import interrupts
 from timeball.client.api.current import current_client
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
@@ -158,7 +159,7 @@ class EmbeddedWorker(Running):
         self._is_open = False
         post(self._life.get_loop(), self._stopping.set)
         try:
-            self._ended.result()
+            interrupts.result(self._ended)
         except BaseException:  # such as a second Ctrl-C
             self._cancel()
             concurrent.futures.wait([self._ended], _CANCEL_S)
@@ -179,7 +180,7 @@ class EmbeddedWorker(Running):
         # Another thread gets no signals, and a notebook's event loop is taken.
         with suppress(KeyboardInterrupt), self:
             settle_logging()
-            self._work_ended.result()
+            interrupts.result(self._work_ended)
 
     def _run_in_test(self) -> None:
         if not self._settings.until_empty:
@@ -250,7 +251,7 @@ class EmbeddedWorker(Running):
         )
         self._thread.start()
         try:
-            started.result()
+            interrupts.result(started)
         except BaseException:
             self._cancel()
             raise
