@@ -54,7 +54,7 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo bench wheel core core-0 core-1 test check static test-virtual test-realtime \
-	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-windows lint types layers docs \
+	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows lint types layers docs \
 	format fuzz simulate chaos timetables mutants cost record-cost setup chromium valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
 
@@ -187,7 +187,7 @@ build/oldest/.installed build/newest/.installed: build/%/.installed: pyproject.t
 
 # What runs on Windows, from a wheel and under Wine. It takes 3 GB in build/wine. Run it on an idle
 # machine: every file and socket call waits for Wine's one server process.
-WINDOWS_TESTS ?= tests/unit/system tests/unit/wheel tests/raft/storage tests/unit/client/testing
+WINDOWS_TESTS ?= tests/unit/system tests/unit/wheel tests/raft/storage tests/unit/client
 WINE_PYTEST := $(BIN)/python tests/support/wine.py -m pytest --timeout 600
 test-windows: $(TOOLS) core-0
 	$(call types_elsewhere,-p timeball.cluster -p timeball.client.transport -p timeball.client.testing)
@@ -195,6 +195,17 @@ test-windows: $(TOOLS) core-0
 	$(WINE_PYTEST) --tier quick $(WINDOWS_TESTS) </dev/null
 	$(WINE_PYTEST) tests/windows </dev/null
 	$(PYTEST) tests/windows/test_wine_and_linux.py
+
+# `make test` on Linux, with the calls and limits of macOS emulated in every process.
+test-macos: build/macos/.installed core-0
+	ulimit -Sn 256 && build/macos/bin/python -m pytest $(PARALLEL) --tier quick $(TESTS)
+
+build/macos/.installed: pyproject.toml constraints.txt | $(TOOLS)
+	$(BIN)/python -m venv --clear --without-pip $(@D)
+	$(call install_fast,$(@D)/bin/python,--editable '.[test]')
+	cd $(@D)/lib/*/site-packages && ln -s "$(CURDIR)/tests/support/macos/emulate_macos.py" . \
+		&& echo 'import emulate_macos' > emulate_macos.pth
+	touch $@
 
 lint: $(TEST_TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
@@ -276,17 +287,25 @@ record-release: $(TOOLS) core-0
 
 # Pins the newest version of every dependency, so that a later release of one cannot break CI.
 # The oldest Python limits the versions. tests/project/test_distribution.py checks the others.
-# No version of numpy covers all Pythons, so its two pins are edited by hand, like that of winloop.
+# The pins with a marker differ between Pythons or systems, and are edited by hand.
 pins:
 	rm -rf build/pins
 	"$(OLDEST_PYTHON)" -m venv build/pins
 	TIMEBALL_COMPILE=0 build/pins/bin/python $(INSTALL) '.[dev]' uv
-	grep -E '^(numpy|winloop)==' constraints.txt > build/pins/kept.txt
-	build/pins/bin/python -m pip freeze --all --exclude pip --exclude timeball --exclude numpy \
+	grep ';' constraints.txt > build/pins/kept.txt
+	build/pins/bin/python -m pip freeze --all --exclude pip --exclude timeball \
+		$$(sed 's/==.*//; s/^/--exclude /' build/pins/kept.txt) \
 		| sort -f - build/pins/kept.txt > constraints.txt
 
+# An environment that an older Python has made, such as a Mac's own, is replaced.
+IS_OLD := import sys; is_old = sys.version_info < (3, 11)
+OLD_VENV := $(shell $(BIN)/python -c '$(IS_OLD); is_old and print("%d.%d" % sys.version_info[:2])' 2>/dev/null)
+ifneq ($(OLD_VENV),)
+.PHONY: $(BIN)/python
+endif
 $(BIN)/python:
-	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Timeball needs Python 3.11 or newer (set PYTHON=...)")'
+	@$(if $(OLD_VENV),echo "$(VENV) was made by Python $(OLD_VENV) and has to be replaced.")
+	@"$(PYTHON)" -c '$(IS_OLD); sys.exit(is_old and "Timeball needs Python 3.11 or newer, but $(PYTHON) is older. Name another, as in: make PYTHON=python3.14 $(MAKECMDGOALS)")'
 	"$(PYTHON)" -m venv --clear $(VENV)
 
 $(SERVER): pyproject.toml constraints.txt | $(BIN)/python

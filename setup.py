@@ -370,6 +370,11 @@ class BuildCore(build_ext):
 
 def main() -> None:
     """Run setuptools."""
+    if sys.version_info < (3, 11):  # noqa: UP036 (an old pip would blame a dependency)
+        sys.exit(
+            f"timeball: this environment has Python {sys.version.split()[0]}, but Timeball needs "
+            "3.11 or newer; make it again, as in `python3.14 -m venv --clear .venv`"
+        )
     wanted = os.environ.get("TIMEBALL_COMPILE") or "0"
     commands = {"bdist_wheel": CleanWheel, "editable_wheel": LinkedInstall}
     if wanted == "0":

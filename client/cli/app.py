@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from timeball._system import WINDOWS
+from timeball._system import WINDOWS, terminal
 from timeball.client.cli.command_list import BUILT_IN, LISTED, SECTIONS
 from timeball.client.runtime.extras import needs_extra
 
@@ -34,6 +34,14 @@ class NotInstalled(click.ClickException):
 
 class LazyGroup(click.Group):
     """A group that imports its commands on demand."""
+
+    def main(self, *args: Any, **options: Any) -> Any:
+        """Run the command line, which may print any text."""
+        terminal.prefer_utf8()
+        terminal.escape_unencodable()
+        # On Windows, click would replace `*` with file names, and `$NAME` even inside JSON.
+        options.setdefault("windows_expand_args", False)
+        return super().main(*args, **options)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List built-in and entry-point commands."""

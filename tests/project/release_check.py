@@ -14,7 +14,7 @@ from pathlib import Path
 
 PARTS = (
     *("check", "test-long", "test-oldest", "test-newest", "mutants", "test-upgrade"),
-    *("test-compiled", "cost", "chaos", "simulate", "test-windows"),
+    *("test-compiled", "cost", "chaos", "simulate", "test-windows", "test-macos"),
 )
 RECORD = Path("build/release-check.json")
 UNCOMMITTED = "uncommitted"
