@@ -12,20 +12,18 @@ import asyncio
 import math
 import secrets
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
 
-import aiohttp
+import httptools
 from aiohttp import web
-from aiohttp.client_proto import ResponseHandler
-from yarl import URL
 
-from timeball._system import local_sockets
 from timeball.client.transport.directory.access import UnusableDirectory
 from timeball.client.transport.directory.link import POLL_S, DirectoryLink
 
 _HOST = "127.0.0.1"
-_OF_ONE_HOP = {"connection", "keep-alive", "transfer-encoding", "cookie"}
+_OF_ONE_HOP = {"connection", "keep-alive", "transfer-encoding", "cookie", "expect"}
+_READ_BYTES = 64 * 1024
 TICKET_S = 120
 """Enough for a browser's first start."""
 _USED = (
@@ -79,46 +77,62 @@ def _matches(given: str, secret: str) -> bool:
     return given.isascii() and secrets.compare_digest(given, secret)
 
 
-class _NodeConnector(aiohttp.BaseConnector):
-    """Connects to a directory's node, whatever the URL is."""
+class _Reply:
+    """Collects a node's response, as httptools parses it."""
 
-    def __init__(self, link: DirectoryLink) -> None:
-        super().__init__()
-        self._link = link
+    def __init__(self) -> None:
+        self.parser = httptools.HttpResponseParser(self)
+        self.headers: list[tuple[str, str]] = []
+        self.has_head = False
+        self.body = bytearray()
+        """What has arrived, and was not passed on yet."""
+        self.is_complete = False
 
-    async def _create_connection(self, *_: object, **_options: object) -> ResponseHandler:
-        protocol = ResponseHandler(asyncio.get_running_loop())
-        await local_sockets.adopt(self._link.connect(), lambda: protocol)
-        return protocol
+    async def read_more(self, node: asyncio.StreamReader) -> None:
+        data = await node.read(_READ_BYTES)
+        if not data:
+            raise ConnectionResetError("its node has closed the connection")
+        self.parser.feed_data(data)
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if name.decode().lower() not in _OF_ONE_HOP:
+            self.headers.append((name.decode(), value.decode()))
+
+    def on_headers_complete(self) -> None:
+        self.has_head = True
+
+    def on_body(self, part: bytes) -> None:
+        self.body += part
+
+    def on_message_complete(self) -> None:
+        self.is_complete = True
 
 
 async def _forward(
     request: web.BaseRequest, target: str, link: DirectoryLink
 ) -> web.StreamResponse:
+    """aiohttp's client cannot use a socket that is already connected, so this speaks HTTP."""
     response = None
     try:
         while not link.poll(asyncio.get_running_loop().time()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-        async with (
-            aiohttp.ClientSession(
-                connector=_NodeConnector(link),
-                timeout=aiohttp.ClientTimeout(),
-                auto_decompress=False,
-            ) as session,
-            session.request(
-                request.method,
-                URL(f"http://localhost/{target}", encoded=True),
-                headers=_passed_on(request.headers),
-                data=request.content if request.body_exists else None,
-                allow_redirects=False,
-                skip_auto_headers=["Content-Type"],
-            ) as reply,
-        ):
-            response = web.StreamResponse(status=reply.status, headers=_passed_on(reply.headers))
+        from_node, to_node = await asyncio.open_connection(sock=link.connect())
+        with closing(to_node):
+            with suppress(ConnectionError):  # the node may refuse a body before its end
+                await _send(request, target, to_node)
+            reply = _Reply()
+            while not reply.has_head:
+                await reply.read_more(from_node)
+            status = reply.parser.get_status_code()
+            response = web.StreamResponse(status=status, headers=reply.headers)
             await response.prepare(request)
-            async for part in reply.content.iter_any():
-                await response.write(part)
-    except (UnusableDirectory, aiohttp.ClientError, OSError) as error:
+            while request.method != "HEAD":
+                await response.write(bytes(reply.body))
+                reply.body.clear()
+                if reply.is_complete:
+                    break
+                await reply.read_more(from_node)
+    except (UnusableDirectory, httptools.HttpParserError, OSError) as error:
         if response is None:
             return web.Response(status=502, text=f"{link.path} cannot be reached: {error}\n")
         if request.transport is not None:  # or the browser would take the part for the whole
@@ -126,5 +140,17 @@ async def _forward(
     return response
 
 
-def _passed_on(headers: Mapping[str, str]) -> list[tuple[str, str]]:
-    return [(name, value) for name, value in headers.items() if name.lower() not in _OF_ONE_HOP]
+async def _send(request: web.BaseRequest, target: str, node: asyncio.StreamWriter) -> None:
+    lines = [f"{request.method} /{target} HTTP/1.1".encode(errors="surrogateescape")]
+    for name, value in request.raw_headers:
+        if name.decode().lower() not in _OF_ONE_HOP:
+            lines.append(name + b": " + value)
+    is_chunked = request.body_exists and request.content_length is None
+    if is_chunked:
+        lines.append(b"Transfer-Encoding: chunked")
+    node.write(b"\r\n".join(lines) + b"\r\n\r\n")
+    async for part in request.content.iter_any():
+        node.write(b"%x\r\n%b\r\n" % (len(part), part) if is_chunked else part)
+        await node.drain()
+    if is_chunked:
+        node.write(b"0\r\n\r\n")

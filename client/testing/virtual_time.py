@@ -247,12 +247,11 @@ class VirtualTime:
     def _select(self, timeout: float | None = None) -> list[Any]:
         """Wait as a selector does; `timeout` is how far the next timer is away."""
         events = self._real_select(0)
-        # The loop of Windows returns no events, but makes their callbacks ready.
-        if events or self._loop._ready or (timeout is not None and timeout <= 0):
+        if events or (timeout is not None and timeout <= 0):
             return events
         if busy_until_s := [work.until_s for work in self._outside if not work.is_waiting]:
             left_s = max(busy_until_s) - real_s()
-            if left_s > 0 and ((events := self._real_select(left_s)) or self._loop._ready):
+            if left_s > 0 and (events := self._real_select(left_s)):
                 return events
         if self._come_to_rest():
             return []
