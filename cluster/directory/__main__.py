@@ -12,6 +12,7 @@ import sys
 from contextlib import suppress
 
 from timeball._system import locks, processes
+from timeball.cluster.directory.start_progress import imports_as_progress
 
 
 class _Launcher:
@@ -35,7 +36,8 @@ def main() -> None:
     launcher = _Launcher(processes.detach())
     gc.disable()  # collections would take a sixth of the time of the imports
     try:
-        from timeball.cluster.directory.node import serve
+        with imports_as_progress():
+            from timeball.cluster.directory.node import serve
     except ImportError as error:
         from timeball.client.runtime.extras import needs_extra
 
