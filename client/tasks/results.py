@@ -224,11 +224,13 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
             raise from_problem(self.problem)
         if vars(self).get("client") is None:
             raise ValueError(f"this handle has no client: use task.job({self.id!r})")
-        return await invoke(vars(self)["client"], method, self.id, **options)
+        with facts.by_handle():
+            return await invoke(vars(self)["client"], method, self.id, **options)
 
     async def _state(self, **freshness: Any) -> JobState:
         read = facts.Read(self.id, "state", str)
-        return await facts.remembered(read, partial(self._read_state, **freshness))
+        with facts.by_handle():
+            return await facts.remembered(read, partial(self._read_state, **freshness))
 
     async def _read_state(self, **freshness: Any) -> JobState:
         try:
@@ -326,7 +328,8 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
             TaskFailed: It is dead, cancelled or skipped.
             TimeoutError: It did not finish within `wait`. It keeps running.
         """
-        value: T_co = self._read(wait_limit(wait_ms, wait))
+        with facts.by_handle():
+            value: T_co = self._read(wait_limit(wait_ms, wait))
         return value
 
     @overload
@@ -458,7 +461,8 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         self, *, wait: timedelta | None = None, wait_ms: Duration | None = None
     ) -> T_co:
         """Like `SyncTaskJob.result`."""
-        value: T_co = await self._read(wait_limit(wait_ms, wait))
+        with facts.by_handle():
+            value: T_co = await self._read(wait_limit(wait_ms, wait))
         return value
 
     @overload
