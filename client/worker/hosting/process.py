@@ -244,7 +244,8 @@ class WorkerProcess:
             self._link.send(Status("retiring"))
 
     def _watch_for_stuck_handlers(self, session: Session) -> None:
-        can_restart = os.name == "posix" and sys.argv[0] not in ("", "-")
+        can_exec = os.name == "posix" and sys.argv[0] not in ("", "-")
+        can_restart = self._link is not None or can_exec
         if self._timeouts.kill_grace_ms is not None and can_restart:
             session.stopping_handlers.grace_ms = self._timeouts.kill_grace_ms
             session.stopping_handlers.on_stuck = self._replace
