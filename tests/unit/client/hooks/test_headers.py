@@ -144,12 +144,14 @@ async def test_the_repeat_for_an_older_server_gets_only_the_time_that_is_left(ki
     unknown = [{"field": "idempotency.ignore_headers", "detail": "unknown field"}]
     refusal = kit.Answer(400, {**kit.problem("invalid-request", 400), "errors": unknown})
     async with kit.peers(1) as [peer]:
-        peer.then("/v1/jobs", refusal, kit.Answer(502, b""))
-        client = Client(peer.url, timeout_ms=100_000, now_ms=lambda: 60_000 * len(peer.seen))
+        peer.then("/v1/jobs", refusal, *[kit.Answer(502, b"")] * 5)
+        # Each attempt keeps its own limit. A later response would mean that this process froze.
+        limits = {"timeout_ms": 100_000, "attempt_timeout_ms": 100_000}
+        client = Client(peer.url, now_ms=lambda: 20_000 * len(peer.seen), **limits)
         async with client:
             with in_trace(1), pytest.raises(OutcomeUnknown):
                 await leaf.with_options(idempotency_key="k", headers=TENANT).submit(client)
-    assert len(peer.seen) == 2
+    assert len(peer.seen) == 5
 
 
 async def test_a_declared_schedule_has_no_headers_of_the_request_that_submits_it(client):
