@@ -143,7 +143,7 @@ export function skipDialog(job) {
   async function submit() {
     /** @type {Api.ClusterView} */
     const cluster = await get("v1/cluster");
-    const body = cluster.feature_level < EXACT_SKIPS ? {} : { at };
+    const body = (cluster.feature_level ?? 1) < EXACT_SKIPS ? {} : { at };
     /** @type {Api.JobChanged} */
     const { next_fires } = await send("POST", path`v1/jobs/${job.job_id}/skip`, body);
     const next = next_fires.length ? ` The next is at ${dateTime(next_fires[0])}.` : "";
