@@ -5,9 +5,9 @@ task had asked by then. It is used only once the cluster no longer finds the job
 
     the call                                          gets
     a read that the task had made before its wait     the latest answer
-    the first `state()` of a job that it saw end      that state
+    a handle's further read, if the job had ended     that answer too
     a change, such as a cancel or a message           what it gets from a job that has ended
-    a new lookup or read                              `NotFound`, with which a polling loop ends
+    any other new lookup or read                      `NotFound`, with which a polling loop ends
 
 A read is new once the replay has made its latest stored call. Before that, the log may lack its
 count: `Snooze` resets the counts, and earlier releases did not count every read.
@@ -43,7 +43,7 @@ from msgspec.msgpack import decode, encode
 
 from timeball.client import messages
 from timeball.client.api.base import job_id_of
-from timeball.client.api.facts import LOGGED, JobExpired, Read, Send, as_logged, id_in
+from timeball.client.api.facts import BY_HANDLE, LOGGED, JobExpired, Read, Send, as_logged, id_in
 from timeball.client.definitions.sensitive import names_in
 from timeball.client.errors import NotFound
 from timeball.client.handlers.durable_methods import INSIDE
@@ -198,7 +198,7 @@ class ReadLog:
     def _recall(self, read: Read, number: int | None, error: NotFound) -> bytes:
         if read.id + _ELSEWHERE in self._earlier:
             raise error
-        if _is_part(read) and read.what != "state":  # `cancel` asks for the state
+        if _is_part(read) and not BY_HANDLE.get():
             raise error  # the call that it is part of recalls its own answer, unless that is new
         if self._is_new(read, number):
             if number is not None and _GONE + read.key not in self._latest:
@@ -226,10 +226,8 @@ class ReadLog:
         raise error
 
     def _is_new(self, read: Read, number: int | None) -> bool:
-        """Whether the task asks the cluster about a job that it knew, and replays no read."""
-        if _is_part(read) or not self.knows(read.id):
-            return False
-        if read.what == "row" or (read.what == "state" and number == 1):
+        """Whether the task looks up a job that it knew by its id, and replays no read."""
+        if BY_HANDLE.get() or read.what == "row" or not self.knows(read.id):
             return False
         if number is None:
             return INSIDE.get() is not None  # a checkpoint's function is never replayed

@@ -119,16 +119,14 @@ async def test_an_erase_does_not_name_a_run_that_has_copied_nothing(read):
 
 
 @pytest.mark.parametrize("days", [1, 3])
-@pytest.mark.parametrize(
-    "read", [lookup, state, result, blocking_result, lookup_in_checkpoint, "handle"]
-)
+@pytest.mark.parametrize("read", [lookup, state, result, blocking_result, lookup_in_checkpoint])
 async def test_a_daily_loop_mails_an_erased_customer_no_more(read, days):
     @once
     async def remind(given: str) -> None:
-        run, job = current_execution(), await sign_up.ajob(given)
+        run = current_execution()
         with suppress(NotFound):
             for day in range(9):
-                await (job.result() if read == "handle" else read(given))
+                await read(given)
                 await run.checkpoint(f"mail {day}", mails.append, day)
                 await run.sleep("day", DAY)
         await run.sleep("replay the end of the loop", DAY)
