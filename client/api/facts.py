@@ -197,6 +197,13 @@ async def is_own(given: str, owner: str, check: Callable[[], Awaitable[bool]]) -
         return True
 
 
+def was_own(given: str, owner_prefix: str) -> bool:
+    """Whether `is_own` was true in an earlier run of the calling execution, for such an owner."""
+    if (context := calling_execution()) is None:
+        return False
+    return context.enqueues().reads().has_affirmed(Read(given, f"of {owner_prefix}", bool).key)
+
+
 def items_through_log(
     method: str, args: Sequence[Any], kwargs: Mapping[str, Any], items: AsyncGenerator[Any, None]
 ) -> AsyncGenerator[Any, None]:

@@ -295,6 +295,11 @@ class ReadLog:
         """Keep a refusal."""
         self._add(f"{_REFUSED}{request} {self._count(request)}", 0, problem)
 
+    def has_affirmed(self, prefix: str) -> bool:
+        """Whether an earlier run has got a yes to a read whose key begins like this."""
+        yes = encode(True)
+        return any(key.startswith(prefix) and x.value == yes for key, x in self._earlier.items())
+
     def knows(self, given: str) -> bool:
         """Whether an earlier run has read, created, changed or awaited this job or workflow."""
         if not (given and given.isascii()) or given + _ELSEWHERE in self._earlier:

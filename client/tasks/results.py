@@ -588,7 +588,11 @@ async def _is_job_of(task: Any, client: Client | SyncClient, given: str) -> bool
     name = execution.task or (isinstance(job.payload, dict) and job.payload.get("task"))
     if name not in names or is_in_queue:
         return name in names
-    return job.app == task.app.name and not await _has_other_fleet(task, client, execution)
+    if job.app != task.app.name:
+        return False
+    # A replay keeps a job that it has found, also while the workers of a former release serve it.
+    was_found = any(facts.was_own(given, f"{each} in ") for each in names)
+    return was_found or not await _has_other_fleet(task, client, execution)
 
 
 async def _has_other_fleet(

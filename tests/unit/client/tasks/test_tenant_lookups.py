@@ -1,12 +1,13 @@
 """`task.job(id)` in a queue that is not the task's: one that it has left, or another tenant's."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball import App, NotFound
+from timeball import App, NotFound, current_execution
 from timeball.client import Client, Worker, use_client
 from timeball.client.errors import from_problem
 from timeball.client.messages import ServedQueue
@@ -77,6 +78,25 @@ async def test_task_finds_its_job_in_a_former_queue_once_the_old_workers_stop(cl
     async with Worker(client, tasks=new.app), Worker(client, tasks=[other_app]):
         await asyncio.sleep(1)
         assert await (await new.ajob(job.id)).result() == "private"
+
+
+@pytest.mark.parametrize(("first", "found"), [("old", [True, True]), ("new", [False, False])])
+async def test_replay_repeats_its_lookup_although_the_task_has_moved(client, first, found):
+    releases = {queue: tenant(queue=queue) for queue in ("old", "new")}
+    deployed, answers = iter([first, "new"]), []
+
+    @App("site").task
+    async def follow(job_id: str) -> None:
+        try:
+            answers.append(bool(await releases[next(deployed)].ajob(job_id)))
+        except NotFound:
+            answers.append(False)
+        await current_execution().sleep("wait", timedelta(minutes=5))
+
+    async with Worker(client, tasks=[releases["old"], follow]):
+        job = await finished(releases["old"])
+        await (await follow.aenqueue(job.id)).result(wait=timedelta(minutes=10))
+    assert answers == found
 
 
 @pytest.mark.parametrize("owns", [True, False])
