@@ -88,7 +88,7 @@ TIERS = {
         *_in("integration/ui", "durable_page"),
     ),
     "release": (
-        *("integration/", "simulation/"),
+        *("integration/", "simulation/", "windows/"),
         "mutants/test_mutants.py::test_mutant_runner_",
         "mutants/test_mutants.py::test_patch_that_uses_a_stale_name",
         "mutants/test_mutants.py::test_runner_",

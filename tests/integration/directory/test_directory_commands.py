@@ -109,7 +109,7 @@ def fill(product):
     """Leave two schedules and a waiting run. Return the run's id, and those of all jobs."""
     product.write("tasks.py", TASKS)
     before = "yearly.put_schedule('ann', Cron('0 4 1 1 *'), 'ann'); print(fulfil.enqueue().id)"
-    job = product.python("-c", f"from tasks import *; {before}").split()[-1]
+    job = re.search(r"(?m)^\d+$", product.python("-c", f"from tasks import *; {before}"))[0]
     assert "charged" in product.timeball("worker", "tasks", "--until-empty")
     with SyncClient(product.url) as client:
         jobs = {each.job_id for each in client.jobs()}
