@@ -138,7 +138,7 @@ def test_port_of_a_dead_node_gets_no_connection(product):
             other.accept()
 
 
-def test_only_a_directory_of_its_own_is_made_private(product):
+def test_shared_directory_gets_a_private_access_list_unless_it_has_other_files(product):
     product.write("data/jobs/shop.db", "")
     if users.is_private(product.jobs):
         subprocess.run(["icacls", product.jobs, "/grant", "*S-1-1-0:R"], check=True)

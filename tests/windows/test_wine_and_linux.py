@@ -20,7 +20,7 @@ pytestmark = [
 PROGRAM = """
 import sys
 from timeball.client import SyncClient
-with SyncClient("dir:data/jobs") as client:
+with SyncClient("dir:data/jobs", timeout_ms=300_000) as client:
     client.create(payload=int(sys.argv[1]))
     print("jobs", *sorted(client.job(job.job_id).payload for job in client.jobs()), flush=True)
     sys.stdin.read()
@@ -45,6 +45,12 @@ def start_under_wine(product, number):
     return program, path.read_text()
 
 
+def remove_sockets(product):
+    """Wine can neither open nor delete those of a node on Linux."""
+    for name in ("node.sock", "node.stop"):
+        (product.jobs / name).unlink(missing_ok=True)
+
+
 @pytest.mark.parametrize("killed", [False, True], ids=["stopped", "killed"])
 def test_each_system_opens_what_the_other_has_written(linux, killed):
     def end(program):
@@ -59,6 +65,7 @@ def test_each_system_opens_what_the_other_has_written(linux, killed):
     program = linux.start("program.py", 2)
     until(lambda: "jobs 1 2\n" in program.output())
     end(program)
+    remove_sockets(linux)
     program, output = start_under_wine(linux, 3)
     assert "jobs 1 2 3\n" in output
     end(program)
@@ -71,7 +78,11 @@ def test_node_on_one_system_keeps_the_other_system_out(linux):
     linux.wait_until_no_process_is_left()
     program = linux.start("program.py", 2)
     until(lambda: "jobs 1 2\n" in program.output())
-    refused, output = start_under_wine(linux, 3)
-    refused.communicate()
-    assert "shares its files but not its locks" in output
-    assert (payloads(linux.url), linux.node_starts) == ([1, 2], 2)
+    for reason in ("belongs to a node on Linux", "shares its files but not its locks"):
+        refused, output = start_under_wine(linux, 3)
+        refused.communicate()
+        assert reason in output
+        remove_sockets(linux)
+    program.communicate()
+    linux.wait_until_no_process_is_left()
+    assert payloads(linux.url) == [1, 2]

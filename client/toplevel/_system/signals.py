@@ -15,9 +15,7 @@ from typing import Protocol
 if sys.platform == "win32":
     from timeball._system.windows import processes as windows
 
-    KILL = signal.SIGTERM
-else:
-    KILL = signal.SIGKILL
+KILL = getattr(signal, "SIGKILL", signal.SIGTERM)
 """The signal with which `os.kill` ends a process at once."""
 
 

@@ -25,6 +25,8 @@ if sys.platform == "win32":
     _CONNECT_S = 0.25
     """Loopback connects at once, unless the backlog is full: Windows then retries for seconds."""
     _SECRET_WAIT_S = 10.0
+    _SOCKET_OF_WSL, _SOCKET_UNDER_WINE = 1920, 433
+    """ERROR_CANT_ACCESS_FILE and ERROR_NO_SUCH_DEVICE."""
 
     class Listener(socket.socket):
         """A listening socket with the lock of its file."""
@@ -54,7 +56,7 @@ if sys.platform == "win32":
 
     def connect(path: Path) -> socket.socket:
         """Raises the errors of a Unix socket."""
-        with open(files.open_descriptor(path, os.O_RDONLY), "rb") as file:
+        with open(_open_socket_file(path), "rb") as file:
             _require_listener(file.fileno())
             port, secret = file.read().split()
             sock = socket.socket()
@@ -74,6 +76,21 @@ if sys.platform == "win32":
                 sock.close()
                 raise
         return sock
+
+    def _open_socket_file(path: Path) -> int:
+        """A node on Linux may have left a real socket in its place."""
+        try:
+            return files.open_descriptor(path, os.O_RDONLY)
+        except OSError as error:
+            if error.winerror == _SOCKET_OF_WSL:
+                raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused") from error
+            if error.winerror == _SOCKET_UNDER_WINE:  # Wine cannot remove it either
+                reason = (
+                    "it belongs to a node on Linux; run this there, or if that node has ended, "
+                    "delete its sockets there"
+                )
+                raise OSError(errno.ENOTSUP, reason, str(path)) from error
+            raise
 
     def _require_listener(file: int) -> None:
         if not files.is_locked(file):
