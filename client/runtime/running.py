@@ -15,6 +15,8 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
+from timeball._system import interrupts
+
 T = TypeVar("T")
 
 EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
@@ -90,14 +92,23 @@ def watching(watch: Watch | None) -> Iterator[None]:
         WATCH.reset(previous)
 
 
+def periodic_check() -> Callable[[], None] | None:
+    """Return what a blocking wait calls every `SLICE_S`, or None if it need not wake up."""
+    if (watch := WATCH.get()) is not None:
+        return watch.check
+    if interrupts.must_poll():
+        return lambda: None  # Python handles Ctrl-C between two waits
+    return None
+
+
 def result_of(future: futures.Future[T], *, may_cancel: bool = False) -> T:
     """Wait for a future. With `may_cancel`, a wait for another job that is given up cancels it."""
-    if (watch := WATCH.get()) is not None:
+    if (check := periodic_check()) is not None:
         try:
             while not futures.wait([future], SLICE_S).done and not future.cancelled():
-                watch.check()
+                check()
         finally:
-            if may_cancel and watch.is_wait:
+            if may_cancel and (watch := WATCH.get()) is not None and watch.is_wait:
                 future.cancel()
     return future.result()
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Protocol
 
-from timeball.client.runtime.running import SLICE_S, WATCH
+from timeball.client.runtime.running import SLICE_S, periodic_check
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import Lane, NoReply, Reply, Send
 
@@ -75,10 +75,10 @@ class ThreadSignal:
         self._event.set()
 
     async def wait(self, seconds: float) -> bool:
-        if (watch := WATCH.get()) is not None:
+        if (check := periodic_check()) is not None:
             while seconds > SLICE_S and not self._event.wait(SLICE_S):
                 seconds -= SLICE_S
-                watch.check()
+                check()
         if was_set := self._event.wait(min(seconds, threading.TIMEOUT_MAX)):
             self._event.clear()
         return was_set

@@ -13,8 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from timeball._system import interrupts
-from timeball.client.runtime.running import SLICE_S, WATCH
+from timeball.client.runtime.running import SLICE_S, periodic_check
 from timeball.client.transport.gates import Gates
 from timeball.client.transport.http1 import (
     CONNECT_TIMEOUT_MS,
@@ -68,15 +67,13 @@ class SyncConnection:
                 self._is_refused = True
 
     def _receive(self, until_s: float) -> bytes:
-        watch = WATCH.get()
-        if watch is not None or interrupts.must_poll():
+        if (check := periodic_check()) is not None:
             while (slice_end_s := self._now_ms() / 1_000 + SLICE_S) < until_s:
                 try:
                     return self._timed(slice_end_s).recv(READ_BYTES)
                 except TimeoutError as error:
                     _check_source(error, self._expires_s)
-                if watch is not None:
-                    watch.check()
+                check()
         return self._timed(until_s).recv(READ_BYTES)
 
     def release(self) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import os
 import signal
 import socket
@@ -11,23 +10,11 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar
-
-T = TypeVar("T")
-
-_SLICE_S = 0.2
 
 
 def must_poll() -> bool:
     """Return whether this thread misses Ctrl-C while it waits for a lock or a socket."""
     return sys.platform == "win32" and threading.current_thread() is threading.main_thread()
-
-
-def result(future: concurrent.futures.Future[T]) -> T:
-    """Like `future.result()`."""
-    while must_poll() and not future.done():
-        concurrent.futures.wait([future], _SLICE_S)
-    return future.result()
 
 
 @contextmanager

@@ -18,13 +18,13 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Any, Self
 
-from timeball._system import interrupts
 from timeball.client.api.current import current_client
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.handlers.process_pool import is_handler_process
 from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.runtime.running import result_of
 from timeball.client.tasks import App
 from timeball.client.tasks.running import DEFINED_IN_CELLS, SERVED_APPS, Running
 from timeball.client.transport import guards
@@ -159,7 +159,7 @@ class EmbeddedWorker(Running):
         self._is_open = False
         post(self._life.get_loop(), self._stopping.set)
         try:
-            interrupts.result(self._ended)
+            result_of(self._ended)
         except BaseException:  # such as a second Ctrl-C
             self._cancel()
             concurrent.futures.wait([self._ended], _CANCEL_S)
@@ -180,7 +180,7 @@ class EmbeddedWorker(Running):
         # Another thread gets no signals, and a notebook's event loop is taken.
         with suppress(KeyboardInterrupt), self:
             settle_logging()
-            interrupts.result(self._work_ended)
+            result_of(self._work_ended)
 
     def _run_in_test(self) -> None:
         if not self._settings.until_empty:
@@ -251,7 +251,7 @@ class EmbeddedWorker(Running):
         )
         self._thread.start()
         try:
-            interrupts.result(started)
+            result_of(started)
         except BaseException:
             self._cancel()
             raise
