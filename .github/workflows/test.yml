@@ -24,3 +24,44 @@ jobs:
       - run: .ci/run
         env:
           PYTHON: python3.14
+
+  macos:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, macos-15-intel]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make test
+        env:
+          PYTHON: python3.14
+
+  # What `make test-windows` runs under Wine.
+  windows:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    runs-on: windows-2025
+    timeout-minutes: 60
+    steps:
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m venv .venv
+      - run: .venv/Scripts/python -m pip install --constraint constraints.txt '.[test]'
+      - run: >-
+          .venv/Scripts/python -P -m pytest --timeout 600 --tier quick
+          tests/unit/system tests/unit/wheel tests/raft/storage tests/unit/client
+      - run: .venv/Scripts/python -P -m pytest --timeout 600 tests/windows
