@@ -33,12 +33,15 @@ class Store:
         self.inline_bytes = _parse_inline(options.pop("inline", "64KiB"))
         """Larger values are moved to it."""
         self.backend: Backend
-        if name and not (url.scheme or "://" in name or options):
+        is_url = (url.scheme and not Path(name).drive) or "://" in name  # C: is no scheme
+        if name and not (is_url or options):
             self.backend = Directory(Path(name).expanduser().absolute())
         elif url.scheme in _BUCKETS and url.netloc and "@" not in url.netloc:
             self.backend = Bucket(self.name, options)
         elif url.scheme == "file" and url.path.startswith("/") and not (url.netloc or options):
-            self.backend = Directory(Path(unquote(url.path)))
+            path = unquote(url.path)
+            after_slash = Path(path[1:])  # file:///C:/store
+            self.backend = Directory(after_slash if after_slash.drive else Path(path))
         else:
             raise ValueError(
                 "a store is a directory, file:///PATH, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or "

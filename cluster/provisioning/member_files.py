@@ -190,7 +190,7 @@ def _start_steps(settings: Settings, node: str, text: str) -> str:
         return f"  timeball server --config {quote(str(settings.path))} --node {node}"
     files = list(dict.fromkeys(_needed_files(settings, node)))
     inside = [file for file in files if file.is_relative_to(directory) and ".." not in file.parts]
-    names = [str(file.relative_to(directory)) for file in inside]
+    names = [file.relative_to(directory).as_posix() for file in inside]
     lines = [
         f"  # Here: copy its files to {own.raft.host}. No node needs the CA's key or an API key.",
         f"  tar -C {quote(str(directory))} -cf - {join(names)} |",

@@ -42,6 +42,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._virtual = VirtualSelector()
         super().__init__(self._virtual)
+        self._clock_resolution = 1e-9  # with the 15.6 ms of Windows, timers would fire early
 
     def time(self) -> float:
         return self._virtual.now

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,8 @@ HTTP = ("--http", "http://127.0.0.1:1/")
     ],
 )
 def test_invalid_worker_options_give_clear_errors(arguments, message) -> None:
+    if sys.platform == "win32" and {"--exec", "--fatal"} <= set(arguments):
+        message = "cannot run shell commands on Windows"
     result = call(*arguments)
     assert result.exit_code == 2
     assert message in " ".join(result.stderr.split())

@@ -1,6 +1,7 @@
 """`timeball worker MODULE` finds tasks and hooks, and reports bad input in one line."""
 
 import logging
+import os
 import sys
 
 import pytest
@@ -60,13 +61,13 @@ def test_broken_task_module_is_reported_in_one_line_with_its_location(write, tex
     result = worker("shop.tasks")
     assert result.exit_code == 1
     (line,) = result.stderr.splitlines()
-    assert message in line
+    assert message.replace("/", os.sep) in line
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("shop.absent", "no module named 'shop.absent' in /"),
+        ("shop.absent", "no module named 'shop.absent' in "),
         ("shop.a:app", "is not a module name"),
         ("shop.a shop.b", "are named 'send': shop/a.py:2 and shop/b.py:2"),
         ("shop.a --concurrency mail=2", "this worker serves only: default"),
@@ -83,7 +84,7 @@ def test_invalid_worker_arguments_are_named_in_the_error(write, arguments, messa
     write("b", SEND)
     result = worker(*arguments.split())
     assert result.exit_code in (1, 2)
-    assert message in " ".join(result.stderr.split())
+    assert message.replace("/", os.sep) in " ".join(result.stderr.split())
 
 
 def test_tasks_and_hooks_are_found_once_in_imported_submodules(write):

@@ -195,7 +195,7 @@ def test_malformed_connection_string_is_refused_without_quoting_it(text):
 
 
 def test_sqlite_path_may_contain_an_equals_sign():
-    assert Outbox("year=2026/shop.db").name.endswith("/year=2026/shop.db")
+    assert Outbox("year=2026/shop.db").name.endswith(f"{os.sep}year=2026{os.sep}shop.db")
 
 
 def test_mysql_is_refused(shop):

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import pwd
 import subprocess
 from unittest import mock
 
@@ -16,6 +15,8 @@ from timeball.client.runners import job_command, process_group
 from timeball.client.runners.command import CommandTimedOut
 from timeball.client.runners.job_command import Command, CommandNotStarted, JobCommandRunner
 from timeball.client.testing import SyncVirtualCluster
+
+pwd = pytest.importorskip("pwd", reason="needs Unix: it runs shell commands")
 
 ME = pwd.getpwuid(os.geteuid())
 NOBODY = pwd.getpwnam("nobody")
