@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from support.client_relay import CERTIFICATE
+from timeball._system import WINDOWS
 from timeball.client import DEFAULT_URLS, Client, InsecureKeyWarning, SyncClient, Worker
 from timeball.client.api.connection import resolve
 from timeball.client.cli import main
@@ -83,8 +84,8 @@ BAD = [
     ({"api_key_file": KEY}, "looks like an API key"),
     ({"api_key_file": "empty"}, "one line with the key, but has 0"),
     ({"api_key_file": "two.key"}, "one line with the key, but has 2"),
-    ({"api_key_file": "."}, "file '.': (Is a directory|Permission denied)"),
-    ({"ca_file": "missing.pem"}, "'missing.pem': (No such file|File not found)"),
+    ({"api_key_file": "."}, "Permission denied" if WINDOWS else "Is a directory"),
+    ({"ca_file": "missing.pem"}, "'missing.pem': " + ("" if WINDOWS else "No such file")),
     ({"ca_file": "two.key"}, "contains no PEM certificate"),
     ({"ca_file": "damaged.pem"}, "is damaged"),
     ({"urls": KEY}, "not an http or https URL"),
