@@ -16,8 +16,9 @@ from timeball._system import c_library, local_sockets
 assert multiprocessing.get_start_method() == "spawn"
 assert not (hasattr(os, "fdatasync") or hasattr(select, "epoll") or c_library.has("timerfd_create"))
 assert not (os.path.isdir("/proc/self/fd") or list(pathlib.Path("/proc").glob("*")))
-with pytest.raises(OSError, match="only Linux"):  # our code sees "darwin"
-    local_sockets.hold_name("name")
+for _ in range(100):  # our code sees "darwin", also once the interpreter has optimised it
+    with pytest.raises(OSError, match="only Linux"):
+        local_sockets.hold_name("name")
 for name in ("\\0abstract", "x" * 104):
     with pytest.raises(OSError):
         socket.socket(socket.AF_UNIX).bind(name)

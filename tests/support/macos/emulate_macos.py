@@ -64,17 +64,23 @@ def _wrap(owner, name, wrapper):
 
 
 class _System(types.ModuleType):
+    # While it is in the module's dictionary, code that runs often bypasses the property.
+    _platform = vars(sys).pop("platform")
+
     @property
     def platform(self):
         """Libraries see Linux, or they would load the frameworks of macOS."""
         path = sys._getframe(1).f_code.co_filename
         is_ours = path.startswith(ROOT) and "site-packages" not in path
         chooses_start_method = path.endswith("multiprocessing/context.py")
-        return "darwin" if is_ours or chooses_start_method else vars(self)["platform"]
+        return "darwin" if is_ours or chooses_start_method else _System._platform
 
     @platform.setter
     def platform(self, name):
-        vars(self)["platform"] = name
+        _System._platform = name
+
+
+sys.__class__ = _System
 
 
 def _find_symbol(find, library, name):
@@ -171,4 +177,3 @@ _wrap(fcntl, "fcntl", _control)
 fcntl.F_FULLFSYNC = F_FULLFSYNC
 sys.meta_path.insert(0, _UvloopFinder)
 sys.addaudithook(_audit)
-sys.modules["sys"].__class__ = _System
