@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -12,7 +13,6 @@ import time
 
 import anyio
 import pytest
-import uvloop
 
 from support.virtual_handlers import pid, wait_for_the_cluster
 from timeball.client import Client, ExecutionContext, Worker
@@ -103,6 +103,7 @@ def test_non_asyncio_event_loop_is_rejected() -> None:
             async with VirtualCluster():
                 pass
 
+    uvloop = pytest.importorskip("uvloop", reason="needs Unix: it uses uvloop")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(story())
 
@@ -212,16 +213,13 @@ async def test_time_stands_still_during_executor_calls_and_elsewhere_blocks() ->
     async with VirtualCluster() as cluster:
         async with asyncio.timeout(60):
             await asyncio.to_thread(time.sleep, REAL_S)
-        reading, writing = os.pipe()
-        read = asyncio.Event()
-        asyncio.get_running_loop().add_reader(reading, read.set)
-        threading.Timer(REAL_S, os.write, (writing, b"x")).start()
-        async with asyncio.timeout(60):
-            with cluster.elsewhere():
-                await read.wait()
-        asyncio.get_running_loop().remove_reader(reading)
-        os.close(reading)
-        os.close(writing)
+        reading, writing = socket.socketpair()
+        with reading, writing:
+            reading.setblocking(False)
+            threading.Timer(REAL_S, writing.send, [b"x"]).start()
+            async with asyncio.timeout(60):
+                with cluster.elsewhere():
+                    await asyncio.get_running_loop().sock_recv(reading, 1)
         assert cluster.now.isoformat() == "2026-01-01T00:00:00+00:00"
 
 
