@@ -9,10 +9,11 @@ import pytest
 from support.building import ROOT
 
 PROGRAM = """
-import asyncio, multiprocessing, os, pathlib, select, socket, sys
+import asyncio, multiprocessing, os, pathlib, platform, select, socket, sys
 import pytest, uvloop
 from timeball._system import c_library, local_sockets
 
+assert platform.platform().startswith("Linux")
 assert multiprocessing.get_start_method() == "spawn"
 assert not (hasattr(os, "fdatasync") or hasattr(select, "epoll") or c_library.has("timerfd_create"))
 assert not (os.path.isdir("/proc/self/fd") or list(pathlib.Path("/proc").glob("*")))

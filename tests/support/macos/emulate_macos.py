@@ -67,6 +67,9 @@ class _System(types.ModuleType):
     # While it is in the module's dictionary, code that runs often bypasses the property.
     _platform = vars(sys).pop("platform")
 
+    def __new__(cls, name):
+        return types.ModuleType(name)  # `import` makes each module with `type(sys)`
+
     @property
     def platform(self):
         """Libraries see Linux, or they would load the frameworks of macOS."""
