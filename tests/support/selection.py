@@ -28,6 +28,10 @@ def _of(file, names):
     return [f"{file}::test_{name}" for name in names.split()]
 
 
+def _of_client(*prefixes):
+    return [f"unit/client/{prefix}" for prefix in prefixes]
+
+
 TIERS = {
     # These need only the extra `test`, and no program but Python and make.
     "quick": (
@@ -159,6 +163,35 @@ NEEDS_LINUX = {
 }
 """Tests that are skipped on other systems, by the reason."""
 
+NEEDS_UNIX = {
+    "runs shell commands": _of_client(
+        "runners/test_runner_command.py",
+        "cli/test_cli_worker.py::test_worker_command_exits_when_its_queue",
+    ),
+    "sends itself a signal": _of_client(
+        "api/test_client_shared_requests.py::test_only_the_main_thread_raises",
+        "api/test_client_shared_requests.py::test_the_outcome_is_unknown_if_an_interrupted",
+        "worker/test_worker.py::test_run_ends_quietly_on_a_signal",
+        "worker/test_worker.py::test_second_signal_ends",
+    ),
+    "forks": _of_client(
+        "api/test_client_shared_requests.py::test_a_forked_child",
+        "api/test_failover_wait.py::test_configure_applies_to_both_forms",
+    ),
+    "changes the local time zone": _of_client(
+        "cli/test_cli_history.py::test_date_as_a_time_filter",
+        "hosting/test_start_warnings.py::test_cron_without_a_zone_is_warned_of_once_if_the_machine_has_another",
+        "runners/test_runner_rules.py::test_retry_after_date_is_read_as_gmt",
+        "test_logs.py::test_json_log_has_the_documented",
+        "test_logs.py::test_text_log_has_the_local_time",
+    ),
+    "uses file descriptors or their limit": _of_client(
+        "access/test_connection_settings.py::test_a_key_file_and_a_ca_file_may_be_pipes",
+        "api/test_client_concurrency.py::test_waits_beyond_a_quarter",
+    ),
+}
+"""Tests that are skipped on Windows, by the reason."""
+
 
 def group_of(name, table):
     """Return the tier or the phase of a test, or of the unlisted tests of a file."""
@@ -239,6 +272,10 @@ def pytest_collection_modifyitems(config, items):
             if name.startswith(tuple(prefixes)):
                 why = f"needs Linux: it {reason}"
                 item.add_marker(pytest.mark.skipif(sys.platform != "linux", reason=why))
+        for reason, prefixes in NEEDS_UNIX.items():
+            if name.startswith(tuple(prefixes)):
+                why = f"needs Unix: it {reason}"
+                item.add_marker(pytest.mark.skipif(sys.platform == "win32", reason=why))
     config.hook.pytest_deselected(items=others)
     items[:] = kept if "virtual" in phases else _in_order_of_files(kept)
 
