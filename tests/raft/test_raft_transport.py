@@ -453,6 +453,7 @@ async def test_oldest_unauthenticated_connections_are_closed_beyond_the_limit(ne
 
 
 @pytest.mark.parametrize("blind", ["a", "b"])
+@pytest.mark.usefixtures("many_open_files")
 async def test_idle_unauthenticated_connections_do_not_lock_out_a_member(net: Net, blind: str):
     """This holds for 300 connections that reconnect when closed, whichever member dials."""
     settings = RaftSettings(handshake_timeout_s=60, max_unauthenticated=5)

@@ -7,6 +7,7 @@ import tracemalloc
 
 import pytest
 
+from timeball._system import limits
 from timeball.cluster.api.pipeline.router import Router
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.dispatch.dispatcher import Dispatcher
@@ -202,3 +203,16 @@ def set_release(cluster, level):
     state = cluster._node.group.state
     state.supported_level = state._store.level = level
     state.limits.adopt_level(level)
+
+
+@pytest.fixture
+def many_open_files():
+    """Allow both ends of hundreds of connections. On macOS, a process starts with 256 files."""
+    before = limits.open_files_limit()
+    limits.raise_open_files_limit([4_096])
+    yield
+    if before > 0:
+        import resource  # not on Windows
+
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (before, hard))

@@ -42,6 +42,7 @@ def creates(kit):
 
 
 @pytest.mark.parametrize("waits", [100, 300])
+@pytest.mark.usefixtures("many_open_files")
 def test_open_long_polls_starve_neither_heartbeats_nor_each_other(kit, waits) -> None:
     async def scenario() -> None:
         ended = asyncio.Event()
