@@ -13,6 +13,7 @@ from mutants.table import MUTANTS
 from project.release_check import PARTS
 from support.selection import (
     NEEDS_LINUX,
+    NEEDS_UNIX,
     PHASES,
     TESTS,
     TIERS,
@@ -84,7 +85,9 @@ def test_every_test_is_run_by_the_command_of_its_tier():
     ] == []
 
 
-@pytest.mark.parametrize("table", [TIERS, PHASES, NEEDS_LINUX], ids=["tiers", "phases", "Linux"])
+@pytest.mark.parametrize(
+    "table", [TIERS, PHASES, NEEDS_LINUX, NEEDS_UNIX], ids=["tiers", "phases", "Linux", "Unix"]
+)
 def test_every_prefix_selects_tests(table):
     names = names_of_tests()
     prefixes = [prefix for prefixes in table.values() for prefix in prefixes]
