@@ -364,7 +364,8 @@ class StoreCalls(BaseClient):
             info = await self._usable_info(by_ms)
             if info is not None and info.directory:
                 options = "" if is_test else "?inline=1MiB"
-                store = open_store(f"file://{quote(info.directory)}{options}")
+                path = quote(info.directory.removeprefix("/"))  # or it starts with a drive
+                store = open_store(f"file:///{path}{options}")
             self._lacks_store = store is None and not is_test
         if store is not None and self._on_store is not None and not is_test:
             self._on_store(store)
