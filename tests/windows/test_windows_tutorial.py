@@ -10,6 +10,7 @@ import pytest
 from support import consoles, patient_nodes
 from support.tasks.worker_programs import Program
 from support.tutorial import Reader, steps
+from timeball.client import SyncClient
 
 PROGRAMS = {
     "python": [sys.executable],
@@ -68,4 +69,7 @@ async def follow(reader):
 
 @pytest.mark.timeout(900)
 def test_the_tutorial_prints_what_it_shows(product):
-    asyncio.run(follow(WindowsReader(product.root)))
+    # Under Wine a reload may outlast the node, and the next script would say that it waits for one.
+    with SyncClient(product.url, timeout_ms=200_000) as client:
+        client.cluster()
+        asyncio.run(follow(WindowsReader(product.root)))
