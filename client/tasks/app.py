@@ -491,6 +491,16 @@ def _is_in_cell(task: Task[..., Any]) -> bool:
     return function.__code__.co_filename != function.__globals__.get("__file__")
 
 
+def is_from_later_run(new: Any, old: Any) -> bool:
+    """Whether the module or cell of a task has run again, and not only a function in it."""
+    new = inspect.unwrap(new)
+    old = inspect.unwrap(old)
+    if not (inspect.isfunction(new) and inspect.isfunction(old)):
+        return False
+    is_same_run = new.__code__ is old.__code__ and new.__globals__ is old.__globals__
+    return new.__module__ == old.__module__ and not is_same_run
+
+
 def _is_same(one: Task[..., Any], other: Task[..., Any]) -> bool:
     return qualified_name(one.function, "") == qualified_name(other.function, "")
 

@@ -13,6 +13,7 @@ CLIENT = ROOT / "client"
 PAGE = ROOT / "docs" / "internals" / "patches.md"
 
 READS = re.compile(
+    r"(?!f_(bavail|favail|files|frsize)$)"  # these are of `statvfs`, not of a frame
     r"(f|tb|co|cr|gi|ag)_[a-z]+|__(closure|code|globals)__|cell_contents|get_(coro|stack)"
     r"|(ast|gc|dis|ctypes|linecache)\..*|traceback\.(walk|extract|\w+_stack|clear).*"
     r"|get_(source|data)"

@@ -36,10 +36,10 @@ if sys.platform == "win32":
 
         It would also keep copies of the child's files open. `multiprocessing` avoids it alike.
         """
-        program = Path(getattr(sys, "_base_executable", sys.executable) or "")
-        if program.name.lower().startswith("python"):
+        program = Path(sys.executable or "")
+        if sys.prefix == sys.base_prefix and program.name.lower().startswith("python"):
             return str(program)
-        return str(Path(sys.base_prefix, "python.exe"))  # Python is embedded in another program
+        return str(Path(sys.base_prefix, "python.exe"))  # also if another program embeds Python
 
     def venv_variables() -> dict[str, str]:
         """Return what the launcher would set."""
