@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextvars
-import inspect
 import logging
 import os
 import sys
@@ -25,7 +24,7 @@ from timeball.client.handlers.process_pool import is_handler_process
 from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.runtime.running import result_of
-from timeball.client.tasks import App
+from timeball.client.tasks.app import App, is_from_later_run
 from timeball.client.tasks.running import DEFINED_IN_CELLS, SERVED_APPS, Running
 from timeball.client.transport import guards
 from timeball.client.transport.scopes import current_loop
@@ -221,7 +220,7 @@ class EmbeddedWorker(Running):
         if other.slots.keys() <= plan.slots.keys():
             return bool(changed)
         # A queue would lose its worker, as would a tenant's if a function makes an app for each.
-        return any(_is_from_later_run(new, old) for new, old in changed)
+        return any(is_from_later_run(new, old) for new, old in changed)
 
     def _make_way(self, plan: WorkerPlan) -> None:
         """Take no more jobs. The running ones go on, unless the hooks need an end first."""
@@ -396,16 +395,6 @@ def warn_of_real_workers() -> None:
                 'move that call under `if __name__ == "__main__":`, or to a module that the tests '
                 "do not import, such as wsgi.py"
             )
-
-
-def _is_from_later_run(new: Any, old: Any) -> bool:
-    """Whether the module or cell of a task has run again, and not only a function in it."""
-    new = inspect.unwrap(new)
-    old = inspect.unwrap(old)
-    if not (inspect.isfunction(new) and inspect.isfunction(old)):
-        return False
-    is_same_run = new.__code__ is old.__code__ and new.__globals__ is old.__globals__
-    return new.__module__ == old.__module__ and not is_same_run
 
 
 def _current_test() -> guards.Guard | None:
