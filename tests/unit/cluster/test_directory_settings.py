@@ -22,12 +22,19 @@ def _in_directory(tmp_path, monkeypatch):
 def test_spellings_of_a_directory_give_one_address():
     Path("link").symlink_to("jobs")
     jobs = Path.cwd() / "jobs"
-    for url in ("dir:jobs", " dir:./jobs/\n", ["dir:~/jobs"], "dir:link", f"dir://{jobs}"):
+    for url in (
+        "dir:jobs",
+        " dir:./jobs/\n",
+        ["dir:~/jobs"],
+        "dir:link",
+        f"dir://{jobs}",
+        Path("jobs"),
+    ):
         assert parse_urls(url) == [f"dir:{jobs}"]
 
 
 @pytest.mark.parametrize(
-    "url", ["dir:", "dir://jobs", "dir:a,dir:b", ["http://a", "dir:b"], "data/jobs", Path("jobs")]
+    "url", ["dir:", "dir://jobs", "dir:a,dir:b", ["http://a", "dir:b"], "data/jobs"]
 )
 def test_wrong_address_is_refused(url):
     with pytest.raises(ValueError, match="directory"):
