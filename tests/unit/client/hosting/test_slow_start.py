@@ -69,3 +69,6 @@ def test_an_import_that_blocks_in_another_way_is_logged_with_its_line(write, mon
     write("import sys; sys.logged.wait(60)")
     discover(["sums"])
     assert logged.is_set()
+    for thread in threading.enumerate():  # or its last warning could reach the next test
+        if thread.name == "timeball-start":
+            thread.join()
