@@ -201,7 +201,8 @@ def was_own(given: str, owner_prefix: str) -> bool:
     """Whether `is_own` was true in an earlier run of the calling execution, for such an owner."""
     if (context := calling_execution()) is None:
         return False
-    return context.enqueues().reads().has_affirmed(Read(given, f"of {owner_prefix}", bool).key)
+    key = Read(given, f"of {owner_prefix}", bool).key
+    return bool(context.enqueues().reads().has_affirmed(key))
 
 
 def items_through_log(
