@@ -11,11 +11,13 @@ from support.sim.checks.entries import unwrapped
 from support.sim.clients.base import Client, Environment
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     Claim,
     EarlyClaim,
     SetClusterPaused,
+    WriteCheckpoints,
     decode_entry,
 )
 
@@ -89,14 +91,20 @@ class PauseChecker:
                 if any(token // NUMBERED_PER_ENTRY == index for token in tokens):
                     yield "cluster pause: a claim is granted"
         if before is not None and not switches:
-            yield from self._compare(before)
+            yield from self._compare(before, _reported_active(operations))
 
-    def _compare(self, before: dict[int, bool]) -> Iterator[str]:
+    def _compare(self, before: dict[int, bool], active: set[int]) -> Iterator[str]:
         """Find what any operation has started."""
         if self._before is None:
             yield "cluster pause: it has ended without a resume"
         for token, is_idle in (self._before or {}).items():
             if token not in before:
                 yield f"cluster pause: lease {token} is granted"
-            elif before[token] and not is_idle:
+            elif before[token] and not is_idle and token not in active:
                 yield f"cluster pause: the idle lease {token} goes on"
+
+
+def _reported_active(operations) -> set[int]:
+    """Return the leases whose worker reports that the task has gone on, and asks for nothing."""
+    writes = (one for one in operations if isinstance(one, WriteCheckpoints))
+    return {item.token for one in writes for item in one.items if item.activity is Activity.ACTIVE}
