@@ -16,7 +16,7 @@ from support.sim.checks.timetable_events import (
     Requested,
     Responded,
 )
-from support.sim.checks.timetables import RULES, judge_timetables
+from support.sim.checks.timetables import RULES, Timetables, judge_timetables
 from support.sim.limits import DEFAULTS
 from support.sim.plans import plan
 from support.sim.run import Simulation, quiet
@@ -183,6 +183,24 @@ def test_each_timetable_checker_detects_a_falsified_run(rule: str):
 
     for falsify in FALSIFIED[rule]:
         assert any(seen(falsify, good(seed)) for seed in SEEDS)
+
+
+def test_job_keeps_its_earlier_schedules_when_its_timekeeper_starts_over():
+    def schedules(events: list[Any], final: FinalState) -> dict[str, list[Any]]:
+        seen = Timetables(events, final, skewed=False, forgets=False)
+        return {job_id: seen.schedules(one) for job_id, one in seen.explained.items()}
+
+    run = next(
+        run
+        for run in map(good, SEEDS)
+        if any(len(found) > 1 for found in schedules(run.events, run.final).values())
+    )
+    start_over = _events(Requested, lambda asked: replace(asked, line=asked.number))
+    found = schedules(*start_over(run.events, run.final))
+
+    assert any(len(one) > 1 for one in found.values())
+    for job_id, possible in schedules(run.events, run.final).items():
+        assert all(schedule in possible for schedule in found[job_id])
 
 
 def test_reference_schedule_arithmetic_gives_the_expected_nominal_times():

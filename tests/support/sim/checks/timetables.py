@@ -85,9 +85,13 @@ class Timetables:
         unsure = maker.source in self.uncertain | self.unended
         found: list[Timetable] = []
         for asked in self.asked:
+            # A timekeeper starts over when its job has no run ahead. Until the schedule has ended,
+            # its next put is still an edit, and the response may name the same job.
+            response = self.answer(asked)
+            is_of_job = response is not None and response.job_id == explained.answer.job_id
             if (
                 asked.source == maker.source
-                and (unsure or asked.line == maker.line)
+                and (unsure or asked.line == maker.line or is_of_job)
                 and asked.schedule is not None
                 and asked.schedule not in found
             ):
