@@ -184,7 +184,11 @@ class DurableChecker:
         if executions is not None:
             expected = self.parents | {run.execution_id: None for run in self.runs.values()}
             found = {one.execution_id: one.parent_id for one in executions}
+            unconfirmed = {name: len(x.unconfirmed_calls) for name, x in self._histories.items()}
             for child, parent in sorted(expected.items() ^ found.items(), key=str):
+                if child not in expected and unconfirmed.get(parent):
+                    unconfirmed[parent] -= 1
+                    continue
                 problem = "is missing" if child not in found else "was not requested"
                 self.around.violated(f"child_once: {child} with the parent {parent} {problem}")
             self.counts["children"] += len(self.parents)
@@ -210,6 +214,9 @@ class _History:
         """By message name: what was received before the latest restart."""
         self._retried_calls: dict[str, str] = {}
         """The child of each call that a replay may have dropped."""
+        self.unconfirmed_calls: set[str] = set()
+        """Calls that were sent, but that no response or later read has shown. Each may have created
+        one child: retention can remove the parent before anyone reads its checkpoints."""
         self._drops: dict[str, list[list[str]]] = defaultdict(list)
         """By name: what each write that may have been stored drops. Those are in `_values`."""
         self._suspension: Suspending | None = None
@@ -232,11 +239,14 @@ class _History:
     def writing(self, item: messages.CheckpointWrite, deadline: Deadline) -> None:
         self._values[item.name].append(item.value)
         self._drops[item.name].append(item.drop or [])
+        if item.kind == "call" and item.name not in self._known:
+            self.unconfirmed_calls.add(item.name)
         first = self._deadlines.get(item.name, deadline)
         self._deadlines[item.name] = Deadline(*map(min, first, deadline))
 
     def wrote(self, item: messages.CheckpointWrite, result: Any, when: Interval) -> None:
         stored = result.checkpoint
+        self.unconfirmed_calls.discard(item.name)
         if result.verdict == "accepted":
             self._counts["checkpoints"] += 1
             if item.name in self._known:
@@ -265,6 +275,7 @@ class _History:
         self.read(table, when)
 
     def read(self, table: messages.Durable | messages.CheckpointList, when: Interval) -> None:
+        self.unconfirmed_calls.clear()
         suspension, self._suspension = self._suspension, None
         if suspension and suspension.item.restart and table.generation == self._generation + 1:
             self._restarted(suspension.item.value)
