@@ -2,6 +2,7 @@
 
 The manual asks for a margin for the way from the cluster to the work. So a start is left out if the
 network or a stopped process has delayed it. The time that a job waits in its worker is no excuse.
+A reserved last attempt must wait for the response to its `start`, so that is a part of its way.
 
 The other starts must obey rates and holds within 150 ms.
 """
@@ -9,6 +10,7 @@ The other starts must obey rates and holds within 150 ms.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from support.sim.checks.mixed import MixedChecker
@@ -16,6 +18,7 @@ from support.sim.clients.base import MIXED_QUEUES, Environment
 from support.sim.loop import Process
 from support.sim.mixed.draws import METERED, RATE
 from timeball.client import Client, ExecutionContext
+from timeball.client.messages import Hold, Report
 from timeball.cluster.state.model.records import limits_of
 
 MAX_TRANSIT_MS = 100
@@ -35,12 +38,15 @@ class StartsChecker:
     def __init__(self, around: Environment, jobs: MixedChecker) -> None:
         self._around, self._jobs = around, jobs
         self._arrivals: dict[int, _Arrival] = {}
+        self._confirmation_ms: dict[int, int] = {}
+        """By token: the time from its first `start` request to the response."""
         self._starts: defaultdict[object, list[int]] = defaultdict(list)
         """By queue or key of a limit: a time for each unit of cost."""
 
     def watch(self, client: Client, process: Process) -> None:
-        """Note when each lease reaches the worker that has this client."""
-        call = client._call
+        """Note when each lease, and the response to its `start`, reaches this client's worker."""
+        call, start = client._call, client.start
+        first_sent_ms: dict[int, int] = {}
 
         async def watched(*arguments: Any, **named: Any) -> Any:
             response = await call(*arguments, **named)
@@ -49,7 +55,17 @@ class StartsChecker:
                 self._arrivals[each.token] = arrival
             return response
 
+        async def timed_start(items: Sequence[Hold]) -> list[Report]:
+            for each in items:
+                first_sent_ms.setdefault(each.token, self._around.true_ms())
+            reports = await start(items)
+            for each in items:
+                took_ms = self._around.true_ms() - first_sent_ms[each.token]
+                self._confirmation_ms[each.token] = took_ms
+            return reports
+
         client._call = watched
+        client.start = timed_start
 
     def _stopped_s(self, process: Process) -> float:
         return self._around.loop.time() - process.running_s
@@ -74,7 +90,8 @@ class StartsChecker:
         if leased is None or self._around.earliest_lead_ms:  # the cluster lacks the true time
             return False
         was_stopped = self._stopped_s(arrival.process) > arrival.stopped_s + 0.001
-        return arrival.at_ms - leased.latest.claimed_ms <= MAX_TRANSIT_MS and not was_stopped
+        transit_ms = arrival.at_ms - leased.latest.claimed_ms + self._confirmation_ms.get(token, 0)
+        return transit_ms <= MAX_TRANSIT_MS and not was_stopped
 
     def _count(self, subject: object, cost: int, execution_id: str) -> None:
         now_ms, starts = self._around.true_ms(), self._starts[subject]
