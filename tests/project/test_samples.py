@@ -22,9 +22,9 @@ WITH_SERVICES = {
     "docs/guides/agents.md": "tests/unit/client/agents/test_agents_guide.py",
     "docs/guides/client.md": "tests/integration/apps/test_client_and_worker_guides.py",
     "docs/guides/workers.md": "tests/integration/apps/test_client_and_worker_guides.py",
-    "docs/tutorial.md": "tests/integration/apps/test_tutorial.py",
+    "docs/tutorial.md": "tests/support/tutorial.py",
 }
-"""Pages whose samples need a service or real processes, and the test file that runs them."""
+"""Pages whose samples need a service or real processes, and the file in tests/ that runs them."""
 
 
 @pytest.mark.parametrize("page", PAGES)
