@@ -21,7 +21,7 @@ if __name__ == "__main__":
 import click
 from msgspec.structs import replace
 
-from timeball._system import loops, processes, users
+from timeball._system import loops, processes, service_manager, users
 from timeball.client.runtime.dev_ports import DEV_DIRECTORY, DEV_PORTS_FILE, is_dev_cluster
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
@@ -149,6 +149,11 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         "node %s has %d MiB of memory (%s), enough for a state of %d MiB",
         *(name, memory.total // MIB, memory.source, memory.state // MIB),
     )
+    # Not only with a leader: the nodes of a new cluster are started one after the other.
+    try:
+        service_manager.notify_ready()
+    except OSError as error:
+        _log.warning("cannot report to systemd that node %s has started: %s", name, error)
     group = node.group
     monitor = ConnectivityMonitor(group.consensus, time.monotonic)
     monitoring = loop.create_task(

@@ -27,7 +27,7 @@ from typing import Any, BinaryIO, Self
 import aiohttp
 import msgspec
 
-from timeball._system import files, processes, signals
+from timeball._system import files, processes, service_manager, signals
 from timeball.client.messages import ClusterView, Membership, MemberView
 from timeball.client.runtime.dev_ports import DEV_WORKER_VARIABLE
 from timeball.cluster.config import ConfigError, Settings, load_settings
@@ -320,7 +320,7 @@ class LocalCluster:
             stdin=self._stdin,
             stdout=log,
             stderr=log,
-            **processes.apart_options(os.environ),
+            **processes.apart_options(service_manager.child_environment()),
         )
 
     def signal(self, name: str, number: signal.Signals) -> None:

@@ -74,7 +74,7 @@ TIERS = {
         *_in("integration/client", "fencing_postgres store_commands"),
         *_in("integration/client", "worker_command worker_live worker_replacement worker_signals"),
         *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),
-        *_in("integration/deployment", "checklist"),
+        *_in("integration/deployment", "checklist readiness"),
         "integration/deployment/test_growing.py::test_emptied_first_node_with_its_original_file",
         *_in("integration/directory", "readme grow_command"),
         *_of("integration/directory/test_addresses.py", "worker_command_and job_just_before"),
@@ -151,6 +151,7 @@ NEEDS_LINUX = {
         "project/test_suite.py::test_stalls_reach",
         "unit/cluster/test_node_memory.py::test_freed_large_buffers",
     ),
+    "notifies systemd": _in("integration/deployment", "readiness"),
     "uses timerfd": _in("unit/cluster/runtime", "timerfd"),
     "uses fdatasync": ("raft/storage/test_raft_corruption.py::test_real_disk_errors",),
     "uses loopback addresses other than 127.0.0.1": (
