@@ -273,8 +273,9 @@ def _listed(pairs: list[Any], pair: Pair) -> Iterator[None]:
 def _current() -> Pair:
     if (pair := _in_task.get()) is not None:
         return pair
-    for pair in _overrides[-1:]:
-        return pair
+    latest = _overrides[-1:]  # a copy, because another thread may empty the list at any moment
+    if latest:
+        return latest[0]
     if (configured := _configuration()) is not None:
         return configured.pair()
     for worker in _workers[::-1]:

@@ -74,12 +74,18 @@ class Sources:
 _latest, _last_seen = Sources(), ("", 0, 0)
 
 
-def loaded_sources(module: str) -> Sources:
+def record_new_modules(module: str = "") -> None:
     """Read the modules that are new since the last call. `module` defines a task or a handler."""
     global _latest, _last_seen
     seen = module, id(_variables(sys.modules.get(module)).get("__spec__")), len(sys.modules)
     if seen != _last_seen:
-        _latest, _last_seen = _latest.updated(module), seen
+        _latest = _latest.updated(module)
+        _last_seen = seen
+
+
+def loaded_sources(module: str) -> Sources:
+    """Return the sources for a task or a handler that `module` is defining now."""
+    record_new_modules(module)
     return _latest
 
 

@@ -19,7 +19,7 @@ from timeball.client.messages import (
     Delivery,
 )
 from timeball.client.messages.worker import MAX_WORKER_APPS
-from timeball.client.runtime.loaded_sources import loaded_sources
+from timeball.client.runtime.loaded_sources import record_new_modules
 from timeball.client.tasks.app import App, importable_name
 from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.definition import Task
@@ -118,7 +118,7 @@ class TaskRoute:
     @classmethod
     def by_queue(cls, tasks: Sequence[Task[..., Any]]) -> dict[str, TaskRoute]:
         """Return a route per queue. Raises ValueError if two tasks of a queue share a name."""
-        loaded_sources("")  # the modules that were imported after the tasks
+        record_new_modules()  # those imported after the tasks, before a deploy replaces their files
         queues: dict[str, dict[str, Task[..., Any]]] = {}
         for each in tasks:
             named = queues.setdefault(each.queue, {})

@@ -7,7 +7,7 @@ from contextlib import closing
 
 from timeball.client.messages.backup import STATE, BackupEncoder, BackupInfo
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.snapshot.sections import JOBS
+from timeball.cluster.state.snapshot.writer import count_jobs
 
 
 class StateReplaced(Exception):
@@ -49,10 +49,5 @@ def export_state(
                 if continued is None:
                     yield encoder.end()
                 return
-            yield encoder.frame(STATE, chunk, _job_count(chunk))
+            yield encoder.frame(STATE, chunk, count_jobs(chunk))
     raise StateReplaced
-
-
-def _job_count(chunk: bytes) -> int:
-    """Read the count from a chunk's head, which is `[kind, array32 of records]` in MessagePack."""
-    return int.from_bytes(chunk[3:7], "big") if chunk[1] == JOBS else 0

@@ -65,7 +65,33 @@ from timeball.client.transport.scopes import ContextValue
 
 
 class CallRunner:
-    """Stores, replays and waits for the calls of one `DurableRun`. Any thread may make them."""
+    """Stores, replays and waits for the calls of one `DurableRun`. Any thread may make them.
+
+    `admit` names a call, and `perform` takes it to its outcome. Both report each step to the parts
+    below, each of which keeps one rule of a replay. These last as long as the lease:
+
+        _table          the stored checkpoints, and the writes that add to them
+        _decision       how the run must end, once it has suspended or failed
+        _waits          waits for pending checkpoints, and decides when the run suspends
+        _interruptions  stores the cancellations and timers that have interrupted calls
+        errors          writes what a replay must know of the calls that have raised
+        transactions    finds out whether an interrupted transaction has committed
+
+    Middleware may call the handler again within a lease, so `begin` replaces these each time:
+
+        _names          numbers the repeats of a name
+        raised          the errors of the calls' functions
+        differences     decides whether a replay that differs is refused, or goes on
+        _changes        notices calls that do not match the stored ones
+        _reactions      notices that a replay leaves out what the task did after an error
+        handled_errors  warns of a replay that goes on as if an error had never happened
+        receives        keeps a stored message with the receive that took it
+        agent_runs      keeps a stored receive behind the same runs of agents
+        cleanup         decides where the replay of a cancelled execution is cancelled
+        time_limits     the blocks of `run.timeout`
+        patches         the answers of `run.patched`
+        acquisitions    what the steps take from named limits
+    """
 
     def __init__(
         self,
@@ -84,17 +110,23 @@ class CallRunner:
         self._table = table
         self._interruptions = interruptions
         self._waits = waits
-        waits.before_suspending = self._queue_last_facts
-        waits.on_suspending = self._warn_of_unreached
         self._lock = threading.Lock()
         self.errors = ErrorWriter(context, decision, table, waits)
         self.transactions = InterruptedTransactions(context, decision, table, waits)
         self.on_call = writer.on_call
+
+        # `waits` decides when the run suspends, but only this object knows what is left to store
+        # and which stored calls were not made.
+        waits.before_suspending = self._queue_last_facts
+        waits.on_suspending = self._warn_of_unreached
         self.begin()
 
     def begin(self) -> None:
         """Create the state of one call of the handler."""
-        context, table, decision, waits = self._context, self._table, self._decision, self._waits
+        context = self._context
+        table = self._table
+        decision = self._decision
+        waits = self._waits
         self._names = UsedNames()
         self.has_closed_inbox = False
         waits.scopes.rewind()
@@ -104,21 +136,39 @@ class CallRunner:
         self._changes = CodeChanges(context, table, self.differences)
         self.agent_runs = AgentRuns(context, table, self.differences)
         is_only = self.agent_runs.is_only
-        self.receives = ReceiveOrder(context, table, decision, self.differences, is_only)
-        table.streams.is_held = self.receives.is_in_doubt
+        self.receives = ReceiveOrder(
+            context=context,
+            table=table,
+            decision=decision,
+            differences=self.differences,
+            is_alone=is_only,
+        )
         self.handled_errors = HandledErrors(context, table, decision, is_only)
         self.cleanup = CleanupPoint(context, table, self._writer.clock)
-        create = partial(self._finish, then=_go_on)
         self.time_limits = TimeLimits(
-            self._writer, context, table, decision, self._interruptions, waits, create
+            writer=self._writer,
+            context=context,
+            table=table,
+            decision=decision,
+            interruptions=self._interruptions,
+            waits=waits,
+            create=partial(self._finish, then=_go_on),
         )
         self.patches = Patches(context, table, self.time_limits, waits)
+        self.acquisitions = Acquisitions(
+            run=self._run, context=context, decision=decision, table=table, waits=waits
+        )
+
+        # Two parts need one that is created after them, so they get a callback.
+        # A stream holds back new items while `receives` may still refuse the replay.
+        table.streams.is_held = self.receives.is_in_doubt
+        # A time limit's stored deadline tells `patches` how far an earlier run has got.
         self.time_limits.on_entry = self.patches.note_entry
-        self.acquisitions = Acquisitions(self._run, context, decision, table, waits)
 
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
-        self._names, self.raised = UsedNames(), Raised(self._context)
+        self._names = UsedNames()
+        self.raised = Raised(self._context)
         self.receives.free_values()
 
     def admit(self, call: DurableCall, blocking: bool) -> None:

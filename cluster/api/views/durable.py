@@ -48,6 +48,8 @@ from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 MAX_WAITS_SHOWN: Final = 20
 KIND_NAMES: Final = {
     **api_names(CheckpointKind, messages.CheckpointKind),
+    # The protocol has no kind of its own for this: a client writes and reads an acquisition as a
+    # sleep with `limits`, which ends when it has taken from them.
     CheckpointKind.ACQUIRE: "sleep",
 }
 _STATUS_NAMES: Final = api_names(CheckpointStatus, messages.CheckpointStatus)

@@ -64,8 +64,19 @@ class Selection:
 
     def matches_step(self, new: NewJob, created_ms: int, ended_ms: int) -> bool | None:
         """Test the definition of a step, as a job with an id that none has."""
-        head = (-1, new.queue, new.payload, created_ms, DEFAULT_POLICY, new.priority)
-        job = Job(*head, new.partition_key, 0, "", Runs(), None, new.options or NO_OPTIONS)
+        job = Job(
+            id=-1,
+            queue=new.queue,
+            payload=new.payload,
+            created_ms=created_ms,
+            retry=DEFAULT_POLICY,
+            priority=new.priority,
+            partition_key=new.partition_key,
+            timeout_ms=0,
+            idempotency_key="",
+            executions=Runs(),
+            options=new.options or NO_OPTIONS,
+        )
         return self.matches_schedule(job, ended_ms)
 
     def _matches(self, record: Record) -> bool | None:

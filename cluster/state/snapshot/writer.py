@@ -61,6 +61,14 @@ _PAIR, _ARRAY_32, _BINARY_32 = 0x92, 0xDD, 0xC6
 """MessagePack's marks of an array of two, and of an array or bytes with a length in four bytes."""
 
 
+def count_jobs(chunk: bytes) -> int:
+    """Return the number of jobs in a chunk of a snapshot, without decoding its records."""
+    _, kind, _, records = CHUNK_HEAD.unpack_from(chunk)
+    if kind != sections.JOBS:
+        return 0
+    return int(records)
+
+
 def _execution_record(execution: Execution) -> bytes:
     return _encode(execution.stored())
 
