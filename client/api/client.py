@@ -237,26 +237,25 @@ class Client(
         return await chain(self._middleware, partial(self._create_one, request_id))(job)
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
-        created = await self._send_one(request_id, job)
-        if created.queue_lacks:
-            self._warn_of(job.queue, created.queue_lacks)
-        return created
-
-    async def _send_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         if job.idempotency_key is not None:
             job = ignoring_headers(job)
         body = encode_request(job)
         if self._batchers is None or request_id is not None:
-            return await self._create("/v1/jobs", messages.JobCreated, body, request_id)
-        # The interruption of one task must not end a request that others share.
-        has_company = (self._gathers or bool(self._creating)) and WATCH.get() is None
-        self._creating.append(None)
-        try:
-            if has_company and isinstance(job.schedule, _ONE_TIME) and self._route is self._own:
-                return await self._batchers.get().create(self, body)
-            return await self._create("/v1/jobs", messages.JobCreated, body, None)
-        finally:
-            self._creating.pop()
+            created = await self._create("/v1/jobs", messages.JobCreated, body, request_id)
+        else:
+            # The interruption of one task must not end a request that others share.
+            has_company = (self._gathers or bool(self._creating)) and WATCH.get() is None
+            self._creating.append(None)
+            try:
+                if has_company and isinstance(job.schedule, _ONE_TIME) and self._route is self._own:
+                    created = await self._batchers.get().create(self, body)
+                else:
+                    created = await self._create("/v1/jobs", messages.JobCreated, body, None)
+            finally:
+                self._creating.pop()
+        if created.queue_lacks:
+            self._warn_of(job.queue, created.queue_lacks)
+        return created
 
     @facts.changes(shown_as="enqueue", one_deadline=False)
     async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:

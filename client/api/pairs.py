@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
 from typing import Any
 
@@ -88,16 +88,17 @@ class _InThreads(Forwarder):
         self.methods = forwarded_methods(self._call, self._iterate)
         self.methods["new_request_id"] = sync_client.new_request_id
 
-    def _start(self, name: str, args: Any, kwargs: Any) -> Any:
-        if name.startswith("_"):
-            return self._sync_client._invoke(getattr(Client, name), args, kwargs)
+    def _start(self, name: str, args: Any, kwargs: Any, run_private: Callable[..., Any]) -> Any:
+        if name.startswith("_"):  # a `SyncClient` wraps only the public methods
+            return run_private(getattr(Client, name), args, kwargs)
         return getattr(self._sync_client, name)(*args, **kwargs)
 
     async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return await asyncio.to_thread(self._start, name, args, kwargs)
+        return await asyncio.to_thread(self._start, name, args, kwargs, self._sync_client._invoke)
 
     async def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        items, end = self._start(name, args, kwargs), object()
+        items = self._start(name, args, kwargs, self._sync_client._iterate)
+        end = object()
         try:
             while (item := await asyncio.to_thread(next, items, end)) is not end:
                 yield item

@@ -54,21 +54,23 @@ def blocking(
     method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[SyncClient, P], T]:
     """Wrap a coroutine method of `Client` as a blocking method of `SyncClient`."""
-    return _wrap(method)
+    return _wrap(method, is_iterator=False)
 
 
 def iterating(
     method: Callable[Concatenate[Client, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[SyncClient, P], Iterator[T]]:
     """Wrap an async iterator method of `Client` as an iterator method of `SyncClient`."""
-    return _wrap(method)
+    return _wrap(method, is_iterator=True)
 
 
-def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap(method: Callable[..., Any], *, is_iterator: bool) -> Callable[..., Any]:
     """Return a method of `SyncClient` with the name, docstring and signature of one of `Client`."""
 
     def call(client: SyncClient, /, *args: Any, **kwargs: Any) -> Any:
         try:
+            if is_iterator:
+                return client._iterate(method, args, kwargs)
             return client._invoke(method, args, kwargs)
         except Unavailable as error:
             drop_frames(error)
@@ -165,16 +167,26 @@ class SyncClient:
     def _invoke(
         self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Any:
-        bound = self.stepped._forwarded.get(method.__name__) or MethodType(method, self.stepped)
-        is_wait = facts.of(method.__name__).waits
-        check = self._wait_check(method.__name__, args, kwargs) if is_wait else lambda: None
-        if inspect.isasyncgenfunction(method):
-            return _stepped(bound(*args, **kwargs), is_wait, check)
-        check()
+        """Run a coroutine method of `Client` to its end."""
+        name = method.__name__
+        bound = self.stepped._forwarded.get(name) or MethodType(method, self.stepped)
+        is_wait = facts.of(name).waits
+        if is_wait:
+            self._wait_check(name, args, kwargs)()
         if (watch := watch_for_call(is_wait=is_wait)) is None:
             return run_sync(bound(*args, **kwargs))
         with watching(watch):
             return run_sync(bound(*args, **kwargs))
+
+    def _iterate(
+        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Iterator[Any]:
+        """Iterate over an asynchronous generator method of `Client`."""
+        name = method.__name__
+        bound = self.stepped._forwarded.get(name) or MethodType(method, self.stepped)
+        is_wait = facts.of(name).waits
+        check = self._wait_check(name, args, kwargs) if is_wait else lambda: None
+        return _stepped(bound(*args, **kwargs), is_wait, check)
 
     def _wait_check(
         self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]

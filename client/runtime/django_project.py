@@ -76,8 +76,11 @@ def _backends() -> dict[str, Any]:
 
 def backend_options() -> list[dict[str, Any]]:
     """Return the `OPTIONS` of each backend that is named after Timeball. It imports none."""
-    ours = (each for each in _backends().values() if "timeball" in each.get("BACKEND", "").lower())
-    return [each.get("OPTIONS", {}) for each in ours]
+    return [
+        backend.get("OPTIONS", {})
+        for backend in _backends().values()
+        if "timeball" in backend.get("BACKEND", "").lower()
+    ]
 
 
 def worker_backend(alias: str | None) -> Any:

@@ -207,16 +207,18 @@ class Attempts:
         *,
         direct: bool = False,
         fails_fast: bool = False,
+        first_url: str = "",
     ) -> None:
         """With `direct`, the first attempt goes to the leader if one is known.
 
-        If it also `fails_fast`, that attempt gets only `Nodes.silence_ms`.
+        If it also `fails_fast`, that attempt gets only `Nodes.silence_ms`. `first_url` is where
+        the first attempt went, if it has been made: other calls may have changed `nodes` since.
         """
-        self._direct = nodes.leader if direct else ""
+        self._direct = (first_url or nodes.leader) if direct else ""
         self.fails_fast = fails_fast and bool(self._direct)
         self.maybe_applied = False
         self.count = 1
-        self.url = self._direct or nodes.preferred
+        self.url = first_url or self._direct or nodes.preferred
         self._nodes = nodes
         self._backoff = backoff
         self._rng = rng

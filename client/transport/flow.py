@@ -37,8 +37,6 @@ from timeball.client.transport.outage import Outage, remedy
 T = TypeVar("T")
 
 MSGPACK = "application/msgpack"
-_HEADERS = {"Accept": MSGPACK}
-_HEADERS_WITH_BODY = {"Accept": MSGPACK, "Content-Type": MSGPACK}
 _ENVELOPE_BYTES = 4 * 1024
 """Space in a batch's body that is reserved for the fields around its items."""
 DIRECT_WAIT_MS = 200
@@ -247,41 +245,94 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     was applied, and `OutcomeUnknown` if something may have been. A failover wait shortens both
     limits. A freeze of this process extends them; see `freezes`.
     """
-    began_ms = policy.now_ms()
+    sent_ms = policy.now_ms()
     breaker = None if call.lane is Lane.LEASES or call.node else policy.breaker
-    if breaker is not None and breaker.cause:
-        yield from probing(policy, breaker, timeout_ms)
-    state = _Retries(call, policy, breaker, began_ms, timeout_ms, attempt_timeout_ms)
+    spare_ms = call.spare_ms
+    if breaker is not None:
+        if breaker.cause:
+            yield from probing(policy, breaker, timeout_ms)
+        spare_ms += max(0, timeout_ms - breaker.wait_ms)
+        timeout_ms = min(timeout_ms, breaker.wait_ms)
+        attempt_timeout_ms = min(attempt_timeout_ms, breaker.attempt_ms)
+    attempt_ms = call.wait_ms + min(attempt_timeout_ms, timeout_ms // 2 or 1)
+
+    nodes = Nodes([call.node]) if call.node else policy.nodes
+    lane = Lane.POLLS if call.wait_ms else call.lane
+    is_of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
+    leader = nodes.leader if is_of_worker or (call.writes and lane is Lane.CALLS) else ""
+    first_ms = attempt_ms
+    if leader and is_of_worker:
+        first_ms = min(attempt_ms, call.wait_ms + nodes.silence_ms)
+    send = Send(
+        url=leader or nodes.preferred,
+        method=call.method,
+        path=call.path,
+        headers=_headers(call, policy.authorization),
+        body=call.body,
+        timeout_ms=first_ms,
+        lane=lane,
+        left_ms=call.wait_ms + timeout_ms,
+        only_url=len(nodes.urls) == 1,
+        spare_ms=spare_ms,
+    )
+
+    retries = None  # most calls need none
     while True:
-        reply = yield (send := state.next_send())
+        seen_before = policy.seen.value
+        reply = yield send
         assert reply is not None, "a Send is answered with a Reply or NoReply"
-        if isinstance(reply, Reply) or reply.failure is not FailureKind.UNREACHABLE:
-            # Otherwise it may be late because a lookup of the host's name has blocked.
-            limit_ms = min(reply.waited_ms + send.timeout_ms, reply.queued_ms + send.left_ms)
-            state.excuse_freeze(limit_ms)
         if isinstance(reply, Reply):
-            state.learn(reply)
+            index = log_index(reply.applied_index)
+            policy.seen.advance(index)
+            if send.path == call.strong_path and reply.status in (200, 404):
+                policy.seen.confirm(index, seen_before)
+            if reply.leader:
+                policy.nodes.forwarded_to(reply.leader, sent_ms)
             if 200 <= reply.status < 300:
+                if call.lane is Lane.LEASES:
+                    _learn_as_worker(reply, send.url, call=call, policy=policy, sent_ms=sent_ms)
+                elif call.writes and breaker is not None:
+                    breaker.close()
                 try:
-                    return _accept(reply, state.attempts, call)
+                    value = _decode(reply, call.response_type, send.url)
+                    break
                 except errors.InternalError:
                     if not reply.until_close:
                         raise
-                    reply = NoReply(FailureKind.BROKEN, "the response is incomplete")
-        failure, error = classify(reply, state.attempts.url)
-        if failure is None:
-            assert isinstance(reply, Reply)
-            raise _rejection_error(with_key_hint(error, policy), reply, state.attempts, call)
-        if failure is FailureKind.NO_ROUTE and call.has_fallback:
-            raise error
-        if pause_ms := state.plan_retry(reply, failure, error):
-            yield Pause(pause_ms)
-            state.excuse_freeze(pause_ms)
-            state.now_ms = policy.now_ms()
+                    cause = "the response is incomplete"
+                    reply = NoReply(FailureKind.BROKEN, cause, reply.queued_ms, reply.waited_ms)
+        if retries is None:
+            attempts = Attempts(
+                nodes,
+                policy.backoff,
+                policy.rng,
+                deadline_ms=sent_ms + send.left_ms,
+                direct=bool(leader),
+                fails_fast=is_of_worker,
+                first_url=send.url,
+            )
+            retries = _Retries(
+                call, policy, attempts, breaker=breaker, first=send, attempt_ms=attempt_ms
+            )
+        send = yield from retries.after(send, reply)
+        sent_ms = retries.now_ms
+
+    if retries is not None:
+        retries.accept(reply)
+    elif not leader:
+        nodes.answered(send.url)
+    if call.on_freeze is not None:
+        call.on_freeze(frozen_ms(policy.now_ms() - sent_ms, _limit_ms(send, reply)))
+    return value
+
+
+def _limit_ms(send: Send, reply: Reply | NoReply) -> int:
+    """Return how long an attempt was allowed to take, with its wait for a connection."""
+    return min(reply.waited_ms + send.timeout_ms, reply.queued_ms + send.left_ms)
 
 
 class _Retries:
-    """Where the next attempt of one call goes, and how long it may take.
+    """What a call does once an attempt has failed: where the next goes, and how long it may take.
 
     With a `timeout_ms` of 30 s and a failover wait of 3 s, the deadline is in 3 s, and 27 s are
     spare. An attempt that has queued for 5 s in a burst moves the deadline by those 5 s.
@@ -291,61 +342,64 @@ class _Retries:
         self,
         call: HttpCall[Any],
         policy: Policy,
+        attempts: Attempts,
+        *,
         breaker: Breaker | None,
-        now_ms: int,
-        timeout_ms: int,
-        attempt_timeout_ms: int,
+        first: Send,
+        attempt_ms: int,
     ) -> None:
-        self._call, self._policy, self._breaker = call, policy, breaker
-        self._began_ms = now_ms
-        self._was_frozen = False
-        self.now_ms = now_ms
+        self._call = call
+        self._policy = policy
+        self._attempts = attempts
+        self._breaker = breaker
+        self._attempt_ms = attempt_ms
+        self._timeout_ms = first.left_ms - call.wait_ms
+        self._spare_ms = first.spare_ms
+        self._headers = first.headers
+        self._began_ms = attempts.deadline_ms - first.left_ms
+        self.now_ms = self._began_ms
         """When the current attempt began."""
-        self._spare_ms = call.spare_ms
-        if breaker is not None:
-            self._spare_ms += max(0, timeout_ms - breaker.wait_ms)
-            timeout_ms = min(timeout_ms, breaker.wait_ms)
-            attempt_timeout_ms = min(attempt_timeout_ms, breaker.attempt_ms)
-        self._timeout_ms = timeout_ms
-        self._attempt_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
-        self._lane = Lane.POLLS if call.wait_ms else call.lane
-        self._nodes = Nodes([call.node]) if call.node else policy.nodes
-        of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
-        self.attempts = Attempts(
-            self._nodes,
-            policy.backoff,
-            policy.rng,
-            now_ms + call.wait_ms + timeout_ms,
-            direct=of_worker or (call.writes and self._lane is Lane.CALLS),
-            fails_fast=of_worker,
-        )
-        self._headers = _headers(call)
-        if policy.authorization is not None:
-            self._headers["Authorization"] = policy.authorization
+        self._was_frozen = False
         self._is_strong = call.path == call.strong_path
-        self._seen_before = 0
         self._failures: _Failures | None = None
 
-    def next_send(self) -> Send:
-        """Return the next attempt."""
-        call, attempts = self._call, self.attempts
-        self._seen_before = self._policy.seen.value
-        left_ms = max(1, attempts.deadline_ms - self.now_ms)
-        attempt_ms = min(self._attempt_ms, left_ms)
-        if attempts.fails_fast:
-            attempt_ms = min(attempt_ms, call.wait_ms + self._nodes.silence_ms)
-        return Send(
-            attempts.url,
-            call.method,
-            call.strong_path if self._is_strong else call.path,
-            self._headers,
-            call.body,
-            attempt_ms,
-            self._lane,
-            left_ms,
-            len(self._nodes.urls) == 1,
-            self._spare_ms,
+    def after(self, send: Send, reply: Reply | NoReply) -> Steps[Send]:
+        """Return the attempt that follows a failed one, after a pause. Raise the call's error."""
+        call = self._call
+        # An unreachable node may be found late because a lookup of the host's name has blocked.
+        if isinstance(reply, Reply) or reply.failure is not FailureKind.UNREACHABLE:
+            self.excuse_freeze(_limit_ms(send, reply))
+        failure, error = classify(reply, send.url)
+        if failure is None:
+            assert isinstance(reply, Reply)
+            raise _rejection_error(with_key_hint(error, self._policy), reply, self._attempts, call)
+        if failure is FailureKind.NO_ROUTE and call.has_fallback:
+            raise error
+        if pause_ms := self._plan(reply, failure, error):
+            yield Pause(pause_ms)
+            self.excuse_freeze(pause_ms)
+            self.now_ms = self._policy.now_ms()
+        left_ms = max(1, self._attempts.deadline_ms - self.now_ms)
+        return send._replace(
+            url=self._attempts.url,
+            path=call.strong_path if self._is_strong else call.path,
+            headers=self._headers,
+            timeout_ms=min(self._attempt_ms, left_ms),
+            left_ms=left_ms,
+            spare_ms=self._spare_ms,
         )
+
+    def accept(self, reply: Reply) -> None:
+        """Record a success. Raise `OutcomeUnknown` if it may be that of a second effect."""
+        call = self._call
+        self._attempts.succeeded()
+        is_recognised = call.repeat is not Repeat.NEW_EFFECT or reply.idempotent
+        if self._attempts.maybe_applied and not is_recognised:
+            raise errors.OutcomeUnknown(
+                f"{call.method} {call.path} may have been applied twice: a response was lost, and "
+                "the cluster recognises repeats of this request only once all its nodes are "
+                "upgraded; read the current state"
+            )
 
     def excuse_freeze(self, limit_ms: int) -> None:
         """Move the deadline by a freeze in the step that has ended, which had this limit."""
@@ -356,32 +410,17 @@ class _Retries:
             return
         if call.writes and now_ms >= self._began_ms + MAX_REPEAT_MS:
             return  # the cluster may have forgotten its request id
-        self.attempts.deadline_ms += excused_ms
+        self._attempts.deadline_ms += excused_ms
         if call.prefer.startswith("wait="):  # the time that is left may not suffice to wait again
             self._headers = {name: x for name, x in self._headers.items() if name != "Prefer"}
         if call.on_freeze is not None:
             call.on_freeze(excused_ms)
 
-    def learn(self, reply: Reply) -> None:
-        """Record what a response says about the cluster."""
-        call, policy = self._call, self._policy
-        index = log_index(reply.applied_index)
-        policy.seen.advance(index)
-        if self._is_strong and reply.status in (200, 404):
-            policy.seen.confirm(index, self._seen_before)
-        if reply.leader:
-            policy.nodes.forwarded_to(reply.leader, self.now_ms)
-        if 200 <= reply.status < 300:
-            if call.lane is Lane.LEASES:
-                _learn_as_worker(call, reply, self.attempts.url, policy, self.now_ms)
-            elif call.writes and self._breaker is not None:
-                self._breaker.close()
-
-    def plan_retry(
+    def _plan(
         self, reply: Reply | NoReply, failure: FailureKind, error: errors.TimeballError
     ) -> int:
         """Return the pause before the next attempt. Raise the call's error if there is none."""
-        call, attempts = self._call, self.attempts
+        call, attempts = self._call, self._attempts
         sent_ms, now_ms = self.now_ms, self._policy.now_ms()
         self.now_ms = now_ms
         self._spare_ms -= reply.queued_ms
@@ -420,7 +459,7 @@ class _Retries:
     def _choose_consistency(self, failure: FailureKind) -> None:
         """Make the next attempt a strong read if this one was not, and its node may be behind."""
         may_be_strong = bool(self._call.strong_path) and not self._is_strong
-        is_behind = failure is FailureKind.BEHIND and self.now_ms < self.attempts.deadline_ms
+        is_behind = failure is FailureKind.BEHIND and self.now_ms < self._attempts.deadline_ms
         # The attempt may have ended before the node could say that it is behind.
         self._is_strong = may_be_strong and (is_behind or failure is FailureKind.TIMED_OUT)
 
@@ -461,7 +500,7 @@ class _Failures:
 
 
 def _learn_as_worker(
-    call: HttpCall[Any], reply: Reply, url: str, policy: Policy, sent_ms: int
+    reply: Reply, url: str, *, call: HttpCall[Any], policy: Policy, sent_ms: int
 ) -> None:
     """Record the response time, and that a node which did not forward is the leader."""
     nodes, now_ms = policy.nodes, policy.now_ms()
@@ -471,21 +510,10 @@ def _learn_as_worker(
         nodes.forwarded_to(url, now_ms)
 
 
-def _accept(reply: Reply, attempts: Attempts, call: HttpCall[T]) -> T:
-    """Return the value of a successful response, unless it may be that of a second effect."""
-    value = _decode(reply, call.response_type, attempts.url)
-    attempts.succeeded()
-    if attempts.maybe_applied and call.repeat is Repeat.NEW_EFFECT and not reply.idempotent:
-        raise errors.OutcomeUnknown(
-            f"{call.method} {call.path} may have been applied twice: a response was lost, and "
-            "the cluster recognises repeats of this request only once all its nodes are upgraded; "
-            "read the current state"
-        )
-    return value
-
-
-def _headers(call: HttpCall[Any]) -> dict[str, str]:
-    headers = dict(_HEADERS if call.body is None else _HEADERS_WITH_BODY)
+def _headers(call: HttpCall[Any], authorization: Secret | None) -> dict[str, str]:
+    headers = {"Accept": MSGPACK}
+    if call.body is not None:
+        headers["Content-Type"] = MSGPACK
     if call.request_id:
         if not (isinstance(call.request_id, str) and call.request_id.isprintable()):
             raise errors.InvalidRequest.at(
@@ -500,6 +528,8 @@ def _headers(call: HttpCall[Any]) -> dict[str, str]:
         headers["Timeball-Store-Barrier"] = str(call.barrier)
     if call.prefer:
         headers["Prefer"] = call.prefer
+    if authorization is not None:
+        headers["Authorization"] = authorization
     return headers
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -20,7 +20,7 @@ from timeball.client.transport.directory.access import UnusableDirectory
 from timeball.client.transport.directory.link import POLL_S, DirectoryLink
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps, needs_another_node
-from timeball.client.transport.gates import Gates, Ticket
+from timeball.client.transport.gates import Gate, Gates, Ticket
 from timeball.client.transport.http1 import (
     Endpoints,
     Response,
@@ -83,6 +83,10 @@ class HttpTransport:
         self._links = PerProcess(partial(DirectoryLink, url)) if is_directory(url) else None
         self._closed = False
 
+    def drive(self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
+        """Run a flow; return its value or raise its exception."""
+        return drive(steps, self.send, self._sleep)
+
     async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         pool: Pool[Any] = self._pools.get()
@@ -94,18 +98,28 @@ class HttpTransport:
         """Send one request to one node, once; redirects are never followed."""
         pool: Pool[Any] = self._pools.get()
         ticket = Ticket(send, pool.now_s(), pool.gates.stalls)
-        if self._links is not None and (failure := await self._wait_for_node(pool, ticket)):
-            return ticket.with_queued_time(failure)
-        if (gate := pool.gates.requests.get(send.lane)) is None:
-            return ticket.with_queued_time(await self._exchange(pool, ticket))
+        reply: Reply | NoReply
         try:
-            reply: Reply | NoReply | None = await gate.enter(ticket, pool.now_s)
-            if reply is None:
+            if self._links is not None and (failure := await self._wait_for_node(pool, ticket)):
+                reply = failure
+            elif (gate := pool.gates.requests.get(send.lane)) is None:
                 reply = await self._exchange(pool, ticket)
-                gate.record(ticket, reply, pool.now_s)
+            else:
+                reply = await self._exchange_in_turn(pool, ticket, gate)
+        except TimeballError as error:  # only a flow raises those of the request
+            mark_injected(error)
+            raise
+        return ticket.with_queued_time(reply)
+
+    async def _exchange_in_turn(self, pool: Pool[C], ticket: Ticket, gate: Gate) -> Reply | NoReply:
+        try:
+            if failure := await gate.enter(ticket, pool.now_s):
+                return failure
+            reply = await self._exchange(pool, ticket)
+            gate.record(ticket, reply, pool.now_s)
+            return reply
         finally:
             gate.leave(ticket)
-        return ticket.with_queued_time(reply)
 
     async def _wait_for_node(self, pool: Pool[C], ticket: Ticket) -> NoReply | None:
         """Wait while a directory's node starts. That is no outage, so it uses the spare time.
@@ -221,10 +235,6 @@ class AsyncTransport(HttpTransport):
         super().__init__(trust, url)
         self._pools = PerLoop(partial(AsyncPool, self._endpoints, connections))
 
-    async def drive(self, steps: Steps[T]) -> T:
-        """Run a flow; return its value or raise its exception."""
-        return await drive(steps, self.send)
-
     async def close(self) -> None:
         """Close all connections. Requests in flight fail, and further ones are refused."""
         self._mark_closed()
@@ -251,18 +261,6 @@ class SyncTransport(HttpTransport):
         super().__init__(trust, url)
         self._pools = PerProcess(partial(SyncPool, self._endpoints, connections, now_ms))
         self._pause = pause
-
-    async def drive(self, steps: Steps[T]) -> T:
-        """Run a flow; return its value or raise its exception."""
-        return await drive(steps, self.send, self._sleep)
-
-    async def send(self, send: Send) -> Reply | NoReply:
-        """Send one request to one node, once; redirects are never followed."""
-        try:
-            return await super().send(send)
-        except TimeballError as error:  # only a flow raises those of the request
-            mark_injected(error)
-            raise
 
     async def close(self) -> None:
         """Close this process's idle connections, and refuse further requests."""

@@ -25,6 +25,7 @@ from support.client_relay import (
     until_close,
     whole,
 )
+from timeball import task
 from timeball.client import (
     After,
     Backoff,
@@ -43,6 +44,7 @@ from timeball.client import (
     TimeballError,
     TooLarge,
     Unavailable,
+    use_client,
 )
 from timeball.client.transport import failover
 
@@ -245,6 +247,25 @@ def test_a_write_that_never_gets_its_response_has_an_unknown_outcome(connect, re
     relay.faults.extend([dropped, own_response(403)])
     with pytest.raises(OutcomeUnknown, match="403"):
         client.create(queue=queue, schedule=LATER)
+
+
+def test_an_enqueue_reports_an_unknown_outcome_and_its_repeat_makes_one_job(relay, queue):
+    @task(queue=queue, schedule=LATER)
+    def note(text: str) -> None: ...
+
+    with TESTER.sync_client(relay.url, backoff=Backoff(0, 0)) as client, use_client(client):
+        made = [note.enqueue("opens the connection").job_id]
+        relay.faults.append(dropped)
+        made.append(note.enqueue("is repeated by the client").job_id)
+
+        once = note.with_options(idempotency_key=queue)
+        relay.faults.extend([dropped, *[own_response(429)] * 100])
+        with pytest.raises(OutcomeUnknown):
+            once.enqueue("is repeated by the caller")
+        relay.faults.clear()
+        repeated = once.enqueue("is repeated by the caller")
+        assert repeated.status == "duplicate"
+        assert sorted(job_ids(client, queue)) == sorted([*made, repeated.job_id])
 
 
 def test_retry_of_an_applied_create_succeeds_after_the_queue_starts_draining(

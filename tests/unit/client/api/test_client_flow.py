@@ -280,3 +280,15 @@ def test_halving_isolates_each_bad_item_and_keeps_the_order() -> None:
 def test_an_election_is_not_reported_as_a_missing_cluster(caplog) -> None:
     assert Drive(CREATE, *[REFUSED, problem("no-leader", 503)] * 10, DONE).now_ms > 2_000
     assert caplog.messages == []
+
+
+@pytest.mark.parametrize("leader", ["", "http://a"])
+def test_a_first_attempt_that_fails_blames_its_own_node_although_the_leader_has_changed(leader):
+    nodes = Nodes(["http://a", "http://b", "http://c"])
+    nodes.leader = leader
+    steps = flow(CREATE, Policy(nodes, Backoff(), Random(1), lambda: 0, SeenIndex()), 10_000, 5_000)
+    first = next(steps)
+    nodes.leader = nodes.preferred = "http://c"  # another call has found that out meanwhile
+    second = steps.send(BROKEN)
+    assert (first.url, second.url, nodes.leader) == ("http://a", "http://c", "http://c")
+    assert second.headers["Timeball-Request-Id"] == "r1"
