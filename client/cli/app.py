@@ -167,7 +167,7 @@ def _placeholder(name: str, reason: str, short_help: str) -> click.Command:
 
 @click.group(
     cls=LazyGroup,
-    epilog="Start with `export TIMEBALL_URLS=dir:data/jobs`, which needs no server. Then run "
+    epilog="Start with the variable TIMEBALL_URLS=dir:data/jobs, which needs no server. Then run "
     "`timeball worker myapp.tasks`, and `timeball ui` to see its jobs. `timeball dev` runs three "
     "nodes instead. Add --help to any command for more.",
     context_settings={"help_option_names": ["-h", "--help"]},
