@@ -1,7 +1,7 @@
 """Prepares the pages in build/docs, and has Zensical build them into build/site.
 
 The pages in docs/ are written to be read in the repository. Their copies get the generated
-references, and the changes that Python-Markdown needs. The navigation follows docs/README.md.
+references, and the changes that Python-Markdown needs. The navigation follows the indexes.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 from sitegen import cli_reference, http_reference, python_reference, state_tables
 from sitegen.markdown import box_warnings
+from sitegen.navigation import navigation
 
 HERE = Path(__file__).resolve().parent
 DOCS = HERE.parent
 ROOT = DOCS.parent
 BUILD = ROOT / "build"
-CHANGELOG = ROOT / "CHANGELOG.md"
+OUTSIDE = {ROOT / "README.md": "introduction.md", ROOT / "CHANGELOG.md": "changelog.md"}
+"""The pages that are not in docs/, and their paths within the site."""
 GENERATORS = {"python": python_reference, "cli": cli_reference, "http": http_reference}
 FENCED = re.compile(r"(^ *```.*?^ *```$)", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#:]+)(#[^)]*)?\)")
@@ -30,7 +31,7 @@ LINK = re.compile(r"\[([^\]]*)\]\(([^)#:]+)(#[^)]*)?\)")
 
 def site_path(file: Path) -> str:
     """Return the path of a file of the manual within the site."""
-    return "changelog.md" if file == CHANGELOG else file.relative_to(DOCS).as_posix()
+    return OUTSIDE.get(file) or file.relative_to(DOCS).as_posix()
 
 
 def adapt(page: Path) -> str:
@@ -40,7 +41,7 @@ def adapt(page: Path) -> str:
         target = (page.parent / link[2]).resolve()
         if not target.exists():  # Zensical reports a broken link
             return link[0]
-        if target.is_relative_to(DOCS) or target == CHANGELOG:
+        if target.is_relative_to(DOCS) or target in OUTSIDE:
             path = posixpath.relpath(site_path(target), posixpath.dirname(site_path(page)) or ".")
             return f"[{link[1]}]({path}{link[3] or ''})"
         path = target.relative_to(ROOT).as_posix()
@@ -63,7 +64,7 @@ def adapt(page: Path) -> str:
 
 def collect_pages() -> dict[str, str]:
     """Return the Markdown of all pages, by their paths."""
-    pages = {site_path(page): adapt(page) for page in (*sorted(DOCS.rglob("*.md")), CHANGELOG)}
+    pages = {site_path(page): adapt(page) for page in (*sorted(DOCS.rglob("*.md")), *OUTSIDE)}
     for name, generator in GENERATORS.items():
         reference = generator.Reference()
         introduction, marker, _ = pages[f"reference/{name}.md"].partition("<!-- generated -->")
@@ -71,21 +72,6 @@ def collect_pages() -> dict[str, str]:
         pages[f"reference/{name}.md"] = f"{introduction}{reference.index(name)}\n"
         pages |= {f"reference/{name}/{file}": text for file, text in reference.pages().items()}
     return pages
-
-
-def navigation(pages: dict[str, str]) -> list[Any]:
-    """List the pages under the headings of README.md. `x/*.md` go below `x.md` or `x/README.md`."""
-    sections: list[Any] = [{"Home": "README.md"}]
-    for section in pages["README.md"].split("\n## ")[1:]:
-        items: list[Any] = []
-        cells = re.findall(r"^\|([^|]*)\|", section, re.MULTILINE)
-        for label, path, _ in LINK.findall("".join(cells)):
-            directory = path.removesuffix(".md").removesuffix("/README")
-            below = [x for x in pages if x.startswith(f"{directory}/") and x != path]
-            title = label[0].upper() + label[1:]
-            items.append({title: [{"Overview": path}, *below] if below else path})
-        sections.append({section.partition("\n")[0]: items})
-    return sections
 
 
 def main() -> None:

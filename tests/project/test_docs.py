@@ -6,6 +6,7 @@ import re
 import tomllib
 from pathlib import Path
 
+from sitegen.navigation import INDEXES, navigation
 from support.documents import PROTOCOL
 from timeball.client import errors
 from timeball.cluster.api.routes import ENDPOINTS
@@ -14,6 +15,8 @@ from timeball.cluster.state.model import dead_reasons
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 PAGES = [*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/**/*.md")]
+MANUAL = {page.relative_to(DOCS).as_posix(): page.read_text("utf-8") for page in DOCS.rglob("*.md")}
+EDGE_CASES = [path for path in MANUAL if path.startswith("reference/edge-cases/")]
 LOW_LEVEL = re.compile(r"\b(?:Sync)?Client\b|\bWorker\(|`Worker`|\.submit\b|[a-z]_ms\b")
 
 
@@ -47,6 +50,17 @@ def test_every_test_that_a_document_names_exists() -> None:
     assert [
         f"{path}::{name}"
         for path, name in named
+        if not (ROOT / path).exists() or f"def {name}(" not in (ROOT / path).read_text("utf-8")
+    ] == []
+
+
+def test_every_file_and_function_in_the_map_of_one_job_exists() -> None:
+    section = MANUAL["internals/architecture.md"].split("\n## One job, file by file\n")[1]
+    rows = re.findall(r"^\| `(.+?)` \| `(.+?)` \|", section.partition("\n## ")[0], re.MULTILINE)
+    assert len(rows) > 30
+    assert [
+        f"{path}: {name}"
+        for path, name in rows
         if not (ROOT / path).exists() or f"def {name}(" not in (ROOT / path).read_text("utf-8")
     ] == []
 
@@ -108,17 +122,31 @@ def test_the_list_of_decisions_is_complete() -> None:
     assert listed == {page.name for page in directory.glob("0*.md")}
 
 
-def test_every_page_is_in_the_navigation() -> None:
-    """The site lists the pages in the index's first columns, and the directories below them."""
-    cells = re.findall(r"^\|([^|]*)\|", (DOCS / "README.md").read_text("utf-8"), re.MULTILINE)
-    listed = {DOCS / path for path in re.findall(r"\]\(([^)#]+)", "".join(cells))}
-    missing = [
-        page.relative_to(DOCS).as_posix()
-        for page in DOCS.rglob("*.md")
-        if page != DOCS / "README.md"
-        and not listed & {page, page.parent.with_suffix(".md"), page.parent / "README.md"}
-    ]
-    assert missing == [], "add them to docs/README.md"
+def pages_under(entry: object) -> list[str]:
+    """Return the paths in a part of the site's navigation."""
+    if isinstance(entry, str):
+        return [entry]
+    if isinstance(entry, dict):
+        return pages_under(list(entry.values()))
+    return [path for each in entry for path in pages_under(each)]
+
+
+def test_every_page_is_in_one_index_except_edge_cases_and_early_upgrades() -> None:
+    listed = pages_under(navigation(MANUAL))
+    assert [path for path in listed if listed.count(path) > 1] == []
+    assert MANUAL.keys() - listed == {*EDGE_CASES, "upgrading-early-releases.md"}
+
+
+def test_the_index_for_users_lists_no_internals_and_no_protocol() -> None:
+    users, *_ = navigation(MANUAL)
+    for_others = ("internals/", "decisions/", "reference/protocol", "reference/http")
+    assert [path for path in pages_under(users) if path.startswith(for_others)] == []
+
+
+def test_edge_cases_are_linked_from_a_guide_and_from_no_index() -> None:
+    guides = "".join(text for path, text in MANUAL.items() if path.startswith("guides/"))
+    assert [path for path in EDGE_CASES if f"](../{path}" not in guides] == []
+    assert [index for index in INDEXES.values() if "edge-cases/" in MANUAL[index]] == []
 
 
 def test_nothing_advises_installing_timeball_from_a_package_index() -> None:
@@ -135,7 +163,7 @@ def test_nothing_advises_installing_timeball_from_a_package_index() -> None:
 def test_only_the_advanced_guide_teaches_the_client_and_the_worker() -> None:
     names = ["tasks", "arguments", "retries", "idempotent-handlers", "jobs", "time-limits"]
     names += ["unique-jobs", "delays", "testing-your-jobs"]
-    names += ["workers", "queues", "schedules", "hooks", "outbox", "django"]
+    names += ["workers", "queues", "schedules", "deploy-schedules", "hooks", "outbox", "django"]
     names += ["combining-jobs", "durable-tasks", "messages", "requests", "child-jobs", "clean-up"]
     names += ["concurrent-steps", "workflows"]
     pages = [

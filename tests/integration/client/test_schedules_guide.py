@@ -1,4 +1,4 @@
-"""The commands of the guide to schedules run in order, as written."""
+"""The commands of the guides to schedules run in order, as written."""
 
 import os
 import re
@@ -9,11 +9,12 @@ from pathlib import Path
 from support.api_keys import APP, DEVELOPER
 from support.building import ROOT
 
-GUIDE = (ROOT / "docs/guides/schedules.md").read_text("utf-8")
+PAGES = ("docs/guides/schedules.md", "docs/guides/deploy-schedules.md")
+GUIDES = "".join((ROOT / page).read_text("utf-8") for page in PAGES)
 
 
 def blocks(language):
-    return re.findall(rf"^```{language}\n(.*?)^```$", GUIDE, re.MULTILINE | re.DOTALL)
+    return re.findall(rf"^```{language}\n(.*?)^```$", GUIDES, re.MULTILINE | re.DOTALL)
 
 
 def test_commands_of_the_schedules_guide_run(shared_cluster, tmp_path):

@@ -1,0 +1,50 @@
+"""Makes the site's navigation from the manual's indexes. Each kind of reader gets a tab."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from typing import Any
+
+INDEXES = {
+    "Users": "README.md",
+    "Authors of clients": "client-authors.md",
+    "Contributors": "internals/README.md",
+}
+FIRST_CELL = re.compile(r"^\|([^|]*)\|", re.MULTILINE)
+LINK = re.compile(r"\[([^\]]*)\]\(([^)#:]+)\)")
+
+
+def navigation(pages: dict[str, str]) -> list[Any]:
+    """Return the tabs. `pages` has the Markdown of all pages, by their paths."""
+    return [{reader: _tab(index, pages)} for reader, index in INDEXES.items()]
+
+
+def _tab(index: str, pages: dict[str, str]) -> list[Any]:
+    """List the pages in the first columns of an index's tables, under its headings."""
+    listed = set(_listed(index, pages[index]).values())
+    unlisted = [path for path in pages if path not in listed]
+    sections: list[Any] = [{"Index": index}]
+    for section in pages[index].split("\n## ")[1:]:
+        heading = section.partition("\n")[0]
+        items = [_item(title, path, unlisted) for title, path in _listed(index, section).items()]
+        sections.append({heading: items})
+    return sections
+
+
+def _listed(index: str, text: str) -> dict[str, str]:
+    """Return the paths that first columns link to in this text of an index, by their titles."""
+    paths = {}
+    for label, target in LINK.findall("".join(FIRST_CELL.findall(text))):
+        title = label[0].upper() + label[1:]
+        paths[title] = posixpath.normpath(posixpath.join(posixpath.dirname(index), target))
+    return paths
+
+
+def _item(title: str, path: str, unlisted: list[str]) -> dict[str, Any]:
+    """The unlisted pages `x/*.md` go below `x.md` or `x/README.md`."""
+    directory = path.removesuffix(".md").removesuffix("/README")
+    below = [other for other in unlisted if other.startswith(f"{directory}/")]
+    if below:
+        return {title: [{"Overview": path}, *below]}
+    return {title: path}
