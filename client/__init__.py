@@ -9,6 +9,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from timeball._allocator import gc_paused as _gc_paused
 from timeball.client.compatibility import import_paths
 from timeball.client.definitions.named_limits import Limit as Limit
 from timeball.client.errors import Conflict as Conflict
@@ -244,7 +245,8 @@ if not TYPE_CHECKING:  # or type checkers would accept any name
     def __getattr__(name: str) -> object:
         for module, names in _LAZY.items():
             if name in names.split():
-                value = globals()[name] = getattr(import_module(f"{__name__}.{module}"), name)
+                with _gc_paused():
+                    value = globals()[name] = getattr(import_module(f"{__name__}.{module}"), name)
                 return value
         if name.isidentifier() and name[0] != "_" and find_spec(f"{__name__}.{name}"):
             return import_module(f"{__name__}.{name}")

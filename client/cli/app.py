@@ -7,7 +7,6 @@ missing, the command prints what to install.
 
 from __future__ import annotations
 
-import gc
 import sys
 from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
@@ -15,9 +14,11 @@ from typing import Any
 
 import click
 
+from timeball._allocator import gc_paused
 from timeball._system import WINDOWS, terminal
 from timeball.client.cli.command_list import BUILT_IN, LISTED, SECTIONS
 from timeball.client.runtime.extras import needs_extra
+from timeball.client.runtime.release import VERSION
 
 COMMANDS = "timeball.commands"
 _BENCHMARKS = "timeball.bench.cli"
@@ -130,15 +131,11 @@ def _load(entry: EntryPoint) -> click.Command:
     if WINDOWS and entry.module == _BENCHMARKS:
         reason = "does not run on Windows: use WSL or a Linux container"
         return _placeholder(entry.name, reason, "(not on Windows)")
-    collecting = gc.isenabled()
-    gc.disable()  # collections would take a sixth of the time of the server's imports
     try:
-        command = entry.load()
+        with gc_paused():
+            command = entry.load()
     except (ImportError, AttributeError) as error:
         return _placeholder(entry.name, needs_extra("server", error), "(requires the server extra)")
-    finally:
-        if collecting:
-            gc.enable()
     assert isinstance(command, click.Command), f"{entry.value} is not a command"
     return command
 
@@ -172,6 +169,6 @@ def _placeholder(name: str, reason: str, short_help: str) -> click.Command:
     "nodes instead. Add --help to any command for more.",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-@click.version_option(package_name="timeball", prog_name="timeball")
+@click.version_option(VERSION, prog_name="timeball")
 def main() -> None:
     """Timeball: background jobs, cron and durable workflows for Python."""

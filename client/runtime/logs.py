@@ -14,17 +14,14 @@ import json
 import logging
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Literal, ParamSpec, get_args
-
-import click
+from typing import Any, Literal
 
 from timeball._system import terminal
 from timeball.client.runtime.running import EXECUTION
 
-P = ParamSpec("P")
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
 
@@ -32,19 +29,6 @@ STANDARD_FIELDS = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None)))
 _OWN_NAMES = ("time", "level", "node", "logger", "exception")
 _STACK = re.compile(r'\n(?=(?:Traceback|Stack) \(most recent call last\):|  File ")')
 """The line break before a traceback or a stack that is part of a message."""
-
-
-def log_format_option(command: Callable[P, None]) -> Callable[P, None]:
-    """Add --log-format to a command."""
-    return click.option(
-        "--log-format",
-        type=click.Choice(get_args(LogFormat), case_sensitive=False),
-        default="text",
-        envvar="TIMEBALL_LOG_FORMAT",
-        show_default=True,
-        show_envvar=True,
-        help="Write log records as lines of text, or as one JSON object per line.",
-    )(command)
 
 
 def log_to_stderr(log_format: LogFormat, level: str, node: str | None = None) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
+from timeball._allocator import gc_paused
 from timeball.client.api.job_keywords import job_fields
 from timeball.client.definitions.times import duration_ms
 from timeball.client.handlers.executors import RunIn, is_async
@@ -284,7 +285,8 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
     def _worker(self, drain: timedelta, lease: timedelta, **settings: Any) -> Running:
         # The only import against the layers: a worker needs `App`, and an app starts its worker.
         # It is made here, so that a program that only enqueues never loads the worker.
-        from timeball.client.worker.hosting.embedded import EmbeddedWorker
+        with gc_paused():
+            from timeball.client.worker.hosting.embedded import EmbeddedWorker
 
         for what, given in (("drain", drain), ("lease", lease)):
             if not isinstance(given, timedelta):

@@ -7,6 +7,8 @@ a node or the timing wheel never loads the client through it.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from timeball._allocator import gc_paused as _gc_paused
+
 if TYPE_CHECKING:
     from timeball.client import (
         App,
@@ -71,7 +73,8 @@ if not TYPE_CHECKING:  # or type checkers would accept any name
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"timeball has no attribute {name!r}; see timeball.client")
-        value = globals()[name] = getattr(import_module("timeball.client"), name)
+        with _gc_paused():
+            value = globals()[name] = getattr(import_module("timeball.client"), name)
         return value
 
     def __dir__() -> list[str]:

@@ -1,13 +1,28 @@
-"""Keeps glibc from holding unused memory in workers and nodes, which share no other package."""
+"""Tunes glibc and the garbage collector for workers and nodes, which share no other package."""
 
 from __future__ import annotations
 
+import gc
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from timeball._system import c_library
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _USER_SETTINGS = {"MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES"}
+
+
+@contextmanager
+def gc_paused() -> Iterator[None]:
+    """Speed up many imports. They leave little garbage, but start many collections."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def is_malloc_configured() -> bool:

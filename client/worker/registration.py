@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
-import importlib.metadata
 import logging
 import socket
 from collections.abc import Callable, Sequence
@@ -27,6 +25,7 @@ from timeball.client.errors import (
     TimeballError,
 )
 from timeball.client.messages import MAX_SERVED_QUEUES, ServedQueue, StoreProblem
+from timeball.client.runtime.release import VERSION
 
 log = logging.getLogger("timeball.worker")
 
@@ -115,10 +114,6 @@ def _problem(error: TimeballError) -> str:
     return "" if too_old else f"cannot reach the cluster: {error}"
 
 
-@functools.cache
 def client_version() -> str:
-    """Return the installed release of Timeball, or "" if that is unknown."""
-    try:
-        return importlib.metadata.version("timeball")
-    except importlib.metadata.PackageNotFoundError:  # vendored or frozen
-        return ""
+    """Return the release of Timeball that this worker runs."""
+    return VERSION

@@ -10,14 +10,13 @@ import inspect
 import re
 from collections.abc import Iterable, Sequence
 from http import HTTPStatus
-from importlib.metadata import version
 from typing import Any
 
-import click
 import msgspec
 
 from timeball.client.errors import PROBLEM_PREFIX
 from timeball.client.messages import Problem
+from timeball.client.runtime.release import VERSION
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission
 from timeball.cluster.api.calls.spec import Endpoint, ErrorReply, Reply
 from timeball.cluster.api.encoding.codec import CONTENT_TYPES, PROBLEM_TYPES
@@ -71,12 +70,6 @@ _SCHEME = "apiKey"
 _WITH_RETRY = (429, 503, 507)
 
 
-@click.command()
-def openapi() -> None:
-    """Print the OpenAPI 3.1 document of the HTTP API."""
-    click.echo(msgspec.json.format(document(), indent=2))
-
-
 @functools.cache
 def document() -> bytes:
     """Return the document as JSON."""
@@ -95,7 +88,7 @@ def build() -> dict[str, Any]:
         "openapi": OPENAPI,
         "info": {
             "title": "Timeball",
-            "version": version("timeball"),
+            "version": VERSION,
             "description": _DESCRIPTION,
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },

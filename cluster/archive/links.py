@@ -6,13 +6,14 @@ import asyncio
 import socket
 import subprocess
 from collections import deque
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import msgspec
 
 from timeball._system import processes
+from timeball._system.forks import Forked
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import LONG, LOOKUPS, READERS, SHORT, Failure, Reply
 from timeball.cluster.archive.rows import encode
@@ -114,8 +115,10 @@ class _Channel(asyncio.Protocol):
 class ProcessLink:
     """Runs the storage in a child process, where it cannot hold the node's interpreter lock."""
 
-    def __init__(self) -> None:
-        self._process: subprocess.Popen[bytes] | None = None
+    def __init__(self, forked: Forked | None = None) -> None:
+        """`forked` serves as the first process. A running node has threads, and cannot fork."""
+        self._forked = forked
+        self._process: subprocess.Popen[bytes] | Forked | None = None
         self._changes = _Channel()
         self._reads = [_Channel() for _ in READERS]
         self._long_read_lock = asyncio.Lock()
@@ -127,9 +130,8 @@ class ProcessLink:
         loop = asyncio.get_running_loop()
         self._changes, self._reads = _Channel(), [_Channel() for _ in READERS]
         channels = (self._changes, *self._reads)
-        ours, theirs = zip(*[socket.socketpair() for _ in channels], strict=True)
+        ours = self._start(len(channels))
         try:
-            self._process = processes.start_with_sockets(_CHILD, theirs)
             for end, channel in zip(ours, channels, strict=True):
                 await loop.create_connection(channel.itself, sock=end)
         except BaseException:
@@ -137,9 +139,23 @@ class ProcessLink:
                 if channel.transport is None:
                     end.close()
             raise
+
+    def _start(self, count: int) -> Sequence[socket.socket]:
+        """Provide a process, and return the sockets to it."""
+        if self._forked is not None and (sockets := self._forked.take_sockets()):
+            self._process = self._forked
+            return sockets
+        ours, theirs = zip(*[socket.socketpair() for _ in range(count)], strict=True)
+        try:
+            self._process = processes.start_with_sockets(_CHILD, theirs)
+        except BaseException:
+            for end in ours:
+                end.close()
+            raise
         finally:
             for end in theirs:
                 end.close()
+        return ours
 
     def change(self, command: commands.Change) -> Awaitable[Reply]:
         return self._changes.call(command)

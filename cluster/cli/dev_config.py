@@ -15,7 +15,8 @@ from timeball.cluster.config import Settings, load_settings
 from timeball.cluster.dev.local_cluster import LOOPBACK, PORTS, port_problem, write_config
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk
-from timeball.cluster.server.exit_codes import EXIT_CONFIG, CommandFailed
+from timeball.cluster.server.command_errors import CommandFailed
+from timeball.cluster.server.exit_codes import EXIT_CONFIG
 
 NODES = ("a", "b", "c")
 HTTP_PORT = 7001

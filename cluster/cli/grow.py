@@ -28,12 +28,8 @@ from timeball.cluster.directory.stopped import (
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import FILE, Metadata, MetadataStore, cluster_id
-from timeball.cluster.server.exit_codes import (
-    EXIT_CONFIG,
-    EXIT_DAMAGED,
-    CommandFailed,
-    reporting_errors,
-)
+from timeball.cluster.server.command_errors import CommandFailed, reporting_errors
+from timeball.cluster.server.exit_codes import EXIT_CONFIG, EXIT_DAMAGED
 
 _NOT_EMPTY = "if a node was started there by mistake, stop it and move that directory away"
 

@@ -39,7 +39,8 @@ from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import cluster_id
 from timeball.cluster.runtime.timers import wall_clock_ms
-from timeball.cluster.server.exit_codes import EXIT_DAMAGED, CommandFailed, reporting_errors
+from timeball.cluster.server.command_errors import CommandFailed, reporting_errors
+from timeball.cluster.server.exit_codes import EXIT_DAMAGED
 from timeball.cluster.state.machine import StateMachine
 
 

@@ -24,7 +24,8 @@ from msgspec.structs import replace
 from timeball._system import loops, processes, service_manager, users
 from timeball.client.runtime.dev_ports import DEV_DIRECTORY, DEV_PORTS_FILE, is_dev_cluster
 from timeball.client.runtime.directory_layout import is_directory
-from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
+from timeball.client.runtime.log_option import log_format_option
+from timeball.client.runtime.logs import LogFormat, log_to_stderr
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
 from timeball.cluster.backup.recover import Recovery
@@ -50,13 +51,8 @@ from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime.resources import MIB, configure_malloc, plan_memory
 from timeball.cluster.runtime.timerfd import best_timers
 from timeball.cluster.runtime.timers import Timers, wall_clock_ms
-from timeball.cluster.server.exit_codes import (
-    EXIT_CONFIG,
-    EXIT_DAMAGED,
-    EXIT_REMOVED,
-    CommandFailed,
-    reporting_errors,
-)
+from timeball.cluster.server.command_errors import CommandFailed, reporting_errors
+from timeball.cluster.server.exit_codes import EXIT_CONFIG, EXIT_DAMAGED, EXIT_REMOVED
 from timeball.cluster.server.node import Node
 
 _log = logging.getLogger("timeball")

@@ -11,8 +11,10 @@ import os
 import sys
 from contextlib import suppress
 
-from timeball._system import locks, processes
-from timeball.cluster.directory.start_progress import imports_as_progress
+from timeball._system import forks, locks, processes
+
+_LOG = "node.log"
+"""`directory_layout.LOG`. Importing that would load the client's package before the fork."""
 
 
 class _Launcher:
@@ -33,10 +35,17 @@ class _Launcher:
 
 def main() -> None:
     """Detach and serve. The exit code is 0: gunicorn halts for some, even of an adopted process."""
-    launcher = _Launcher(processes.detach())
+    launcher = _Launcher(processes.detach())  # before the imports: the launcher blocks until here
     gc.disable()  # collections would take a sixth of the time of the imports
+    archive = None
     try:
+        archive = _fork_archive()
+        from timeball.cluster.directory.start_progress import imports_as_progress
+
         with imports_as_progress():
+            # pysyncobj would load it, for a transport that never runs. It takes 7 MiB, and only TLS
+            # and single sign-on need it, which a directory does not have.
+            sys.modules.setdefault("cryptography", None)  # type: ignore[arg-type]
             from timeball.cluster.directory.node import serve
     except ImportError as error:
         from timeball.client.runtime.extras import needs_extra
@@ -45,8 +54,19 @@ def main() -> None:
     else:
         gc.freeze()
         gc.enable()
-        launcher.release(serve(sys.argv[1], launcher.release))
+        launcher.release(serve(sys.argv[1], launcher.release, archive))
+    if archive is not None:
+        archive.end_if_unused()
     os._exit(0)
+
+
+def _fork_archive() -> forks.Forked | None:
+    """Fork before the node's other imports, of which the child would come to hold a copy."""
+    if not forks.is_safe():
+        return None
+    from timeball.cluster.archive.storage import child
+
+    return forks.fork_with_sockets(child.main, child.SOCKETS, _LOG)
 
 
 if __name__ == "__main__":

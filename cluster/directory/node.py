@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from timeball._system import files, loops
+from timeball._system.forks import Forked
 from timeball.client.runtime.directory_layout import (
     DATA,
     LOG,
@@ -22,7 +23,7 @@ from timeball.client.runtime.directory_layout import (
 )
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.archive.links import Location, ProcessLink
-from timeball.cluster.config import Settings
+from timeball.cluster.config import ConfigError, Settings
 from timeball.cluster.config.directory import directory_settings
 from timeball.cluster.directory.lifetime import Lifetime, listen
 from timeball.cluster.directory.log_file import log_to_file
@@ -30,7 +31,7 @@ from timeball.cluster.directory.start_progress import StartProgress
 from timeball.cluster.directory.takeover import HeldDisk, taking_over
 from timeball.cluster.directory.upgrade_backup import BACKUP, back_up
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import DiskFull, Halted, Misconfigured
+from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.transport.interface import Receiver
@@ -39,7 +40,6 @@ from timeball.cluster.runtime.advice import advise_for_directory
 from timeball.cluster.runtime.resources import MIB, MemoryPlan, configure_malloc, plan_memory
 from timeball.cluster.runtime.timerfd import best_timers
 from timeball.cluster.runtime.timers import Timers, wall_clock_ms
-from timeball.cluster.server.exit_codes import EXIT_HALTED, CommandFailed, reporting_errors
 from timeball.cluster.server.group import RaftGroup
 from timeball.cluster.server.node import Node
 
@@ -51,23 +51,22 @@ _UNPUBLISHED = f"{SOCKET}.new"
 _START_POLL_S = 0.01
 
 
-def serve(path: str, started: Callable[[], None]) -> str:
+def serve(path: str, started: Callable[[], None], archive: Forked | None) -> str:
     """Serve the current directory, whose address has this path. Return why that failed, or ""."""
     try:
         log_to_file()
-        with reporting_errors():
-            settings = directory_settings(path)
-            logging.root.setLevel(settings.process.log_level.upper())
-            advise_for_directory(SCHEME + path, Path(path, SETTINGS), Path(path, LOG))
-            configure_malloc()
-            _require_room_if_new(settings, path)
-            with taking_over(path) as disk:
-                loops.run(_run(settings, path, disk, started))
-    except CommandFailed as error:
-        _log.critical("the node cannot start: %s", error.message)
-        if error.exit_code == EXIT_HALTED and BACKUP.exists():
-            return f"{error.message}; to return to an earlier release, restore {path / BACKUP}"
-        return error.message
+        settings = directory_settings(path)
+        logging.root.setLevel(settings.process.log_level.upper())
+        advise_for_directory(SCHEME + path, Path(path, SETTINGS), Path(path, LOG))
+        configure_malloc()
+        _require_room_if_new(settings, path)
+        with taking_over(path) as disk:
+            loops.run(_run(settings, path, disk, started, archive=archive))
+    except (ConfigError, Corrupted, DiskFull, Misconfigured, Halted) as error:
+        _log.critical("the node cannot start: %s", error)
+        if isinstance(error, Halted) and BACKUP.exists():
+            return f"{error}; to return to an earlier release, restore {path / BACKUP}"
+        return str(error)
     except Exception as error:  # noqa: BLE001 (the launcher raises it)
         _log.exception("the node has failed")
         return f"its node has failed: {type(error).__name__}: {error}; see {Path(path, LOG)}"
@@ -88,9 +87,16 @@ def _no_space_error(settings: Settings, path: str) -> str:
     )
 
 
-async def _run(settings: Settings, path: str, disk: HeldDisk, started: Callable[[], None]) -> None:
+async def _run(
+    settings: Settings,
+    path: str,
+    disk: HeldDisk,
+    started: Callable[[], None],
+    *,
+    archive: Forked | None,
+) -> None:
     with best_timers() as timers:
-        node = _build(settings, path, disk, timers)
+        node = _build(settings, path, disk, timers, archive=archive)
         group = node.group
         group.upgrader.before_raise = partial(back_up, group.services)
         try:
@@ -120,7 +126,9 @@ def _remove_sockets(disk: HeldDisk) -> None:
             disk.remove(Path(name))
 
 
-def _build(settings: Settings, path: str, disk: HeldDisk, timers: Timers) -> Node:
+def _build(
+    settings: Settings, path: str, disk: HeldDisk, timers: Timers, *, archive: Forked | None
+) -> Node:
     memory = plan_memory(settings.process.memory_mib, nodes_on_host=1)
     if not settings.process.memory_mib:
         memory = MemoryPlan.of(min(memory.total // 2, MEMORY_MIB * MIB), "a directory's default")
@@ -142,7 +150,7 @@ def _build(settings: Settings, path: str, disk: HeldDisk, timers: Timers) -> Nod
         disk=disk,
         raft=raft,
         timers=timers,
-        archive=Location(ProcessLink(), settings.data_dir(DATA) / DIRECTORY),
+        archive=Location(ProcessLink(archive), settings.data_dir(DATA) / DIRECTORY),
         memory=memory,
         private=listen(_UNPUBLISHED),
     )

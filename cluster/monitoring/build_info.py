@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import functools
-import importlib.metadata
 import os
 
 from timeball._system import c_library
+from timeball.client.runtime.release import VERSION
 from timeball.cluster.state import store
 
 
-@functools.cache
 def version() -> str:
-    """Return the installed version of Timeball. Cached, because the lookup takes a millisecond."""
-    return importlib.metadata.version("timeball")
+    """Return the version of Timeball."""
+    return VERSION
 
 
 def core() -> str:

@@ -14,7 +14,7 @@ from timeball.cluster.config.loader import load_settings
 from timeball.cluster.config.schema import ConfigError
 from timeball.cluster.config.settings import Settings
 from timeball.cluster.provisioning.member_files import set_members
-from timeball.cluster.server.exit_codes import reporting_errors
+from timeball.cluster.server.command_errors import reporting_errors
 from timeball.cluster.tls.credentials import load_credentials
 from timeball.cluster.tls.node_tls import NodeTls
 from timeball.cluster.tls.pem import CertificateError

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 import click
 
 from timeball.cluster.config import ConfigError
-from timeball.cluster.server.exit_codes import EXIT_CONFIG, CommandFailed
+from timeball.cluster.server.command_errors import CommandFailed
+from timeball.cluster.server.exit_codes import EXIT_CONFIG
 from timeball.cluster.tls.pem import CertificateError
 
 _DNS_NAME = re.compile(r"(?!.{254})([\w-]{1,63}\.)*(?!\d+\.?\Z)[\w-]{1,63}\.?", re.ASCII)

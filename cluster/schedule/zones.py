@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import datetime
 from functools import lru_cache
-from importlib import metadata, resources
+from pathlib import Path
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
+import tzdata
+
 from timeball.cluster.schedule.errors import TimetableError
 
+_DATA: Final = Path(tzdata.__file__).parent
 _NOT_PLACES: Final = frozenset({"localtime", "posixrules", "Factory"})
 _MAX_NAME_LENGTH: Final = 64
 
@@ -51,16 +54,15 @@ class OffsetPeriod(NamedTuple):
         return max(self.end_s, shown_s - _MAX_SHIFT_S)
 
 
-@lru_cache(maxsize=1)
 def data_version() -> str:
     """Return this node's tzdata version. Nodes with other versions may plan other times."""
-    return metadata.version("tzdata")
+    return str(tzdata.__version__)
 
 
 @lru_cache(maxsize=1)
 def zone_names() -> frozenset[str]:
     """The names accepted as time zones: those of the shipped data that name a place or UTC."""
-    text = resources.files("tzdata").joinpath("zones").read_text(encoding="ascii")
+    text = (_DATA / "zones").read_text(encoding="ascii")
     return frozenset(
         name
         for name in text.split()
@@ -79,7 +81,7 @@ class Zone:
                 f"{name[:_MAX_NAME_LENGTH]!r} is not a known IANA time zone name, "
                 "such as 'Europe/Berlin' or 'UTC'",
             )
-        with resources.files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as data:
+        with _DATA.joinpath("zoneinfo", *name.split("/")).open("rb") as data:
             self._info = ZoneInfo.from_file(data, key=name)
         self._changes: dict[int, list[tuple[int, int, int]]] = {}
         self._latest = OffsetPeriod(0, 0, 0, 0)

@@ -12,13 +12,13 @@ import re
 import sys
 import tempfile
 import time
-from importlib.metadata import version
 from pathlib import Path
 
 import aiohttp
 
 from compatibility import python_interface, recorded_releases, sample_data, server_interface
 from compatibility.digests.processes import record_digests
+from timeball.client.runtime.release import VERSION
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -58,9 +58,9 @@ async def record_cluster(directory: Path) -> tuple[dict[str, dict], str]:
 
 
 def main() -> None:
-    target = recorded_releases.RELEASES / version("timeball")
+    target = recorded_releases.RELEASES / VERSION
     if target.exists():
-        sys.exit(f"{target} exists and must not change: raise the version in pyproject.toml first")
+        sys.exit(f"{target} exists and must not change: raise `VERSION` in release.py first")
     with tempfile.TemporaryDirectory() as directory:
         files, archive = asyncio.run(record_cluster(Path(directory)))
     files["python"] = python_interface.describe(python_interface.exported_names())

@@ -21,7 +21,8 @@ from timeball.client.cli.lookups import warn_of_short_schedules, warn_of_short_t
 from timeball.client.cli.options import duration_option, flag, option, option_group, repeatable
 from timeball.client.cli.options.documents import read_json
 from timeball.client.messages import MAIL_TASK, NOTIFICATION_QUEUE, SLACK_TASK
-from timeball.client.runtime.logs import LogFormat, log_format_option, printable
+from timeball.client.runtime.log_option import log_format_option
+from timeball.client.runtime.logs import LogFormat, printable
 
 _KINDS = [kind.replace("_", "-") for kind in get_args(messages.ConditionKind)]
 _FILTER_TEXTS = {

@@ -34,7 +34,8 @@ from timeball.client.handlers.process_tree import reap_orphans
 from timeball.client.runners import CommandRunner, WebhookRunner
 from timeball.client.runners.job_command import JobCommandRunner
 from timeball.client.runners.webhook import parse_url
-from timeball.client.runtime.logs import LogFormat, LogLevel, log_format_option, log_to_stderr
+from timeball.client.runtime.log_option import log_format_option
+from timeball.client.runtime.logs import LogFormat, LogLevel, log_to_stderr
 from timeball.client.worker import WorkerStartError, run_worker
 from timeball.client.worker.hosting.discovery import Source
 from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe

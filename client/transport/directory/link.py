@@ -21,6 +21,7 @@ from timeball.client.runtime.directory_layout import (
     START_LOCK,
     USERS_LOCK,
 )
+from timeball.client.runtime.release import VERSION
 from timeball.client.transport.directory.access import UnusableDirectory, open_private
 from timeball.client.transport.directory.launch import launch, require_server
 
@@ -34,6 +35,17 @@ _MAX_LAUNCHES = 3
 """The limit on consecutive launches of nodes that die without a reason."""
 _NOTICE_AFTER_STEPS = 3
 """A starting node reports its progress once a second."""
+
+
+def _installed_s() -> float:
+    """Return when Timeball's files were installed; 0 if they are gone, or in an archive."""
+    try:
+        return os.lstat(__file__).st_ctime
+    except OSError:
+        return 0.0
+
+
+_INSTALLED_AT_IMPORT_S = _installed_s()
 
 
 class DirectoryLink:
@@ -122,13 +134,13 @@ class DirectoryLink:
 
         A deploy may install another commit of one release, or delete the node's own files.
         """
-        from importlib import metadata  # slow to import
-
-        with suppress(OSError, metadata.PackageNotFoundError):
-            lock, own = self.path / NODE_LOCK, _release(metadata.version("timeball"))
+        if _installed_s() != _INSTALLED_AT_IMPORT_S:
+            return False  # a deploy has replaced this copy, perhaps by an older release
+        with suppress(OSError):
+            lock, own = self.path / NODE_LOCK, _release(VERSION)
             if (running := _release(lock.read_text("ascii", "replace"))) != own:
                 return () < running < own
-            return lock.stat().st_mtime < os.lstat(__file__).st_ctime <= time.time()
+            return lock.stat().st_mtime < _INSTALLED_AT_IMPORT_S <= time.time()
         return False
 
     def _start_node(self, now_s: float) -> bool:

@@ -71,7 +71,7 @@ def log_banner(
 ) -> None:
     """Log the cluster, and each queue with its tasks."""
     enable_own_loggers()
-    log.info("timeball %s, cluster %s", client_version() or "(unknown release)", ", ".join(urls))
+    log.info("timeball %s, cluster %s", client_version(), ", ".join(urls))
     for queue, slots in sorted(concurrency.items()):
         names = sorted(task.name for task in tasks if task.queue == queue)
         log.info("queue %r, %d at a time: %s", queue, slots, ", ".join(names))

@@ -138,10 +138,8 @@ class BodyDecoder:
         """`default` stands for an empty body. Without it, a body is required."""
         self.kind = kind
         self._default = default
-        self._decoders: dict[Format, Callable[[bytes], Any]] = {
-            "json": msgspec.json.Decoder(kind).decode,
-            "msgpack": msgspec.msgpack.Decoder(kind).decode,
-        }
+        self._decoders: dict[Format, Callable[[bytes], Any]] = {}
+        """Built on first use, in about a millisecond: most nodes never get most requests."""
         self._large: dict[Format, LargeBodyDecoder] = {}
 
     def decode(self, body: bytes, form: Format | None, retried: bool = False) -> Any:
@@ -155,7 +153,12 @@ class BodyDecoder:
                 if form not in self._large:
                     self._large[form] = LargeBodyDecoder(self.kind, form)
                 return self._large[form].decode(body)
-            return self._decoders[form](body)
+            decode = self._decoders.get(form)
+            if decode is None:
+                decoder: Any = msgspec.json.Decoder if form == "json" else msgspec.msgpack.Decoder
+                decode = decoder(self.kind).decode
+                self._decoders[form] = decode
+            return decode(body)
         except msgspec.DecodeError as error:
             other = normalize_body(body, form, str(error))
             if other != body and not retried:

@@ -23,8 +23,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING
 
-from yarl import URL
-
 from timeball.client import messages
 from timeball.client.errors import (
     InvalidRequest,
@@ -174,6 +172,7 @@ class Forwarder:
 
     async def _ask(self, url: str, request: Request) -> Response:
         import aiohttp
+        from yarl import URL
 
         assert self._session is not None, "start() comes first"
         limit_s = ASK_TIMEOUT_S if request.method == "GET" else SEARCH_TIMEOUT_S
@@ -195,6 +194,7 @@ class Forwarder:
 
     async def _send(self, url: str, request: Request, *, write: bool) -> Response:
         import aiohttp
+        from yarl import URL
 
         assert self._session is not None, "start() comes first"
         headers = {**_forwarded_headers(request), HOPS: "1"}

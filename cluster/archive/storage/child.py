@@ -29,6 +29,7 @@ from timeball.cluster.archive.storage.index_budget import TimedIndexBudget
 from timeball.cluster.runtime.resources import configure_malloc
 
 NICENESS = 5
+SOCKETS = 1 + len(commands.READERS)
 _SWITCH_S = 0.0005
 """A lookup needs the interpreter lock again after each call into SQLite, and waits this long."""
 
@@ -44,17 +45,18 @@ def _serve(descriptor: int, kind: Any, execute: Callable[[Any], object]) -> NoRe
         os._exit(0)
 
 
-def main() -> None:
-    """Serve the sockets that the node has passed."""
+def main(sockets: list[int]) -> None:
+    """Serve the sockets that the node has passed, in a new or a forked process."""
     for number in signals.stop_signals():  # the node stops it, after its last write
         signal.signal(number, signal.SIG_IGN)
     processes.lower_priority(NICENESS)  # never take a CPU from the node
     configure_malloc()
     gc.freeze()
     gc.set_threshold(20_000)
+    gc.enable()  # a node forks while it has turned it off
     engine = StorageEngine(TimedIndexBudget())
     sys.setswitchinterval(_SWITCH_S)
-    changes, *reads = processes.inherited_sockets()
+    changes, *reads = sockets
     for reader, descriptor in zip(commands.READERS, reads, strict=True):
         serving = (descriptor, commands.Read, partial(engine.read, reader=reader))
         threading.Thread(target=_serve, args=serving, daemon=True).start()
@@ -62,4 +64,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(processes.inherited_sockets())

@@ -170,7 +170,7 @@ def test_log_is_rotated(product):
 
 def test_newer_client_replaces_the_node_which_first_backs_up(product):
     older = product.in_node(OLDER_NODE)
-    is_old = "from importlib import metadata; metadata.version = lambda _: '0.3.0'\n"
+    is_old = "from timeball.client.runtime import release; release.VERSION = '0.3.0'\n"
     stays = "from timeball.client import SyncClient; import sys; client = SyncClient()\n"
     stays += "client.create(payload=1); print('ready', flush=True); sys.stdin.read()\n"
     program = product.start("-c", is_old + stays + "client.create(payload=2)", **older)
@@ -202,6 +202,25 @@ def test_older_node_stays_if_the_newer_one_cannot_start(product, caplog):
         product.write("data/jobs/settings.toml", "[tls]")
         assert (payloads(product.url), product.node_starts) == ([1], 1)
     assert "keeps its node of an older release" in caplog.text
+
+
+def test_program_whose_files_were_replaced_does_not_replace_the_node(product):
+    """After a rollback, it would launch an older release than its own."""
+    for package in (timeball, timeball.client):
+        target = product.root / "site" / package.__name__.replace(".", "/")
+        shutil.copytree(Path(package.__file__).parent, target, dirs_exist_ok=True)
+    source = """
+import pathlib
+from timeball.client import SyncClient
+first = SyncClient()
+first.create(payload=1)
+pathlib.Path("data/jobs/node.lock").write_text("0.3.0 1")
+for file in pathlib.Path("site").rglob("*.py"):
+    file.touch()
+SyncClient().create(payload=2)
+"""
+    product.python("-c", source, PYTHONPATH=str(product.root / "site"))
+    assert product.node_starts == 1
 
 
 def test_deploy_into_a_new_environment_replaces_the_node_of_the_same_release(product):
