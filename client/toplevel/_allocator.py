@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from timeball._system import c_library
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_MANY_OBJECTS = 10_000
 _USER_SETTINGS = {"MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES"}
 
 
@@ -22,7 +23,16 @@ def gc_paused() -> Iterator[None]:
         yield
     finally:
         if was_enabled:
+            _skip_young_collections()
             gc.enable()
+
+
+def _skip_young_collections() -> None:
+    """Move a mass of new objects to the oldest generation, without visiting each of them twice."""
+    is_mass = gc.get_count()[0] > _MANY_OBJECTS
+    if is_mass and gc.get_freeze_count() == 0:  # what the program has frozen must stay so
+        gc.freeze()
+        gc.unfreeze()
 
 
 def is_malloc_configured() -> bool:

@@ -1,7 +1,5 @@
 """The stored form of an API key. It holds a hash of the key, never the key itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 

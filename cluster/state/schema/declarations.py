@@ -1,7 +1,5 @@
 """The stored forms of jobs and queues that are declared in code (decision 0033)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS, MAX_REASON_CHARS

@@ -1,7 +1,5 @@
 """What the log and snapshots store about erased records (decision 0054). None of it is a value."""
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 from typing import Final, NamedTuple

@@ -11,8 +11,6 @@ Operations are declared in the order of their tags, each after the items that it
 `machine._RULES` maps an operation to the function that applies it.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Iterator, Sequence
@@ -594,7 +592,7 @@ class Idempotent(Operation, frozen=True, tag=25):
 
     request_id: str
     fingerprint: bytes
-    operation: AnyAdminOperation
+    operation: "AnyAdminOperation"
     context: str = ""
 
     def required_level(self) -> int:
@@ -654,7 +652,7 @@ class Audited(AdminOperation, frozen=True, tag=29):
     action: str
     target: str = ""
     queue: str = ""
-    operation: AnyOperation | None = None
+    operation: "AnyOperation | None" = None
     note: AuditNote | None = None
 
     def required_level(self) -> int:
@@ -853,7 +851,7 @@ class SendRow(Operation, frozen=True, tag=43):
     workflow: CreateWorkflow | None = None
     after: str = ""
     schedule: NamedChange | None = None
-    message: SendOrStart | None = None
+    message: "SendOrStart | None" = None
 
     def required_level(self) -> int:
         """Return the highest level that the row or its content needs."""
@@ -1071,7 +1069,7 @@ class Scoped(Operation, frozen=True, tag=70):
     LEVEL = feature_levels.SCOPED_OPERATIONS
 
     scope: Scope
-    operation: AnyOperation
+    operation: "AnyOperation"
 
     def required_level(self) -> int:
         """Return the higher of this wrapper's level and the wrapped operation's."""

@@ -1,7 +1,5 @@
 """What the cluster stores about the rows of applications' outbox tables (decision 0038)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

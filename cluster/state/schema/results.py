@@ -4,8 +4,6 @@ Results of an `AdminOperation` are stored in receipts, and therefore in snapshot
 must not be reordered.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ under "$" and the name of its latest durable call. The source of a child's items
 the name of its call. All structs are positional.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """What is stored so that the schedules of `put_schedule` follow their task (decision 0053)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """What the workers of a queue can run, stored so that it is known while none is running."""
 
-from __future__ import annotations
-
 from typing import Final, TypeAlias
 
 import msgspec

@@ -64,7 +64,20 @@ def test_a_failed_import_leaves_the_garbage_collector_as_the_program_has_set_it(
     (gc.enable if is_enabled else gc.disable)()
     try:
         with pytest.raises(ImportError), gc_paused():
-            raise ImportError(gc.isenabled())
+            raise ImportError
         assert gc.isenabled() == is_enabled
     finally:
         (gc.enable if was_enabled else gc.disable)()
+
+
+def test_imports_leave_frozen_what_the_program_has_frozen_and_freeze_nothing(product):
+    source = """
+import gc, sys
+own = []
+if sys.argv[1] == "freezes":
+    gc.freeze()
+from timeball import App
+print(*(any(each is wanted for each in gc.get_objects()) for wanted in (own, App)))
+"""
+    assert product.python("-c", source, "freezes") == "False True\n"
+    assert product.python("-c", source, "does not") == "True True\n"
