@@ -1,7 +1,5 @@
 """API keys: creating them, and how they are listed."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType

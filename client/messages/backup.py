@@ -15,8 +15,6 @@ A later release may add kinds between H and E. A reader skips an unknown lower-c
 and rejects an unknown upper-case one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Base classes, limits and field types shared by all messages."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Annotated, Literal, get_args
 

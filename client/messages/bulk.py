@@ -1,7 +1,5 @@
 """Requests that preview and start bulk actions, and the responses that show them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Messages that group, replay and purge dead letters."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

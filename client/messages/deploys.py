@@ -1,7 +1,5 @@
 """The request that checks a program's declarations before a deploy."""
 
-from __future__ import annotations
-
 from timeball.client.messages.base import Request
 from timeball.client.messages.queues import QueueDeclarations
 from timeball.client.messages.schedule_list import ScheduleDeclaration

@@ -1,7 +1,5 @@
 """Messages of durable tasks: checkpoints, suspensions, and messages to executions."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Annotated, Any, Literal
 

@@ -3,8 +3,6 @@
 A plain name is replaced where it is written, so all other code knows only the `…_ms` names.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Collection, Mapping
 from datetime import timedelta

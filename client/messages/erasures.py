@@ -1,7 +1,5 @@
 """The requests and responses that erase finished jobs (decision 0054)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta

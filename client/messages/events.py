@@ -1,7 +1,5 @@
 """Messages of the event stream."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from timeball.client.messages.base import Answer, ExecutionStateName

@@ -1,7 +1,5 @@
 """Views of executions and their attempts, search results, and statistics over time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Literal

@@ -3,8 +3,6 @@
 Errors quote these hints; none of the names works.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping

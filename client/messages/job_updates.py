@@ -1,7 +1,5 @@
 """Messages that update, pause, trigger, backfill and explain jobs, and preview schedules."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec

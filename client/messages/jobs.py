@@ -1,7 +1,5 @@
 """Messages that create, read and cancel jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack

@@ -5,8 +5,6 @@ A record maps "ID QUESTION" to an answer. It is stored as opaque text, so that t
 take a copied reference for a stored value.
 """
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Messages about named limits: a job's use of one, and their keys, changes and status."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType

@@ -1,7 +1,5 @@
 """Notification rules, and the notifications that their jobs receive."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

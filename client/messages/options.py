@@ -1,7 +1,5 @@
 """Optional job settings: task, concurrency key, required worker tags, search tags and others."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any, Protocol, TypedDict
 

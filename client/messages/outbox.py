@@ -1,7 +1,5 @@
 """Messages with which a relay turns the rows of an outbox table into jobs, each exactly once."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, field

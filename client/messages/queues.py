@@ -1,7 +1,5 @@
 """Messages that read and change the settings and status of queues."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Literal
 

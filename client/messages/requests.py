@@ -1,7 +1,5 @@
 """Requests to durable tasks, and their replies."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta

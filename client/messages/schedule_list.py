@@ -1,7 +1,5 @@
 """Messages that list recurring jobs, and that check, apply and declare named ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Literal
 

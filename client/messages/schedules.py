@@ -4,8 +4,6 @@ Fields are annotated with their wire types. The constructors also accept Python'
 the client converts when it sends a request; the `__init__` stubs declare this to type checkers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import date, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Annotated, Any, TypedDict, Unpack, cast

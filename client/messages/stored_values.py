@@ -8,8 +8,6 @@ reference only to a worker that says it can load one, because no shape of a refe
 raw handler.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any, Final
 

@@ -1,7 +1,5 @@
 """Messages of streams: the items that a task writes while it runs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta, field

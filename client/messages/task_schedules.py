@@ -1,7 +1,5 @@
 """Messages about the schedules that are put for a task, such as one for each of its users."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, UnsetType

@@ -1,7 +1,5 @@
 """Messages about the tasks that workers declare, and about calling one by its name."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated, Any
 

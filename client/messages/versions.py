@@ -1,7 +1,5 @@
 """Messages about deploys: declined executions, the versions of apps, and their pinned runs."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

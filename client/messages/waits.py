@@ -1,7 +1,5 @@
 """The request that many waits of a client share."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

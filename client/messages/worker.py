@@ -1,7 +1,5 @@
 """The worker protocol: claims, deliveries, heartbeats and reports; and the list of workers."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Messages that create, read, cancel and retry workflows, and that pass results between steps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack, get_args
 

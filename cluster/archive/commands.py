@@ -3,8 +3,6 @@
 `Piece` and `StatisticsPage` also travel to peers and into backups, so their fields never change.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 import msgspec

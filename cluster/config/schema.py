@@ -4,8 +4,6 @@
 docstring.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

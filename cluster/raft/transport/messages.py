@@ -3,8 +3,6 @@
 Fields are positional on the wire: add new ones at the end, with a default.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgspec

@@ -4,8 +4,6 @@
 layouts of jobs, executions and attempts are in `model.records`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

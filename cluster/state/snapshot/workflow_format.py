@@ -4,8 +4,6 @@ A record that has no id belongs to the nearest earlier record of the kind above 
 record of its own, so chunks stay small however large a workflow is.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from timeball.cluster.state.model.workflows import WorkflowState
