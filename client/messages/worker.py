@@ -119,6 +119,10 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
 
     `start_within_ms` is set if some of these leases use a rate or a named limit. Release those
     that have no slot this long after they have arrived and are due.
+
+    `may_gather` responds to `Prefer: delivery=ahead`. It means that the queue has no backlog, no
+    limits and no job that is about to come due, so a short pause before the next claim delays only
+    jobs that were just enqueued.
     """
 
     request_id: str
@@ -131,6 +135,7 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     repeated_expiries: tuple[int, ...] = ()
     other_apps: tuple[str, ...] = ()
     start_within_ms: int | None = None
+    may_gather: bool = False
 
 
 class Hold(Request, frozen=True, omit_defaults=True):

@@ -78,7 +78,7 @@ class CompletionRefused(Exception):
 
 
 class ReportQueue(Generic[Item]):
-    """One kind of report. `settled` gets each acknowledged batch.
+    """One kind of report. `sending` gets each batch first, and `settled` once it is acknowledged.
 
     One request is in flight, so batches grow with the round trip. Only a full batch goes beside it.
     A report waits `gather_ms` for others only if the previous batch was sent just before it, and
@@ -92,6 +92,7 @@ class ReportQueue(Generic[Item]):
         gather_ms: int,
         rng: Random,
         held: Callable[[], int] = lambda: 0,
+        sending: Callable[[list[Lease]], None] = lambda _: None,
     ) -> None:
         self.latency_s = 0.0
         """Moving average of the time until a batch is acknowledged."""
@@ -99,6 +100,7 @@ class ReportQueue(Generic[Item]):
         self._settled = settled
         self._gather_ms = gather_ms
         self._held = held
+        self._sending = sending
         self._busy_until_s = 0.0
         self._rng = rng
         self._leases: list[Lease] = []
@@ -149,6 +151,7 @@ class ReportQueue(Generic[Item]):
         clock = asyncio.get_running_loop().time
         sent_s = clock()
         self._busy_until_s = sent_s + _BUSY_S
+        self._sending(leases)
         await self._deliver(leases, items)
         del self._batches[id(leases)]
         took_s = clock() - sent_s
@@ -206,18 +209,33 @@ class Reporter:
         self._waiters: dict[Callable[[], None], None] = {}
         client, gather_ms = shared.client, shared.options.gather_ms
         settle, rng, held = self._settle, client.rng, shared.keeper.leases.__len__
+        sending = shared.gathering.before_reports
         self._starts = ReportQueue[Hold](self._send_starts, self._settle_starts, 0, rng)
         self._successes = ReportQueue[Success](
-            ReportFallback[Success](client.complete), self._settle_successes, gather_ms, rng, held
+            ReportFallback[Success](client.complete),
+            self._settle_successes,
+            gather_ms,
+            rng,
+            held=held,
+            sending=sending,
         )
         self._failures = ReportQueue[Failure](
-            ReportFallback[Failure](client.fail), partial(settle, "failed"), gather_ms, rng, held
+            ReportFallback[Failure](client.fail),
+            partial(settle, "failed"),
+            gather_ms,
+            rng,
+            held=held,
+            sending=sending,
         )
         self._releases = ReportQueue[Hold](
             ReportFallback[Hold](client.release), partial(settle, "released"), 0, rng
         )
         self._suspensions = ReportQueue[Suspension](
-            ReportFallback[Suspension](self._send_suspensions), self._settle_suspensions, 0, rng
+            ReportFallback[Suspension](self._send_suspensions),
+            self._settle_suspensions,
+            0,
+            rng,
+            sending=sending,
         )
         self._declines = ReportQueue[Decline](self._send_declines, self._settle_declines, 0, rng)
         self._if_refused: dict[Lease, Callable[[], None]] = {}

@@ -24,7 +24,13 @@ from timeball.client.handlers.flask_context import has_flask_context, with_own_f
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
 from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
-from timeball.client.messages import Instruction, ServedQueue, StoreUser
+from timeball.client.messages import (
+    CheckpointResult,
+    CheckpointWrite,
+    Instruction,
+    ServedQueue,
+    StoreUser,
+)
 from timeball.client.messages.internal_records import CODE
 from timeball.client.runtime.logs import enable_own_loggers
 from timeball.client.runtime.python_version import warn_if_untested
@@ -106,8 +112,8 @@ class Session:
         self._store = StoreWatch(client, _store_users(queues, declarer), self._fail)
         transfers = Transfers(client, keeper, self._store)
         write = partial(transfers.write_checkpoint, self._checkpoints.write)
-        idle = IdleLeases(keeper, transfers.slots, write)
-        target = ProxyTarget(client, idle.write, self._handover_of)
+        self._idle = IdleLeases(keeper, transfers.slots, write)
+        target = ProxyTarget(client, self._write_checkpoint, self._handover_of)
         writer = writer_of(target)._replace(
             may_stay=self._may_stay,
             task_of=self._task_of,
@@ -198,6 +204,10 @@ class Session:
         """List the leases whose handlers have not ended; from any thread."""
         in_slots = [lease for one in self.fetchers.values() for lease in list(one.slots.running)]
         return list(dict.fromkeys(in_slots + self.stopping_handlers.running()))
+
+    async def _write_checkpoint(self, item: CheckpointWrite) -> CheckpointResult:
+        self._shared.gathering.before_checkpoint(item)
+        return await self._idle.write(item)
 
     def _may_stay(self, context: ExecutionContext) -> bool:
         """Whether a short sleep in its slot neither delays other work nor endangers its job."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from timeball.client.api.client import Client
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.worker.gathering import Gathering
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease, Outcome, Route
 
@@ -59,6 +60,7 @@ class Shared:
     counts: Counter[str]
     keeper: LeaseKeeper
     fail: Callable[[Exception], None]
+    gathering: Gathering = field(default_factory=Gathering)
 
     def describe(self, lease: Lease) -> str:
         """Name the handler of a lease in the log."""

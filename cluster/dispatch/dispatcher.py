@@ -261,6 +261,10 @@ class Dispatcher:
         state = self._state
         return state.level >= feature_levels.RESERVED_LEASES and queue not in state.configured
 
+    def allows_gathering(self, queue: str) -> bool:
+        """See `Scheduler.allows_gathering`."""
+        return self._scheduler is not None and self._scheduler.allows_gathering(queue)
+
     def ready_depth(self, queue: str) -> int:
         """Due executions of a queue that no claim has taken."""
         return 0 if self._scheduler is None else self._scheduler.ready.depth(queue)

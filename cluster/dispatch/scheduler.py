@@ -35,6 +35,7 @@ from timeball.cluster.dispatch.workflows import RunStarter
 from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.timetables import waits
+from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.wheel import Timer, TimingWheel
 
@@ -44,6 +45,8 @@ _SCHEDULED: Final = ExecutionState.SCHEDULED
 _LEASED: Final = ExecutionState.LEASED
 _RUNNING: Final = ExecutionState.RUNNING
 _FEW_RECORDS: Final = 4
+_MIN_BACKLOG: Final = 32
+"""With this many due executions, a claim is worth its cost without waiting for more."""
 
 
 class Scheduler(SchedulerHooks):
@@ -244,6 +247,29 @@ class Scheduler(SchedulerHooks):
                     instant = [x for x in instant if self.ready.needs(x) == needs_of(x, x.version)]
                 if instant:
                     yield instant
+
+    def allows_gathering(self, queue: str) -> bool:
+        """Whether a worker that delays its next claim delays only jobs that were just enqueued.
+
+        A scheduled job needs a waiting claim before it is due, to be leased ahead. Under a limit,
+        each completion may admit a job that has waited already.
+        """
+        if self.limits.limiter(queue) is not None or self.ready.depth(queue) >= _MIN_BACKLOG:
+            return False
+        first_ms = self._wheel.next_expiry()
+        if first_ms is None:
+            return True
+        until_ms = self.now_ms() + MAX_LOOKAHEAD_MS
+        # A search that takes more than a step ends with the cautious result.
+        left = self._settings.step - max(until_ms - first_ms, 0)
+        if left <= 0:
+            return False
+        for due_ms in range(first_ms, until_ms + 1):
+            for execution in self._wheel.at(due_ms):
+                left -= 1
+                if execution.job.queue == queue or not left:
+                    return False
+        return True
 
     def reserve(self, executions: Sequence[Execution]) -> None:
         """Take executions out of the wheel: a claim in flight has them before they are due."""

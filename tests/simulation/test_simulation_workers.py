@@ -12,6 +12,7 @@ from simulation.scenarios import mixed
 from support.sim.limits import DEFAULTS, Limits
 from support.sim.plans import plan
 from support.sim.run import simulate
+from timeball.client.worker.gathering import Gathering
 from timeball.client.worker.reporter import Reporter
 
 RUN = Path(__file__).with_name("simulate.py")
@@ -34,6 +35,19 @@ def test_real_workers_finish_their_tasks_and_give_the_same_trace_in_another_proc
         check=True,
     )
     assert f"trace {run.trace_hash}" in other.stdout
+
+
+def test_real_worker_gathers_its_claims_in_some_runs(monkeypatch):
+    wait, delays_s = Gathering.wait, []
+
+    def recorded_wait(self, delay_s):
+        delays_s.append(delay_s)
+        return wait(self, delay_s)
+
+    monkeypatch.setattr(Gathering, "wait", recorded_wait)
+    runs = (simulate(plan(seed, [ONLY], ["real_worker"], DEFAULTS)) for seed in range(20))
+    run = next(one for one in runs if one.violations or delays_s)
+    assert run.violations == []
 
 
 def test_dead_letter_that_leaves_memory_at_once_keeps_its_key_for_a_replay():

@@ -88,7 +88,11 @@ class _PendingClaim(Deferred):
                 leases = [lease for lease in leases if not self._fails_if_stored(lease)]
         if self._claim.prefetch:
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
-        now_ms = dispatcher.time_if_ahead(leases) if self._claim.ahead else 0
+        now_ms = 0
+        may_gather = False
+        if self._claim.ahead and leases:
+            now_ms = dispatcher.time_if_ahead(leases)
+            may_gather = not now_ms and dispatcher.allows_gathering(self._claim.queue)
         steps_by_job = self._services.state.workflows.steps_by_job
         granted = deliveries(
             leases, self._format, steps_by_job, self._services.now_ms, self._call, self._loads
@@ -108,6 +112,7 @@ class _PendingClaim(Deferred):
                 repeated_expiries(leases, counts) if counts else (),
                 _other_apps(leases, self._claim) if self._claim.apps else (),
                 within_ms,
+                may_gather,
             ),
             undelivered=(lambda: dispatcher.release_unused(leases, forward_id)) if leases else None,
         )

@@ -2,6 +2,7 @@
 
 A trickle of mixed programs lasts for the whole run. One wave of large programs, more than there are
 slots, fills the quota or the budget if the run has one. A plain queue is probed throughout.
+If a worker can gather its claims, that queue also gets a short flow of jobs.
 
 The values have up to 60 kB, and the overdraft is scaled down to twice the run's largest table.
 """
@@ -48,6 +49,8 @@ PROBE_S = 3.0
 """The time between two jobs of the plain queue."""
 PLAIN_S = 20.0
 """Once faults have ended, a job of the plain queue must end within this time."""
+FLOW_CALLERS = 8
+FLOW_S = 0.3
 WAVES = (programs.filling_program, programs.filling_program, programs.aligned_program)
 LARGE_BYTES = (4_000, 8_000, 8_000, 20_000, 60_000)
 """Each run has one of these as the size of its large values."""
@@ -69,6 +72,7 @@ class TaskWorkload:
         self.around = around
         self.urls = urls = urls_of(places)
         self.rng = rng = random.Random(f"{plan.seed}/tasks")
+        self._flow_rng = random.Random(f"{plan.seed}/flows")
         self.ended = asyncio.Event()
         self._large_bytes = rng.choice(LARGE_BYTES)
         if plan.huge_values:
@@ -86,6 +90,7 @@ class TaskWorkload:
         self._client = real_client(around, urls, self.name, self._process, rng, timeout_ms=8_000)
         self._requested: set[tuple[str, str]] = set()
         self._acknowledged: list[str] = []
+        self._flowing: list[str] = []
         self._hosts: list[WorkerHost] = []
         self._reading: list[str] = []
 
@@ -113,7 +118,7 @@ class TaskWorkload:
         pauses = asyncio.create_task(self._pause_and_resume())
         pauses.add_done_callback(self.around.loop.report)
         continuing = self._related.continue_runs(self._client, self._left_s)
-        await asyncio.gather(self._trickle(), self._wave(), continuing)
+        await asyncio.gather(self._trickle(), self._wave(), self._flow(), continuing)
         has_drained = await self._wait_for_the_end()
         probe.cancel()
         pauses.cancel()
@@ -121,6 +126,7 @@ class TaskWorkload:
             self._related.check()
             await self._check_recovery()
             await self._wait_for_readers()
+            await self._wait_for_flow()
         self.ended.set()
 
     # --- submitting ----------------------------------------------------------------------------
@@ -153,6 +159,21 @@ class TaskWorkload:
             steps = [programs.plain.step([("." * (HUGE_BYTES // 3), 0)]) for _ in range(2)]
             with contextlib.suppress(*_TEMPORARY, TooLarge):
                 await Workflow(steps).submit(self._client)
+
+    async def _flow(self) -> None:
+        if self.around.limits.refuses:  # it would leave no room for the programs
+            return
+        if self._left_s() > 0 and any(host.can_gather for host in self._hosts):
+            await asyncio.sleep(self._flow_rng.uniform(0, self._left_s()))
+            ends_s = self.around.loop.time() + FLOW_S
+            await asyncio.gather(*(self._enqueue_until(ends_s) for _ in range(FLOW_CALLERS)))
+
+    async def _enqueue_until(self, ends_s: float) -> None:
+        while self.around.loop.time() < ends_s:
+            await asyncio.sleep(self._flow_rng.uniform(0, 0.004))
+            with contextlib.suppress(*_TEMPORARY):
+                job = await programs.plain.submit(self._client, _PLAIN_PROGRAM)
+                self._flowing.append(job.execution_id)
 
     async def _submit(self, batch: list[list[Step]]) -> None:
         batch = [self._related.with_steps(program) for program in batch]
@@ -275,6 +296,14 @@ class TaskWorkload:
         if self._reading:
             self.around.violated(f"task_stream: the readers of {self._reading[:5]} do not end")
 
+    async def _wait_for_flow(self) -> None:
+        ends_s = self.around.loop.time() + PLAIN_S
+        while left := [one for one in self._flowing if one not in self.checker.ended]:
+            if self.around.loop.time() > ends_s:
+                self.around.violated(f"task_other_queue: {left[:5]} in {PLAIN} do not end")
+                return
+            await asyncio.sleep(0.5)
+
     async def _check_recovery(self) -> None:
         """The room of the ended tasks is free again, unless other clients can fill the limits."""
         limits, loop, state = self.around.limits, self.around.loop, self.checker.state
@@ -324,6 +353,7 @@ class WorkerHost:
             "prefetch": rng.choice([None, None, 0, 4]),
             "lease_ms": rng.choice([3_000, 10_000]),
         }
+        self.can_gather = self._options["prefetch"] is None and self._options["concurrency"] > 1
         self._lives = 0
         self._process: Process
         self._worker: Worker

@@ -7,24 +7,16 @@ from collections import Counter
 from contextlib import AsyncExitStack
 
 import pytest
-from msgspec.structs import replace
 
-from timeball.client import At, Client, NewJob, Worker, Workflow, current_execution, task
-from timeball.client.api.base import Environment
+from support.virtual_latency import Distant, lease_ahead
+from timeball.client import At, NewJob, Worker, Workflow, current_execution, task
 from timeball.client.testing import VirtualCluster
-from timeball.client.transport.http import drive
 from timeball.client.worker.upcoming import TICK_MS
-from timeball.cluster.dev import embedded
 
 
 @pytest.fixture
 async def cluster(monkeypatch):
-    """A virtual cluster that leases ahead, as a real node does."""
-
-    def keeping_lookahead(settings, **changes):
-        return replace(settings, **{k: v for k, v in changes.items() if "lookahead" not in k})
-
-    monkeypatch.setattr(embedded, "replace", keeping_lookahead)
+    lease_ahead(monkeypatch)
     async with VirtualCluster() as cluster:
         yield cluster
 
@@ -32,36 +24,6 @@ async def cluster(monkeypatch):
 @task
 async def sleep(ms: int) -> None:
     await asyncio.sleep(ms / 1_000)
-
-
-class Distant(Client):
-    """A client whose requests and responses each take `one_way_ms`. It records its claims."""
-
-    def __init__(self, cluster, one_way_ms=0, clock_error_ms=0):
-        self.granted = []
-        network = cluster.way
-
-        class Transport:
-            async def drive(self, steps):
-                return await drive(steps, self.send)
-
-            async def send(self, send):
-                await asyncio.sleep(one_way_ms / 1_000)
-                reply = await network.send(send)
-                await asyncio.sleep(one_way_ms / 1_000)
-                return reply
-
-            async def close(self):
-                pass
-
-        surroundings = Environment(lambda: cluster.now_ms + clock_error_ms, 0)
-        super().__init__("http://virtual", transport=Transport(), surroundings=surroundings)
-
-    async def claim(self, **options):
-        claimed = await super().claim(**options)
-        if claimed.executions:
-            self.granted.append(len(claimed.executions))
-        return claimed
 
 
 class Lags:

@@ -1,0 +1,100 @@
+"""Decides when a busy worker delays its next claim, so that the claim gets more jobs.
+
+Jobs that are enqueued one at a time reach a waiting claim in twos and threes. The claim and its
+report then cost more than short handlers do. So in a *flow*, a queue has a single claim, which is
+sent two commits after the previous response (decision 0028).
+
+A queue is in a flow while its recent rate lets that delay gather at least `_MIN_GAIN` jobs. Even
+then, the next claim is sent at once:
+
+- after a response with a single job, because few are coming;
+- after a full response, because more are waiting;
+- unless the response has `may_gather`. Only the leader knows of a backlog, of limits and of
+  scheduled jobs. It sets that only for a worker with short handlers and several slots.
+
+A report or a checkpoint that can make another job due ends all flows, before it is sent. So a claim
+is waiting when the next step of a workflow, a child or its parent becomes due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from timeball.client.messages import CheckpointWrite, Claimed
+from timeball.client.worker.lease import Lease
+
+MAX_DELAY_S = 0.012
+_DELAY_COMMITS = 2
+_MIN_GAIN = 4
+"""Below this, the delay saves little. A few callers that wait for their results stay below it."""
+_WINDOW_S = 0.1
+"""A rate is measured over at least this long. A new flow has none until then."""
+
+
+@dataclass(slots=True)
+class _Flow:
+    """The rate at which a queue's claims are granted jobs."""
+
+    window_began_s: float
+    jobs: int = 0
+    jobs_per_s: float = 0.0
+
+    def add(self, jobs: int, now_s: float) -> None:
+        self.jobs += jobs
+        if (window_s := now_s - self.window_began_s) >= _WINDOW_S:
+            self.jobs_per_s = self.jobs / window_s
+            self.jobs = 0
+            self.window_began_s = now_s
+
+
+class Gathering:
+    """The flows of one worker's queues. A step in one queue may have its successor in another."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._flows: dict[str, _Flow] = {}
+        self._flows_ended: asyncio.Future[None] = self._loop.create_future()
+
+    def delay_after(self, queue: str, claimed: Claimed, size: int, commit_s: float) -> float:
+        """Record the response to a claim for `size` jobs. Return the next one's delay, or 0."""
+        if not claimed.may_gather:
+            self._flows.pop(queue, None)
+            return 0.0
+        now_s = self._loop.time()
+        if queue not in self._flows:
+            self._flows[queue] = _Flow(now_s)
+        flow = self._flows[queue]
+        granted = len(claimed.executions)
+        flow.add(granted, now_s)
+        delay_s = min(_DELAY_COMMITS * commit_s, MAX_DELAY_S)
+        if 1 < granted < size and flow.jobs_per_s * delay_s >= _MIN_GAIN:
+            return delay_s
+        return 0.0
+
+    async def wait(self, delay_s: float) -> None:
+        """Wait for this long, or until the flows are ended."""
+        await asyncio.wait([self._flows_ended], timeout=delay_s)
+
+    def before_reports(self, leases: list[Lease]) -> None:
+        """End the flows if the outcome of one of these leases can make another job due."""
+        if self._flows and any(map(_may_have_successor, leases)):
+            self._end_flows()
+
+    def before_checkpoint(self, write: CheckpointWrite) -> None:
+        """End the flows if a checkpoint starts a child, or replies to a run that may be waiting."""
+        if self._flows and (write.job is not None or write.reply_to is not None):
+            self._end_flows()
+
+    def _end_flows(self) -> None:
+        self._flows.clear()
+        self._flows_ended.set_result(None)
+        self._flows_ended = self._loop.create_future()
+
+
+def _may_have_successor(lease: Lease) -> bool:
+    delivery = lease.delivery
+    context = lease.context
+    if delivery.step is not None or context.follow_ups is not None:
+        return True
+    return delivery.durable is not None or context.durable is not None
