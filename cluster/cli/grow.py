@@ -20,6 +20,7 @@ from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.config.directory import given_settings
 from timeball.cluster.directory.stopped import (
     Grown,
+    finish_replacement,
     make_place,
     read_grown,
     replace_data,
@@ -67,6 +68,7 @@ def grow(url: str, config: Path) -> None:
         detail = f"choose a place outside {directory}, which the other nodes can use too"
         raise ConfigError(config, "process.data_dir", detail)
     try:
+        finish_replacement(directory)
         if not (directory / DATA).exists():
             raise Misconfigured(f"no program has stored jobs in {directory}; check the path")
         with without_node(directory, partial(click.echo, err=True)):

@@ -34,7 +34,12 @@ from timeball.cluster.cli.ownership import keeping_owner
 from timeball.cluster.config import Settings
 from timeball.cluster.config.directory import directory_settings
 from timeball.cluster.config.single_node import DATA_DIR
-from timeball.cluster.directory.stopped import make_place, replace_data, without_node
+from timeball.cluster.directory.stopped import (
+    finish_replacement,
+    make_place,
+    replace_data,
+    without_node,
+)
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import cluster_id
@@ -136,7 +141,9 @@ def _choose_target(config: Path | None, name: str | None, url: str | None) -> tu
         raise click.UsageError(
             "pass --config and --node, or only --into dir:PATH, or --check to verify only"
         )
-    return directory_settings(str(choose_directory(address, "--into")), is_current=False), DATA
+    directory = choose_directory(address, "--into")
+    finish_replacement(directory)
+    return directory_settings(str(directory), is_current=False), DATA
 
 
 def _restore(source: BackupSource, settings: Settings, name: str, generation: int) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import cache
 from itertools import count
@@ -17,6 +18,9 @@ from timeball.client.runtime.directory_layout import BACKUPS, DATA
 from timeball.cluster.directory import node_lock
 from timeball.cluster.raft.errors import Corrupted
 from timeball.cluster.raft.storage.filesystem import RealDisk
+
+_STAGED = f"{DATA}.new"
+"""What is about to replace the data. It gets this name only once it is complete."""
 
 
 class Grown(msgspec.Struct):
@@ -73,9 +77,39 @@ def make_place(directory: Path, purpose: str) -> Path:
 
 
 def replace_data(directory: Path, new: Path, keep_in: Path) -> None:
-    """Move the data to `keep_in`, and `new` into its place."""
+    """Move the data to `keep_in`, and `new` into its place.
+
+    After a crash, the directory has its old data, or `finish_replacement` gives it the new.
+    """
     disk = RealDisk()
-    disk.replace(directory / DATA, keep_in / DATA)
-    disk.replace(new, directory / DATA)
-    for each in (keep_in, keep_in.parent, directory):
+    staged = directory / _STAGED
+    _remove(staged)  # of a command that was killed before it moved the data
+    disk.replace(new, staged)
+    disk.sync_directory(directory)
+    try:
+        disk.replace(directory / DATA, keep_in / DATA)
+    except OSError:
+        _remove(staged)
+        raise
+    for each in (keep_in, keep_in.parent):
         disk.sync_directory(each)
+    finish_replacement(directory)
+
+
+def finish_replacement(directory: Path) -> None:
+    """Do the last step of `replace_data`, if that is due. It needs no lock.
+
+    Call this before missing data is taken for that of a new directory.
+    """
+    staged = directory / _STAGED
+    if staged.exists() and not (directory / DATA).exists():
+        with suppress(FileNotFoundError):  # another process has just done it
+            files.replace(staged, directory / DATA)
+        files.sync_directory(directory)
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        files.remove(path, missing_ok=True)
