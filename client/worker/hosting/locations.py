@@ -75,15 +75,15 @@ def _start_directory() -> str:
     return os.path.join(os.getcwd(), "")
 
 
-def module_files() -> list[str]:
-    """List the files of all imported modules, without loading a lazy one."""
+def source_files() -> list[str]:
+    """List the files of the user's imported modules, without loading a lazy one."""
     files = [inspect.getattr_static(each, "__file__", None) for each in list(sys.modules.values())]
-    return [file for file in files if isinstance(file, str)]
+    return [file for file in files if isinstance(file, str) and _is_user_file(file)]
 
 
 def source_directories(error: BaseException | None = None) -> list[str]:
     """List the directories of the user's imported modules, and of those that failed in `error`."""
-    files: list[object] = [*module_files()]
+    files: list[object] = [*source_files()]
     if error is not None:
         files += [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
         files.append(getattr(error, "filename", None))

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from timeball._system import files, markers
 from timeball.client.tasks.running import IMPORTED_NS
-from timeball.client.worker.hosting.locations import module_files
+from timeball.client.worker.hosting.locations import source_files
 
 RESTART_S = 10
 """How long a reloader may take to start its next process. The old code must not run meanwhile."""
@@ -131,7 +131,8 @@ def _markers(key: WorkerKey) -> list[str]:
 
 
 def _has_source_changed(until_ns: int) -> bool:
-    for path in module_files():
+    """Libraries do not count: their many files would block the event loop on a slow disk."""
+    for path in source_files():
         with suppress(OSError):
             if IMPORTED_NS < markers.changed_ns(path) <= until_ns:
                 return True
