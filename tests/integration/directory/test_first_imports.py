@@ -9,12 +9,12 @@ from support.directories import until
 from timeball._allocator import gc_paused
 
 NOTES_IMPORTS = """
-import os, sys
+import sys
 is_node = "timeball.cluster.directory" in sys.orig_argv
-notes = os.open(ROOT + ("/node" if is_node else "/program"), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 def note(event, arguments):
-    if event == "import":
-        os.write(notes, arguments[0].encode() + b"\\n")
+    if event == "import":  # opened each time, because the archive's process closes what it inherits
+        with open(ROOT + ("/node" if is_node else "/program"), "ab") as notes:
+            notes.write(arguments[0].encode() + b"\\n")
 sys.addaudithook(note)
 """
 PROGRAM = """
@@ -56,6 +56,7 @@ def test_they_import_no_unused_library_and_nothing_after_the_first_result(produc
     assert product.finish(program).endswith("7\n")
     late = [module for name in early for module in product.lines(name)[len(early[name]) :]]
     assert [each for each in late if each.partition(".")[0] not in sys.stdlib_module_names] == []
+    assert "ERROR" not in product.log
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
