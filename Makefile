@@ -54,7 +54,7 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo bench wheel core core-0 core-1 test check static test-virtual test-realtime \
-	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows lint types layers docs \
+	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts lint types layers docs \
 	format fuzz simulate chaos timetables mutants cost record-cost setup chromium valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
 
@@ -191,10 +191,15 @@ WINDOWS_TESTS ?= tests/unit/system tests/unit/wheel tests/raft/storage tests/uni
 WINE_PYTEST := $(BIN)/python tests/support/wine.py -m pytest --timeout 600
 test-windows: $(TOOLS) core-0
 	$(call types_elsewhere,-p timeball.cluster -p timeball.client.transport -p timeball.client.testing)
-	$(BIN)/python tests/support/wine.py --install
+	$(SCRIPT) tests/support/wine.py --install
 	$(WINE_PYTEST) --tier quick $(WINDOWS_TESTS) </dev/null
 	$(WINE_PYTEST) tests/windows </dev/null
 	$(PYTEST) tests/windows/test_wine_and_linux.py
+
+# The files in configs/ and the guides' commands, under real systemd and as an image. It needs root
+# on Debian. HOSTS adds options for pytest, such as `-k image`.
+test-hosts: $(TEST_TOOLS) core-0
+	$(SCRIPT) tests/support/hosts/sandbox.py $(PYTEST) --phase hosts $(HOSTS)
 
 # `make test` on Linux, with the calls and limits of macOS emulated in every process.
 test-macos: build/macos/.installed core-0

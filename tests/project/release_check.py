@@ -1,7 +1,8 @@
 """Runs the parts of `make release-check` that have not passed yet, and prints a table of all.
 
 Each pass is recorded with its commit in build/release-check.json. A pass with uncommitted changes
-is not recorded, because no commit has what was tested.
+is not recorded, because no commit has what was tested. A part that this machine cannot run has not
+passed; see `cannot_run`.
 """
 
 import argparse
@@ -9,15 +10,25 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
 PARTS = (
     *("check", "test-long", "test-oldest", "test-newest", "mutants", "test-upgrade"),
-    *("test-compiled", "cost", "chaos", "simulate", "test-windows", "test-macos"),
+    *("test-compiled", "cost", "chaos", "simulate", "test-windows", "test-macos", "test-hosts"),
 )
 RECORD = Path("build/release-check.json")
 UNCOMMITTED = "uncommitted"
+REASON_FILE = "TIMEBALL_CANNOT_RUN_FILE"
+"""The variable that names the file for `cannot_run`. Make does not pass on an exit code."""
+
+
+def cannot_run(reason):
+    """End the calling part, because this machine lacks something."""
+    if REASON_FILE in os.environ:
+        Path(os.environ[REASON_FILE]).write_text(reason)
+    sys.exit(f"This machine cannot run these tests: {reason}")
 
 
 def git(*arguments):
@@ -31,10 +42,14 @@ def current_commit():
 def run(part):
     """The simulator gets new seeds each time."""
     commit, began = current_commit(), time.monotonic()
-    environment = {**os.environ, "FIRST": str(int(time.time()))}
-    done = subprocess.run(["make", "--no-print-directory", part], env=environment, check=False)
+    with tempfile.NamedTemporaryFile("r") as file:
+        environment = {**os.environ, "FIRST": str(int(time.time())), REASON_FILE: file.name}
+        done = subprocess.run(["make", "--no-print-directory", part], env=environment, check=False)
+        reason = file.read()
+    failure = "UNABLE" if reason else "FAILED"
     return {
-        "result": "FAILED" if done.returncode else "passed",
+        "result": failure if done.returncode else "passed",
+        "reason": reason,
         "commit": commit if commit == current_commit() else UNCOMMITTED,
         "seconds": round(time.monotonic() - began),
     }
@@ -54,6 +69,9 @@ def print_table(results):
             print(f"{part:15}{one['result']:9}{one['commit'][:11]:13}{one['seconds'] / 60:7.1f}")
         else:
             print(f"{part:15}not run")
+    for part, one in results.items():
+        if one["result"] == "UNABLE":
+            print(f"\nThis machine cannot run {part}, so the check has not passed: {one['reason']}")
 
 
 def main():

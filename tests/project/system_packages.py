@@ -2,7 +2,7 @@
 
 Unlike those of `support/programs.py`, these need many libraries. So they are installed system-wide.
 Unless this runs as root, it asks before it calls `sudo`. Arguments name the commands to install; by
-default, all.
+default, all but those that only `make test-hosts` needs.
 """
 
 import os
@@ -10,13 +10,18 @@ import shutil
 import subprocess
 import sys
 
+FOR_HOSTS = {
+    "buildah": ["buildah"],
+    "debootstrap": ["debootstrap"],
+    "systemd-nspawn": ["systemd-container"],
+}
 PACKAGES = {
+    **FOR_HOSTS,
     "chromium": ["chromium", "fonts-dejavu-core"],
     "bindfs": ["bindfs", "fuse3"],
     "ip": ["iproute2"],
     "curl": ["curl"],
     "openssl": ["openssl"],
-    "systemd-analyze": ["systemd"],
     "valgrind": ["valgrind"],
 }
 """By the command that they provide."""
@@ -25,7 +30,8 @@ OTHER_BROWSERS = ("chromium-browser", "google-chrome")
 
 def missing(wanted):
     path = os.pathsep.join([os.environ["PATH"], "/usr/sbin", "/sbin"])
-    commands = [command for command in wanted or PACKAGES if not shutil.which(command, path=path)]
+    wanted = wanted or [command for command in PACKAGES if command not in FOR_HOSTS]
+    commands = [command for command in wanted if not shutil.which(command, path=path)]
     if "TIMEBALL_CHROMIUM" in os.environ or any(map(shutil.which, OTHER_BROWSERS)):
         return [command for command in commands if command != "chromium"]
     return commands

@@ -12,6 +12,7 @@ RECIPE = """
 \t@echo $@ >> build/ran
 \t@[ $@ != "$$KILLED" ] || kill -9 $$CHECK_PID
 \t@[ $@ != "$$FAILING" ]
+\t@[ $@ != "$$UNABLE" ] || "$$PYTHON" -c "$$CANNOT_RUN"
 """
 
 
@@ -61,3 +62,12 @@ def test_passes_from_before_a_fix_count_only_on_request(checkout):
 def test_pass_with_uncommitted_changes_is_not_recorded(checkout):
     (checkout / "new.py").touch()
     assert check(checkout)[:2] == check(checkout)[:2] == (0, PARTS)
+
+
+def test_part_that_the_machine_cannot_run_is_explained_and_has_not_passed(checkout, monkeypatch):
+    monkeypatch.setenv("PYTHON", sys.executable)
+    monkeypatch.setenv("CANNOT_RUN", "from project.release_check import *; cannot_run('no root')")
+    code, ran, rows = check(checkout, "UNABLE=test-hosts")
+    assert (code, ran, rows["test-hosts"][0]) == (1, PARTS, "UNABLE")
+    assert " ".join(rows["This"]).endswith("test-hosts, so the check has not passed: no root")
+    assert check(checkout)[:2] == (0, ("test-hosts",))

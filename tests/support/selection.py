@@ -74,7 +74,7 @@ TIERS = {
         *_in("integration/client", "fencing_postgres store_commands"),
         *_in("integration/client", "worker_command worker_live worker_replacement worker_signals"),
         *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),
-        *_in("integration/deployment", "checklist readiness"),
+        *_in("integration/deployment", "checklist deployment_files readiness"),
         "integration/deployment/test_growing.py::test_emptied_first_node_with_its_original_file",
         *_in("integration/directory", "readme grow_command first_imports"),
         *_of("integration/directory/test_forked_archive.py", "it_holds one_that_dies"),
@@ -93,7 +93,7 @@ TIERS = {
         *_in("integration/ui", "durable_page"),
     ),
     "release": (
-        *("integration/", "simulation/", "windows/"),
+        *("hosts/", "integration/", "simulation/", "windows/"),
         "mutants/test_mutants.py::test_mutant_runner_",
         "mutants/test_mutants.py::test_patch_that_uses_a_stale_name",
         "mutants/test_mutants.py::test_runner_",
@@ -140,6 +140,8 @@ PHASES = {
         "project/test_compiled_wheel.py",
         "project/test_distribution.py",
     ),
+    # These boot systemd and build the image, in the sandbox of `make test-hosts`.
+    "hosts": ("hosts/",),
 }
 
 NEEDS_LINUX = {
@@ -159,9 +161,7 @@ NEEDS_LINUX = {
         "unit/client/access/test_one_url.py",
         "unit/cluster/http/test_http_server.py::test_connections_are_limited_per_peer",
     ),
-    "uses namespaces or systemd": _in(
-        "integration/deployment", "backup_files containers deployment hosting_platform runbook"
-    ),
+    "uses namespaces": _in("integration/deployment", "backup_files containers hosting_platform"),
 }
 """Tests that are skipped on other systems, by the reason."""
 

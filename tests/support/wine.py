@@ -3,6 +3,8 @@
     python tests/support/wine.py --install       build this checkout's wheel, and install it there
     python tests/support/wine.py -m pytest …     run the Windows Python
 
+The first form needs `PYTHONPATH=tests`.
+
 Wine 8 lacks a library that wheels in Rust import. Without a newer Wine on PATH, Debian 13's is
 unpacked by `debootstrap`, which needs root.
 """
@@ -79,14 +81,11 @@ def _has_recent_wine() -> bool:
 
 
 def _unpack_wine() -> None:
+    from support.debian import make_tree  # only `--install` needs PYTHONPATH
+
     if os.geteuid() != 0 or shutil.which("debootstrap") is None:
         sys.exit(f"Install Wine {_OLDEST_WINE} or newer; or debootstrap, and run this as root.")
-    partial = _DEBIAN.with_suffix(".partial")
-    shutil.rmtree(partial, ignore_errors=True)
-    _run("debootstrap", "--variant=minbase", "trixie", partial)
-    shutil.copy("/etc/hosts", partial / "etc")
-    _run("chroot", partial, "apt-get", "install", "-y", "--no-install-recommends", "wine", "wine64")
-    partial.rename(_DEBIAN)
+    make_tree(_DEBIAN, "trixie", ["wine", "wine64"])
 
 
 def _run(*command: str | Path) -> None:

@@ -1,35 +1,15 @@
-"""The shipped timer's service and CronJob take backups, and the guide's steps restore them.
+"""The shipped CronJob takes a backup, and the shipped Job restores it.
 
-No container engine, Kubernetes or systemd runs here; see `test_containers`.
+No container engine or Kubernetes runs here; see `test_containers`.
 """
 
 from __future__ import annotations
 
 import json
-import shlex
-import subprocess
 
 import pytest
 
-from support.deployment.files import (
-    compose_services,
-    image_command,
-    image_environment,
-    manifests,
-    shell_blocks,
-    unit_settings,
-)
-
-DOCKER = """
-docker() {
-  [ "$2" = run ] || return 0
-  shift 4; program=timeball
-  if [ "$1" = --entrypoint ]; then program=$2; shift 2; fi
-  service=$1; shift
-  ${enter[$service]} "$program" "$@"
-}
-"""
-"""Stands in for `docker compose run --rm -T`. The test stops and starts the nodes itself."""
+from support.deployment.files import image_command, image_environment, manifests, shell_blocks
 
 
 class Site:
@@ -110,30 +90,6 @@ class Site:
 
 
 @pytest.mark.timeout(600)
-def test_backup_of_the_systemd_service_is_restored_under_compose(network, tmp_path):
-    (tmp_path / ".env").write_text("HOST_UID=0\n")
-    services = compose_services(tmp_path)
-    hosts = {
-        services[f"timeball-{x}"]["environment"]["TIMEBALL_NODE"]: f"timeball-{x}" for x in "abc"
-    }
-    site = Site(network, tmp_path, hosts)
-    unit = unit_settings("timeball-backup.service")
-    environ = dict(pair.split("=") for pair in unit["Environment"].split())
-    command = unit["ExecStart"].replace("${BACKUP_TO}", "/var/lib/backups/").split()
-    site.add_client("timer").run(command, environ | {"TIMEBALL_URLS": "https://timeball:7001"})
-    site.lose_a_job_and_stop().rename(tmp_path / "timeball.backup")
-
-    enter = " ".join(
-        f"[{hosts[name]}]={shlex.quote(' '.join([*machine.enter, 'env', f'TIMEBALL_NODE={name}']))}"
-        for name, machine in site.machines.items()
-    )
-    (steps,) = shell_blocks("backup.md", "Restore under Docker Compose")
-    script = f"declare -A enter=({enter}); {DOCKER} {steps}"
-    subprocess.run(["bash", "-c", script], cwd=tmp_path, env=image_environment(), check=True)
-    site.assert_restored()
-
-
-@pytest.mark.timeout(600)
 def test_backup_of_the_cron_job_is_restored_by_the_kubernetes_job(network, tmp_path):
     site = Site(network, tmp_path, {"timeball-0": "timeball-0.timeball-nodes"})
     (cron_job,) = manifests("kubernetes-backup.yaml").values()
@@ -155,24 +111,3 @@ def test_backup_of_the_cron_job_is_restored_by_the_kubernetes_job(network, tmp_p
     assert not (tmp_path / "timeball-0/timeball-0.old").exists()
     machine.run(container["command"], environ | {"BACKUP_URL": str(backup)})
     site.assert_restored()
-
-    worker, unit = network.add("worker"), unit_settings("timeball-worker.service")
-    network.publish("timeball", machine)
-    (worker.root / "opt/app").mkdir()
-    (worker.root / "opt/app/.venv").symlink_to("../timeball")
-    (worker.root / "opt/app/tasks.py").write_text(
-        "from timeball import App\napp = App('shop')\n@app.task\ndef work(): ...\n"
-    )
-    key = site.shell("timeball apikey create --name worker --role work --role submit").strip()
-    environ = {"TIMEBALL_URLS": "https://timeball:7001", "TIMEBALL_API_KEY": key}
-    environ |= {"TIMEBALL_CA_FILE": str(tmp_path / "cluster/ca.pem")}
-    process = worker.start(
-        ["env", "-C", unit["WorkingDirectory"], *unit["ExecStart"].split()], environ
-    )
-    network.wait(lambda: json.loads(site.shell("timeball workers list --json")))
-    process.terminate()
-    assert process.wait(int(unit["TimeoutStopSec"])) == 0
-
-
-def test_backup_unit_refuses_no_manual_start():
-    assert unit_settings("timeball-backup.service")["StartLimitIntervalSec"] == "0"

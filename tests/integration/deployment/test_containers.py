@@ -1,4 +1,4 @@
-"""The compose file and the StatefulSet form secure clusters.
+"""The StatefulSet forms a secure cluster. tests/hosts/test_image.py runs the Compose file.
 
 No container engine runs here. Each container is a set of namespaces with the file's own command,
 variables, mounts, read-only root and host name.
@@ -8,17 +8,10 @@ from __future__ import annotations
 
 import json
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 
-from support.deployment.files import (
-    compose_services,
-    image_command,
-    image_environment,
-    manifests,
-    shell_blocks,
-)
+from support.deployment.files import image_command, image_environment, manifests, shell_blocks
 
 
 def connect(directory, *hosts):
@@ -59,47 +52,6 @@ def assert_secure(client, node):
     assert http_status(client, f"https://{node.address}:7001/v1/jobs") == "401"
     assert http_status(client, f"http://{node.address}:7001/healthz") != "200"
     assert node.shell("find /etc/timeball -name ca.key -o -name admin.key") == ""
-
-
-def test_the_compose_project_forms_a_secure_cluster(network, tmp_path):
-    prepare, *_ = shell_blocks("deployment.md", "Docker Compose")[0].splitlines()
-    subprocess.run(["bash", "-ec", prepare], cwd=tmp_path, check=True)
-    services = compose_services(tmp_path)
-    containers = {name: network.add(name) for name in services}
-    client = network.add("client")
-
-    def mount(name, container):
-        for volume in services[name]["volumes"]:
-            source = tmp_path / volume["source"]
-            if volume["type"] == "volume":
-                source.mkdir()
-            container.mount(source, volume["target"], read_only="read_only" in volume)
-        if services[name]["read_only"]:
-            container.make_root_read_only()
-
-    mount("init", containers["init"])
-    worker = containers.pop("timeball-workers")
-    containers.pop("init").run(image_command(services["init"]["command"]), image_environment())
-    for name, container in containers.items():
-        mount(name, container)
-        network.publish(name, container)
-        environ = image_environment() | services[name]["environment"]
-        container.start(image_command(services[name]["command"]), environ)
-    for name, container in containers.items():
-        _, *check = services[name]["healthcheck"]["test"]
-        network.wait(lambda: container.attempt(check, image_environment()).returncode == 0)  # noqa: B023
-        assert create_job(client, connect(tmp_path / "cluster", name))
-        assert_secure(client, container)
-        assert list((tmp_path / f"data-{name[-1]}" / name[-1]).iterdir()), "data is on the volume"
-
-    service = services["timeball-workers"]
-    prepare_worker(client, tmp_path, "timeball-a")
-    mount("timeball-workers", worker)
-    command = ["env", "-C", service["working_dir"], *image_command(service["command"])]
-    worker.start(command, image_environment() | service["environment"])
-    _, *check = service["healthcheck"]["test"]
-    network.wait(lambda: worker.attempt(check, image_environment()).returncode == 0)
-    assert http_status(client, f"http://{worker.address}:9400/metrics") == "200"
 
 
 ARCHIVE_AT_WORK = """

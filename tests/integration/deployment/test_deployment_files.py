@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 
 import pytest
@@ -30,29 +28,13 @@ def test_the_dockerfile_passes_hadolint():
     subprocess.run([BIN / "hadolint", CONFIGS / "Dockerfile"], check=True)
     assert int(instructions("USER")[-1].partition(":")[0]) > 0
     assert "TIMEBALL_COMPILE=1" in instructions("ENV")[0]
-
-
-def test_the_image_can_use_an_object_store():
     assert '".[server,store]"' in instructions("RUN")[0]
 
 
-def test_the_files_that_the_dockerfile_copies_build_the_whole_package(tmp_path):
-    sent = (ROOT / ".dockerignore").read_text().splitlines()
-    for copy in instructions("COPY"):
-        *sources, target = copy.split()
-        for source in [] if copy.startswith("--from") else sources:
-            assert f"!{source}" in sent
-            if (ROOT / source).is_dir():
-                ignore = shutil.ignore_patterns("__pycache__", "*.so")
-                shutil.copytree(ROOT / source, tmp_path / target, ignore=ignore)
-            else:
-                shutil.copy(ROOT / source, tmp_path / target)
-    build = [sys.executable, "-P", "-m", "build", "--wheel", "--no-isolation"]
-    subprocess.run(build, cwd=tmp_path, env={"TIMEBALL_COMPILE": "0"}, check=True)
-    with zipfile.ZipFile(*tmp_path.glob("dist/*.whl")) as wheel:
-        packages = {name.split("/")[1] for name in wheel.namelist() if name.startswith("timeball/")}
-    top_level = {path.name for path in (ROOT / "client/toplevel").glob("*.*")}
-    assert packages == {"client", "wheel", "cluster", "bench", "_system", *top_level}
+def test_the_builder_gets_every_file_that_the_dockerfile_copies():
+    copies = [copy.split() for copy in instructions("COPY") if not copy.startswith("--from")]
+    sent = re.findall(r"(?m)^!(.*)", (ROOT / ".dockerignore").read_text())
+    assert sorted(source for *sources, _ in copies for source in sources) == sorted(sent)
 
 
 def test_the_manifests_match_the_kubernetes_schemas():
@@ -99,15 +81,9 @@ def test_the_manifests_let_a_new_cluster_form_and_keep_its_quorum():
         assert selector == nodes["template"]["metadata"]["labels"]
 
 
-def test_systemd_unit_is_valid_and_restarts_unless_the_node_halted(network):
-    machine = network.add("a")
-    units = machine.root / "etc/systemd/system"
-    units.mkdir(parents=True)
-    shutil.copy(CONFIGS / "timeball@.service", units)
-    verify = ["systemd-analyze", "verify", "/etc/systemd/system/timeball@a.service"]
-    result = machine.attempt(verify, {"XDG_RUNTIME_DIR": str(machine.root)})
-    assert (result.returncode, result.stderr) == (0, "")
+def test_systemd_waits_for_the_node_and_restarts_it_unless_it_halted():
     unit = unit_settings()
+    assert (unit["Type"], unit["TimeoutStartSec"]) == ("notify", "infinity")
     assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("on-failure", "0")
     assert unit["RestartPreventExitStatus"] == f"{EXIT_HALTED} {EXIT_REMOVED}"
     assert unit["RestartForceExitStatus"] == "SIGHUP", "on-failure takes it for a clean exit"
@@ -120,15 +96,12 @@ def test_guide_starts_a_backup_without_waiting_for_the_retry_of_a_failed_one():
     assert re.findall(r"systemctl (\w+) timeball-backup.service", commands) == ["restart"]
 
 
-def test_systemd_units_for_workers_and_backups_are_valid(network):
-    machine = network.add("a")
-    units = machine.root / "etc/systemd/system"
-    units.mkdir(parents=True)
-    shutil.copytree(machine.root / "opt/timeball", machine.root / "opt/app/.venv", symlinks=True)
-    names = [Path(shutil.copy(file, units)).name for file in CONFIGS.glob("timeball-*")]
-    verify = ["systemd-analyze", "verify", *(f"/etc/systemd/system/{name}" for name in names)]
-    result = machine.attempt(verify, {"XDG_RUNTIME_DIR": str(machine.root)})
-    assert (len(names), result.returncode, result.stderr) == (3, 0, "")
+def test_every_command_block_of_the_runbook_is_valid_bash():
+    runbook = (ROOT / "docs/guides/runbook.md").read_text("utf-8")
+    blocks = re.findall(r"(?ms)^```sh\n(.*?)^```$", runbook)
+    assert blocks
+    for block in blocks:
+        subprocess.run(["bash", "-n"], input=block, text=True, check=True)
 
 
 def test_workers_stop_before_the_nodes():

@@ -18,10 +18,14 @@ CONFIGS = ROOT / "configs"
 
 
 def shell_blocks(guide: str, heading: str) -> list[str]:
-    """Return the shell code in one section of a guide."""
+    return code_blocks(guide, heading, "sh")
+
+
+def code_blocks(guide: str, heading: str, language: str) -> list[str]:
+    """Return the code in one section of a guide."""
     text = (ROOT / "docs/guides" / guide).read_text("utf-8")
     section = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
-    return re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+    return re.findall(rf"^```{language}\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 
 
 def instructions(name: str) -> list[str]:
