@@ -21,6 +21,7 @@ from timeball.client.api.current import current_client
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.handlers.process_pool import is_handler_process
+from timeball.client.hooks.registry import is_generator
 from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.runtime.running import result_of
@@ -88,9 +89,10 @@ class EmbeddedWorker(Running):
         self._is_unused = True
 
     def __del__(self) -> None:
-        # A module may keep one that only some of its importers start.
+        # A module may keep one that only some of its importers start. So may a web app's factory,
+        # whose tests a `UsageWarning` could fail.
         if self._is_unused and not sys.is_finalizing():
-            warn_of_mistake(
+            log.warning(
                 "app.running() alone starts no worker: call app.run(), or write "
                 "`with app.running():`"
             )
@@ -128,7 +130,7 @@ class EmbeddedWorker(Running):
         if is_django_maintenance() or (plan := self._plan()) is None:
             return self
         for earlier, its_plan in _started.copy().items():
-            if earlier._test is self._test and self._redefines(plan, earlier._app, its_plan):
+            if earlier._test is self._test and self._redefines(plan, earlier, its_plan):
                 earlier._make_way(its_plan)
         DEFINED_IN_CELLS.pop(self._app.name, None)
         warn_if_in_pool()
@@ -209,17 +211,21 @@ class EmbeddedWorker(Running):
     def _stage(self) -> guards.Stage | None:
         return None if self._test is None else self._test.stage
 
-    def _redefines(self, plan: WorkerPlan, other_app: App, other: WorkerPlan) -> bool:
-        if plan.key_of(self._app) != other.key_of(other_app):
+    def _redefines(self, plan: WorkerPlan, earlier: EmbeddedWorker, other: WorkerPlan) -> bool:
+        if plan.key_of(self._app) != other.key_of(earlier._app):
             return False
         changed = [
             (new, old)
             for name, old in other.functions.items()
             if (new := plan.functions.get(name, old)) is not old
         ]
-        if other.slots.keys() <= plan.slots.keys():
+        new_settings = self._settings
+        old_settings = earlier._settings
+        is_namesake = new_settings.name == old_settings.name
+        has_its_tags = set(new_settings.tags) == set(old_settings.tags)
+        if is_namesake and has_its_tags and other.slots.keys() <= plan.slots.keys():
             return bool(changed)
-        # A queue would lose its worker, as would a tenant's if a function makes an app for each.
+        # A function may make an app for each tenant or device, and each needs its own worker.
         return any(is_from_later_run(new, old) for new, old in changed)
 
     def _make_way(self, plan: WorkerPlan) -> None:
@@ -254,7 +260,15 @@ class EmbeddedWorker(Running):
         except BaseException:
             self._cancel()
             raise
-        program_end.stop_at_end(self._stop_with_program)
+        program_end.stop_at_end(
+            self._stop_with_program,
+            is_busy=self._is_busy,
+            drain_s=self._drain_ms / 1_000,
+            has_shutdown=bool(plan.shutdown) or any(map(is_generator, plan.startup)),
+        )
+
+    def _is_busy(self) -> bool:
+        return self._pid == os.getpid() and self._sessions is not None and self._sessions.is_busy()
 
     def _stop_with_program(self) -> None:
         self._note_end(getattr(sys, "last_value", None))  # the program's unhandled exception

@@ -69,6 +69,10 @@ class Sessions:
         if session.error is not None:
             raise session.error
 
+    def is_busy(self) -> bool:
+        """Return whether a job is running; from any thread."""
+        return any(each.running() for each in self._sessions)
+
     def retire(self) -> None:
         """Let the running jobs finish, and then end."""
         self._stop(UNLIMITED_MS)

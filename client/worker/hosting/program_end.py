@@ -1,33 +1,56 @@
 """Stops the workers inside a program when that program ends.
 
 A program runs until its last thread that is no daemon has ended. Python closes all thread pools as
-soon as the main thread ends. So the workers drain before that, unless other threads go on.
+soon as the main thread ends. So the workers drain before that. If other threads go on, the main
+thread waits only for the running jobs, and the workers go on too.
+
+A thread that waits for a shutdown hook would keep its worker, and so itself, running for ever. So
+the threads that exist when a worker with such a hook has started do not count.
 """
 
 from __future__ import annotations
 
 import atexit
 import functools
+import logging
 import re
 import threading
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from typing import NamedTuple
 
 from timeball.client.runtime.lasting_pool import MAIN_THREAD_HAS_ENDED
 
-_stops: list[Callable[[], None]] = []
+log = logging.getLogger("timeball.worker")
+
+_POLL_S = 0.05
+_AFTER_HOOK_S = 2.0
+"""A thread that a shutdown hook has told to end does so within this time."""
 
 
-def stop_at_end(stop: Callable[[], None]) -> None:
+class _Worker(NamedTuple):
+    is_busy: Callable[[], bool]
+    drain_s: float
+    hook_threads: list[threading.Thread]
+    """The threads that its shutdown hooks may have to end."""
+
+
+_workers: dict[Callable[[], None], _Worker] = {}
+"""By the function that stops each."""
+
+
+def stop_at_end(
+    stop: Callable[[], None], *, is_busy: Callable[[], bool], drain_s: float, has_shutdown: bool
+) -> None:
     """Call `stop` at the end of the program, unless `forget` gets it first."""
     _register()
-    _stops.append(stop)
+    _workers[stop] = _Worker(is_busy, drain_s, _threads_of_program() if has_shutdown else [])
 
 
 def forget(stop: Callable[[], None]) -> None:
     """Undo `stop_at_end`, if that was called."""
-    if stop in _stops:
-        _stops.remove(stop)
+    _workers.pop(stop, None)
 
 
 @functools.cache
@@ -37,34 +60,60 @@ def _register() -> None:
 
 
 def _on_main_thread_end() -> None:
-    if not (_stops and _threads_of_program()):
-        _stop_all()
+    atexit.register(_stop_all)  # after Ctrl-C, Python waits for no thread
+    began_s = time.monotonic()
+    while _threads_of_program() and _has_job_to_finish(time.monotonic() - began_s):
+        time.sleep(_POLL_S)
+    if not (_workers and _threads_of_program()):
+        _stop_and_warn()
         return
-    # This thread must not wait here: another one may be waiting for it to end.
+    # This thread must wait no longer: another one may be waiting for it to end.
     try:
         threading.Thread(target=_outlast_program, name="timeball-end").start()
     except RuntimeError:  # Python 3.12.0 to 3.12.2 start no thread now, so no job could run
         _stop_all()
         return
     MAIN_THREAD_HAS_ENDED.set()
-    atexit.register(_stop_all)  # after Ctrl-C, Python waits for no thread
+
+
+def _has_job_to_finish(waited_s: float) -> bool:
+    return any(waited_s < each.drain_s and each.is_busy() for each in _workers.copy().values())
 
 
 def _outlast_program() -> None:
     while threads := _threads_of_program():
         threads[0].join()
+    _stop_and_warn()
+
+
+def _stop_and_warn() -> None:
+    threads = _hook_threads()
     _stop_all()
+    deadline_s = time.monotonic() + _AFTER_HOOK_S
+    for thread in threads:
+        thread.join(max(0, deadline_s - time.monotonic()))
+        if thread.is_alive():
+            log.warning(
+                "the worker has stopped with the main thread, in case thread %r waits for a "
+                "shutdown hook; to keep the worker running, call start() before that thread starts",
+                thread.name,
+            )
+            return
 
 
 def _stop_all() -> None:
     with ExitStack() as stopping:  # calls each one, whichever raises
-        for stop in _stops.copy():
+        for stop in _workers.copy():
             stopping.callback(stop)
+
+
+def _hook_threads() -> list[threading.Thread]:
+    return [thread for each in _workers.copy().values() for thread in each.hook_threads]
 
 
 def _threads_of_program() -> list[threading.Thread]:
     """List the other threads that keep the program running. Those of pools wait to be shut down."""
-    ending = (threading.main_thread(), threading.current_thread())
+    ending = (threading.main_thread(), threading.current_thread(), *_hook_threads())
     return [
         thread
         for thread in threading.enumerate()

@@ -74,8 +74,14 @@ threading.Thread(target=serve).start()
     assert run(product, main) == "7\n"
 
 
-def test_job_that_drains_at_the_end_of_a_script_can_use_a_pool(product):
-    main = """
+@pytest.mark.parametrize(
+    "thread",
+    ["", "threading.Timer(3, int).start()", "threading.Thread(target=main_thread.join).start()"],
+    ids=["alone", "beside a timer", "beside a thread that waits for the main one"],
+)
+def test_job_that_drains_at_the_end_of_a_script_can_use_a_pool(product, thread):
+    main = f"""
+main_thread = threading.main_thread()
 pool = ThreadPoolExecutor(1, "uploads")
 pool.submit(int).result()
 
@@ -88,8 +94,43 @@ def upload() -> None:
 app.running().start()
 upload.enqueue()
 wait_for("began")
+{thread}
 """
-    assert "uploaded" in run(product, main)
+    assert run(product, main) == "uploaded\n"
+
+
+FLUSHER = """
+from timeball import on_shutdown, on_startup
+done = threading.Event()
+flusher = threading.Thread(target=done.wait)
+"""
+WITH_HOOKS = {
+    "two hooks": "@on_startup\ndef set_up(): flusher.start()\n@on_shutdown\ndef end(): done.set()",
+    "generator": "@on_startup\ndef set_up():\n flusher.start(); yield; done.set()",
+    "started by the module": "flusher.start()\n@on_shutdown\ndef end(): done.set()",
+}
+
+
+@pytest.mark.parametrize("hooks", WITH_HOOKS)
+def test_script_exits_if_a_shutdown_hook_ends_its_thread(product, hooks):
+    product.write("tasks.py", TASKS + FLUSHER + WITH_HOOKS[hooks])
+    assert run(product, "app.running().start()") == ""
+
+
+@pytest.mark.parametrize("is_server_first", [False, True])
+def test_worker_with_a_shutdown_hook_outlives_the_main_thread_or_says_why_not(
+    product, is_server_first
+):
+    product.write("tasks.py", TASKS + FLUSHER + WITH_HOOKS["two hooks"])
+    lines = ["app.running().start()", "threading.Thread(target=serve).start()"]
+    if is_server_first:
+        lines.reverse()
+    serve = "def serve(): threading.main_thread().join(); print(done.wait(0.5)); wait_for('go')\n"
+    program = start(product, serve + "\n".join(lines))
+    expected = "call start() before" if is_server_first else "False"
+    until(lambda: expected in program.output())
+    product.write("go", "")
+    assert ("call start() before" in product.finish(program)) == is_server_first
 
 
 @pytest.mark.parametrize("pool", ["ThreadPoolExecutor", "ProcessPoolExecutor"])

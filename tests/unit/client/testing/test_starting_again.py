@@ -6,7 +6,6 @@ from types import ModuleType
 import pytest
 
 from timeball import App, Cron
-from timeball.client import UsageWarning
 
 TASK = """
 @app.task(queue=%r)
@@ -69,6 +68,16 @@ def test_workers_for_other_queues_apps_or_tasks_stay(start, timeball_sync_cluste
     assert workers(timeball_sync_cluster) == 6
 
 
+@pytest.mark.parametrize("option", ["name", "tags"])
+def test_workers_that_one_function_makes_for_each_device_stay(start, timeball_sync_cluster, option):
+    for device in ("gpu0", "gpu1"):
+        app = App("shop")
+        app.task(name="predict")(lambda: None)
+        start(app, **{option: device if option == "name" else [device]})
+    timeball_sync_cluster.advance(seconds=1)
+    assert workers(timeball_sync_cluster) == 2
+
+
 def test_script_that_keeps_adding_equal_workers_is_warned_once(start, caplog):
     app = App("shop")
     app.task(name="a")(lambda: None)
@@ -86,20 +95,20 @@ def test_two_tasks_of_one_name_in_a_file_are_an_error(name):
         run_source(TASK % ("default", 1) * 2, variables, "shop.py")
 
 
-def test_running_that_is_never_started_causes_a_warning():
-    with pytest.warns(UsageWarning, match=r"call app\.run\(\)") as caught:
-        App("shop").running()
-    assert caught[0].filename == __file__
+def test_running_that_is_never_started_is_logged_and_fails_no_strict_test(caplog, recwarn):
+    App("shop").running()
+    assert "call app.run()" in caplog.text
+    assert list(recwarn) == []
 
 
-def test_running_may_be_entered_later(timeball_immediate, recwarn):
+def test_running_may_be_entered_later(timeball_immediate, caplog):
     app = App("shop")
     app.task(name="a")(lambda: None)
     running = app.running()
     with running:
         pass
     del running
-    assert list(recwarn) == []
+    assert "call app.run()" not in caplog.text
 
 
 def test_variable_that_turns_schedules_off_turns_pruning_off(timeball_sync_cluster, monkeypatch):
