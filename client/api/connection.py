@@ -170,7 +170,10 @@ def named_urls() -> list[str]:
 
 def fallback_urls() -> list[str]:
     """Return the address that applies without the variable `TIMEBALL_URLS`, or []."""
-    if of_django := django_project.setting(URLS_VARIABLE):
+    of_django = django_project.setting(URLS_VARIABLE)
+    if isinstance(of_django, str):  # often a copy of the variable
+        of_django = split_variable(of_django)
+    if of_django:
         return _parse_setting(of_django, f"{URLS_VARIABLE} in Django's settings")
     return list(_default_urls)
 

@@ -145,6 +145,11 @@ def test_django_check_reports_an_address_that_is_invalid_or_misnamed(product):
     assert "does not read the setting URLS" in output
 
 
+def test_django_setting_may_repeat_a_variable_with_spaces(product):
+    django_project(product, f"del TASKS\nTIMEBALL_URLS = '{NOWHERE} http://127.0.0.1:2'")
+    assert "no issues" in product.python("-m", "django", "check")
+
+
 def dev_output(product, configured, exported=""):
     """Run `timeball dev tasks` until its worker is ready. PORT stands for its first port."""
     port = str(free_dev_port())
