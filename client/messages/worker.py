@@ -394,8 +394,9 @@ class ServedQueue(Request, frozen=True, kw_only=True, omit_defaults=True):
     apps: Annotated[tuple[Tag, ...], Meta(max_length=MAX_WORKER_APPS)] = ()
     code: Annotated[str, Meta(max_length=32)] = ""
     """These three are as in its claims."""
-    own_queues: dict[TaskName, QueueName] = msgspec.field(default_factory=dict)
-    """For each of `tasks` that has another queue in the worker's code, that queue."""
+    own_queues: dict[TaskName, QueueName] | UnsetType = UNSET
+    """For each of `tasks` that has another queue in the worker's code, that queue. Without this
+    field, a task counts as this queue's own only if its app has declared it there."""
 
 
 class StoreProblem(Request, frozen=True):

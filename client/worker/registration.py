@@ -13,6 +13,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
@@ -33,7 +34,7 @@ DESCRIBE_MS = 10_000
 """How often the description is repeated, because a new leader does not have it."""
 SIGN_OFF_MS = 500
 """How long a stopping worker tries to remove itself from the list."""
-_QUEUE_DETAILS = {"tags": (), "apps": (), "code": "", "own_queues": {}}
+_QUEUE_DETAILS = {"tags": (), "apps": (), "code": "", "own_queues": UNSET}
 """The fields that older servers reject, and their defaults."""
 
 

@@ -47,6 +47,7 @@ class Presence:
         self.concurrency = 0
         self.own_queues: dict[str, str] | None = None
         """See `ServedQueue`. None until it has described itself in this term."""
+        self.reports_own_queues = False
 
 
 class WorkerRegistry:

@@ -21,6 +21,7 @@ from timeball.cluster.api.endpoints.reports import annotate
 from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.api.writes.task_schedules.lookups import declared
 from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, UNKNOWN, Presence
 from timeball.cluster.http.messages import Request
@@ -151,6 +152,9 @@ async def get_other_fleet(call: ApiCall) -> messages.OtherFleet:
     is_undescribed = any(one.own_queues is None for one in workers)
     if task and not registry.is_complete and (is_unknown or is_undescribed):
         raise Unavailable("the leader is new, and does not know this queue's workers yet")
+    # A worker before 0.22 does not say whether it has a task only for `with_options(queue=…)`.
+    if task and declared(call.services.state, task, app or "", queue) is None:
+        workers = [one for one in workers if one.reports_own_queues]
     own_queues = [(one.own_queues or {}).get(task, queue) for one in workers]
     return messages.OtherFleet(sum(each != own_queue for each in own_queues))
 
@@ -229,7 +233,9 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
         entries.append(entry := registry.heard(name, served.queue, 0))
         entry.host, entry.version = body.host, body.version
         entry.concurrency = served.concurrency or 0
-        entry.own_queues = {x: served.own_queues[x] for x in served.tasks if x in served.own_queues}
+        own_queues = served.own_queues or {}
+        entry.own_queues = {x: own_queues[x] for x in served.tasks if x in own_queues}
+        entry.reports_own_queues = served.own_queues is not UNSET
         known = entry.profile  # a worker of an earlier release says the rest only in its claims
         tags, apps = frozenset(served.tags) or known.tags, frozenset(served.apps) or known.apps
         if (

@@ -10,7 +10,8 @@ from support.raft_harness import virtual
 from timeball import App, NotFound, current_execution
 from timeball.client import Client, Worker, use_client
 from timeball.client.errors import from_problem
-from timeball.client.messages import ServedQueue
+from timeball.client.messages import ServedQueue, TaskDeclarations
+from timeball.client.tasks.declarations import own_queues, task_declarations
 from timeball.client.testing import VirtualCluster
 
 
@@ -117,6 +118,21 @@ async def test_lookup_with_a_submit_key_waits_until_a_new_leader_knows_the_worke
         await worker.describe_worker("w", [served])
         [found] = await asyncio.gather(lookup, return_exceptions=True)
     assert found == job if owns else isinstance(found, NotFound)
+
+
+@pytest.mark.parametrize("queue", ["urgent", "acme"])
+async def test_worker_of_an_earlier_release_is_another_fleet_only_in_a_declared_queue(
+    client, queue
+):
+    owner = tenant(queue="acme")
+    reader = owner if queue == "urgent" else tenant(queue="bolt")
+    for task in (owner, reader):
+        declared = tuple(task_declarations([task]))
+        await client.declare_tasks(TaskDeclarations(declared, own_queues=own_queues([task])))
+    await client.describe_worker("w", [ServedQueue(queue=queue, tasks=("export",), apps=("shop",))])
+    job = await owner.with_options(queue=queue).aenqueue()
+    [found] = await asyncio.gather(reader.ajob(job.id), return_exceptions=True)
+    assert found == job if reader is owner else isinstance(found, NotFound)
 
 
 async def test_task_finds_its_job_in_a_former_queue_at_a_node_of_an_earlier_release(
