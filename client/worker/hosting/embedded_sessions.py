@@ -132,7 +132,10 @@ class Sessions:
                 "process that it has started"
             )
         await children.wait_until_gone()
-        log.info("the newer worker has gone, so this process takes jobs again")
+        log.warning(
+            "the newer worker has gone, so this process takes jobs again, with the code from "
+            "before the change"
+        )
         worker = self._plan.build_worker(self._client)
         worker.declarer.prunes = False  # it would remove the newer code's schedules
         self._yielding = None

@@ -177,6 +177,7 @@ def test_parent_yields_only_while_its_child_runs_newer_code(product, jobs, tmp_p
     assert jobs.run()[0] == {"two"}
     os.kill(child, signal.SIGKILL)
     assert jobs.run() == ({"one"}, {parent.pid})
+    assert "takes jobs again, with the code from before the change" in parent.output()
     assert product.finish(parent).count(YIELDS) == 1
     assert list(temporary.glob("timeball-*")) == []
 
