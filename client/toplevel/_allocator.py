@@ -17,14 +17,15 @@ _USER_SETTINGS = {"MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUN
 @contextmanager
 def gc_paused() -> Iterator[None]:
     """Speed up many imports. They leave little garbage, but start many collections."""
-    was_enabled = gc.isenabled()
+    if not gc.isenabled():  # by the program, or by another thread that will enable it again
+        yield
+        return
     gc.disable()
     try:
         yield
     finally:
-        if was_enabled:
-            _skip_young_collections()
-            gc.enable()
+        _skip_young_collections()
+        gc.enable()
 
 
 def _skip_young_collections() -> None:
