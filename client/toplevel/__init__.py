@@ -7,8 +7,6 @@ a node or the timing wheel never loads the client through it.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from timeball._allocator import gc_paused as _gc_paused
-
 if TYPE_CHECKING:
     from timeball.client import (
         App,
@@ -73,7 +71,9 @@ if not TYPE_CHECKING:  # or type checkers would accept any name
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"timeball has no attribute {name!r}; see timeball.client")
-        with _gc_paused():
+        from timeball._allocator import gc_paused  # pytest loads this package in every project
+
+        with gc_paused():
             value = globals()[name] = getattr(import_module("timeball.client"), name)
         return value
 
