@@ -43,9 +43,6 @@ def main() -> None:
         from timeball.cluster.directory.start_progress import imports_as_progress
 
         with imports_as_progress():
-            # pysyncobj would load it, for a transport that never runs. It takes 7 MiB, and only TLS
-            # and single sign-on need it, which a directory does not have.
-            sys.modules.setdefault("cryptography", None)  # type: ignore[arg-type]
             from timeball.cluster.directory.node import serve
     except ImportError as error:
         from timeball.client.runtime.extras import needs_extra

@@ -39,7 +39,7 @@ with app.running():
     input()
     print(pay.enqueue().result())
 """
-UNUSED = ["aiohttp", "click", "cryptography.fernet", "importlib.metadata", "pydantic_core", "rich"]
+UNUSED = ["aiohttp", "click", "cryptography.x509", "importlib.metadata", "pydantic_core", "rich"]
 
 
 def test_they_import_no_unused_library_and_nothing_after_the_first_result(product):
