@@ -167,7 +167,7 @@ def test_a_loop_that_goes_on_after_a_timeout_gives_no_answer_to_another_item(
     cluster.advance(1.5 * DAY)
     rows.remove("ann")
     job.send_message("approval", "for bob")
-    cluster.advance(hours=2.5)
+    cluster.advance(hours=2.25)  # two retries, each after 48 to 60 minutes
     assert ([type(x) for x in cluster.errors], answers) == ([CheckpointMismatch] * 3, {})
     if is_restored:
         rows.insert(0, "ann")
