@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from support.raft_harness import SimDisk
 from timeball.cluster.raft.errors import Corrupted, Misconfigured
+from timeball.cluster.raft.members import MEMBERS_PREFIX
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.journal import (
     Journal,
@@ -53,7 +54,7 @@ def written(batches: list[list[bytes]], segment_bytes: int = 10**6) -> tuple[Sim
     return disk, entries
 
 
-data = st.binary(min_size=0, max_size=40)
+data = st.binary(min_size=0, max_size=40).filter(lambda each: not each.startswith(MEMBERS_PREFIX))
 batches = st.lists(st.lists(data, min_size=1, max_size=4), min_size=1, max_size=8)
 
 
