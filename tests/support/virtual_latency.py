@@ -24,6 +24,8 @@ class Distant(Client):
 
     def __init__(self, cluster, one_way_ms=0, clock_error_ms=0):
         self.granted = []
+        self.has_older_server = False
+        """Whether responses lack `may_gather`."""
         network = cluster.way
 
         class Transport:
@@ -46,4 +48,6 @@ class Distant(Client):
         claimed = await super().claim(**options)
         if claimed.executions:
             self.granted.append(len(claimed.executions))
+        if self.has_older_server:
+            return replace(claimed, may_gather=False)
         return claimed

@@ -22,7 +22,6 @@ from timeball.client import (
 )
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.gathering import MAX_DELAY_S, Gathering
-from timeball.cluster.dispatch.dispatcher import Dispatcher
 
 ONE_WAY_MS = 3
 PROMPT_MS = 3 * ONE_WAY_MS
@@ -117,8 +116,8 @@ async def test_worker_with_a_fixed_prefetch_or_a_single_slot_does_not_gather(sho
     assert mean(shop.worker_client.granted[-10:]) <= 4
 
 
-async def test_worker_does_not_gather_with_a_server_that_never_allows_it(shop, monkeypatch):
-    monkeypatch.setattr(Dispatcher, "allows_gathering", lambda *_: False)
+async def test_worker_does_not_gather_with_a_server_that_never_allows_it(shop):
+    shop.worker_client.has_older_server = True
     async with shop.worker(), shop.flow():
         await sleep_ms(200)
     assert max(shop.lags["flow"]) <= PROMPT_MS
@@ -157,8 +156,12 @@ async def test_job_after_an_occasional_burst_does_not_wait(shop):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limited", [False, True])
-async def test_backlog_drains_as_fast_as_without_gathering(shop, limited, monkeypatch):
-    """Under the limit, each response has few jobs, and each completion admits another."""
+async def test_backlog_drains_as_fast_as_without_gathering(shop, limited):
+    """Under the limit, each response has few jobs, and each completion admits another.
+
+    The times vary by a cycle of claims or two. Virtual time begins at the machine's uptime, so
+    rounding decides the order of timers that are due together.
+    """
     note = shop.note
     if limited:
         note = note.with_options(limits=[shop.app.limit("api", max_concurrency=3)])
@@ -173,7 +176,7 @@ async def test_backlog_drains_as_fast_as_without_gathering(shop, limited, monkey
 
     async with shop.worker():
         took_ms = await drain_ms("with")
-        monkeypatch.setattr(Dispatcher, "allows_gathering", lambda *_: False)
+        shop.worker_client.has_older_server = True
         assert took_ms <= await drain_ms("without") + 2 * GATHERED_MS
 
 
