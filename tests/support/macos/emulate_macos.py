@@ -74,7 +74,7 @@ class _System(types.ModuleType):
     def platform(self):
         """Libraries see Linux, or they would load the frameworks of macOS."""
         path = sys._getframe(1).f_code.co_filename
-        is_ours = path.startswith(ROOT) and "site-packages" not in path
+        is_ours = path.startswith(ROOT) and "/lib/python" not in path  # Python may be in build/
         chooses_start_method = path.endswith("multiprocessing/context.py")
         return "darwin" if is_ours or chooses_start_method else _System._platform
 
