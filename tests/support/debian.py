@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 _INSTALL = ("apt-get", "install", "--quiet", "--yes", "--no-install-recommends")
+_BOOTSTRAP = 'mount --bind "$0" /mnt && exec debootstrap --variant=minbase "$1" /mnt'
+"""`debootstrap` fails in a path with a space. No other process sees this mount."""
 
 
 def make_tree(tree: Path, base: str | Path, packages: Sequence[str] = ()) -> None:
@@ -22,7 +24,8 @@ def make_tree(tree: Path, base: str | Path, packages: Sequence[str] = ()) -> Non
     if isinstance(base, Path):
         _run("cp", "--archive", base, partial)
     else:
-        _run("debootstrap", "--variant=minbase", base, partial)
+        partial.mkdir()
+        _run("sh", "-c", _BOOTSTRAP, partial, base)
     shutil.copy("/etc/hosts", partial / "etc")  # it may name the mirror
     if packages:
         _run("chroot", partial, *_INSTALL, *packages)
