@@ -54,7 +54,8 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo bench wheel core core-0 core-1 test check static test-virtual test-realtime \
-	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts lint types layers docs \
+	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
+	lint types types-python types-systems types-ui layers docs \
 	format fuzz simulate chaos timetables mutants cost record-cost setup chromium valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
 
@@ -221,10 +222,17 @@ lint: $(TEST_TOOLS) $(NODE_TOOLS)
 # Checks the packages $(1) as they run on the other systems.
 types_elsewhere = for system in win32 darwin; do \
 	$(BIN)/mypy --platform $$system --cache-dir .mypy_cache/$$system --follow-imports silent $(1) || exit; done
-types: $(TOOLS) $(NODE_TOOLS)
+types: types-python types-systems types-ui
+
+# The examples reuse the cache of the source.
+types-python: $(TOOLS)
 	$(BIN)/mypy
-	$(call types_elsewhere,-p timeball._system)
 	for example in agent django fastapi flask; do MYPYPATH=examples/$$example $(BIN)/mypy examples/$$example || exit; done
+
+types-systems: $(TOOLS)
+	$(call types_elsewhere,-p timeball._system)
+
+types-ui: $(TOOLS) $(NODE_TOOLS)
 	$(SCRIPT) tests/ui/api_types.py > build/types/api.d.ts
 	$(NODE_BIN)/tsc
 

@@ -39,12 +39,8 @@ def simulated(seed):
     return simulate(plan(seed))
 
 
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # xdist has a thread
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("first", [10, 30])  # each ten must reach the cases counted below
-def test_simulation_seeds_violate_no_guarantee(
-    first: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-):
+def check_ten_seeds(first: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]):
+    """Together they must reach the cases that are counted here."""
     arguments = ["--first", str(first), "--seeds", "10", "--jobs", "1", "--traces", str(tmp_path)]
     code = main(arguments)
     assert code == 0, capfd.readouterr().out
@@ -55,6 +51,18 @@ def test_simulation_seeds_violate_no_guarantee(
     assert re.search(r"^history: .* reads of removed .* search results", output, re.MULTILINE), (
         output
     )
+
+
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # xdist has a thread
+@pytest.mark.timeout(300)
+def test_simulation_seeds_violate_no_guarantee(tmp_path, capfd):
+    check_ten_seeds(10, tmp_path, capfd)
+
+
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+@pytest.mark.timeout(300)
+def test_further_seeds_violate_no_guarantee(tmp_path, capfd):
+    check_ten_seeds(30, tmp_path, capfd)
 
 
 def test_any_feature_runs_with_and_without_any_other_and_some_runs_have_all():
