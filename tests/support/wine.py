@@ -81,10 +81,13 @@ def _has_recent_wine() -> bool:
 
 
 def _unpack_wine() -> None:
-    from support.debian import make_tree  # only `--install` needs PYTHONPATH
+    # Only `--install` needs PYTHONPATH.
+    from project import release_check, system_packages
+    from support.debian import make_tree
 
-    if os.geteuid() != 0 or shutil.which("debootstrap") is None:
-        sys.exit(f"Install Wine {_OLDEST_WINE} or newer; or debootstrap, and run this as root.")
+    lacking = system_packages.missing(["debootstrap"])
+    if os.geteuid() != 0 or (lacking and not system_packages.install(lacking)):
+        release_check.cannot_run(f"it needs Wine {_OLDEST_WINE} or newer, or root on Debian")
     make_tree(_DEBIAN, "trixie", ["wine", "wine64"])
 
 
