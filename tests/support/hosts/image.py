@@ -41,6 +41,8 @@ def make_bases() -> None:
         subprocess.run(["cp", "--archive", f"{tree}/.", root], check=True)
         shutil.rmtree(root / "usr/local")
         subprocess.run(["cp", "--archive", python, root / "usr/local"], check=True)
+        for flags in root.glob(f"usr/local/lib/{IMAGE_PYTHON}/_sysconfigdata_*.py"):
+            flags.write_text(flags.read_text().replace(str(python), "/usr/local"))
         if tree == COMPILER_TREE:
             shutil.copytree(IMAGE_WHEELS, root / "wheels")
             (root / "etc/pip.conf").write_text(PIP_SETTINGS)
