@@ -211,6 +211,7 @@ class Fuzzed:
 
     def renew(self) -> None:
         """Make what the next requests can be about: jobs, held executions and dead ones."""
+        self._post("/v1/cluster/resume", None)  # an earlier case may have paused it
         once = self._post("/v1/jobs", {"queue": "aim", "schedule": LATER})
         named = self._post("/v1/jobs/by-name/aim", {"schedule": {"type": "cron", **DAILY}}, "PUT")
         key = {"name": "aim", "roles": ["read"]}  # 409 if it is still there
