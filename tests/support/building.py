@@ -7,6 +7,8 @@ import sys
 from importlib.metadata import distribution
 from pathlib import Path
 
+from packaging.requirements import Requirement
+
 from support.programs import program
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -59,14 +61,21 @@ def install(python: Path, *arguments: str | Path, use_pip: bool = False) -> None
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def server_requirements():
+    """Return what the extra `server` needs on this system."""
+    needs = map(Requirement, distribution("timeball").requires)
+    return [
+        each.name for each in needs if each.marker and each.marker.evaluate({"extra": "server"})
+    ]
+
+
 def python_with_django_6(directory, with_server=False):
     """Return Python 3.12 and an import path with Django 6 and this checkout's client."""
     python, site = program("python3.12"), directory / "site"
     pins = (ROOT / "constraints.txt").read_text().splitlines()
     constraints = directory / "constraints.txt"
     constraints.write_text("\n".join(pin for pin in pins if not pin.startswith("Django==")))
-    needs = [each.partition(";") for each in distribution("timeball").requires]
-    server = [name for name, _, marker in needs if with_server and '"server"' in marker]
+    server = server_requirements() if with_server else []
     install(python, "--target", site, "--constraint", constraints, *DJANGO_6, *server)
     shutil.copytree(ROOT / "client/toplevel", site / "timeball")
     for package in ("client", "cluster", "wheel") if with_server else ("client",):
