@@ -1,6 +1,7 @@
 """Runs programs that use a `dir:` address, and finds the processes of its node."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -26,6 +27,11 @@ def refusal(url):
     with SyncClient(url, timeout_ms=3_600_000) as client, pytest.raises(Unavailable) as raised:
         client.create(payload=1)
     return str(raised.value)
+
+
+def printed_id(output):
+    """Return the job's id that a program has printed. A warning may come before or after it."""
+    return re.search(r"(?m)^\d+-\d+$", output)[0]
 
 
 def until(condition, seconds=90):

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from playwright.async_api import expect
 
 from support.building import ROOT
-from support.directories import until
+from support.directories import printed_id, until
 from support.tasks.worker_programs import free_dev_port
 from timeball.bench.ui.browser import chromium
 from timeball.client import SyncClient
@@ -109,7 +109,7 @@ def fill(product):
     """Leave two schedules and a waiting run. Return the run's id, and those of all jobs."""
     product.write("tasks.py", TASKS)
     before = "yearly.put_schedule('ann', Cron('0 4 1 1 *'), 'ann'); print(fulfil.enqueue().id)"
-    job = re.search(r"(?m)^\d+$", product.python("-c", f"from tasks import *; {before}"))[0]
+    job = printed_id(product.python("-c", f"from tasks import *; {before}"))
     assert "charged" in product.timeball("worker", "tasks", "--until-empty")
     with SyncClient(product.url) as client:
         jobs = {each.job_id for each in client.jobs()}

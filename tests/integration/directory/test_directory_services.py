@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from support.directories import CREATE, SERVICE_USER, payloads, processes_in, until
+from support.directories import CREATE, SERVICE_USER, payloads, printed_id, processes_in, until
 from timeball.client import SyncClient
 from timeball.cluster.directory.lifetime import SIGNAL_WAIT_S
 
@@ -37,7 +37,7 @@ def start_worker(product, queue):
 def begin_export(product):
     product.write("tasks.py", TASKS)
     service = start_worker(product, "long")
-    job = product.python("-c", "from tasks import *; print(export.enqueue().id)").split()[-1]
+    job = printed_id(product.python("-c", "from tasks import *; print(export.enqueue().id)"))
     until(lambda: "export began" in service.output())
     return service, f"from tasks import *; export.job({job!r}).result()"
 
