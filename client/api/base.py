@@ -21,6 +21,7 @@ from timeball.client.api import call_deadline
 from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.shared_waits import SharedWaits
+from timeball.client.api.withdrawals import OwnClaims
 from timeball.client.compatibility.older_servers import (
     comparing_headers,
     explain_newer_options,
@@ -126,6 +127,9 @@ Surroundings = Environment
 class BaseClient:
     """State and helpers shared by the methods of all resources; see `Client` for the arguments."""
 
+    _is_blocking = False
+    """Whether a `SyncClient` steps it, so that its coroutines must not suspend."""
+
     def __init__(
         self,
         settings: ConnectionSettings,
@@ -147,6 +151,7 @@ class BaseClient:
         self._uses_network = isinstance(route.transport, HttpTransport)
         self._named_by_test = settings.is_given and guards.is_constructed_by_test()
         self._long_polls = PerProcess(LongPolls)
+        self._own_claims = OwnClaims()
         scope = PerLoop if isinstance(route.transport, AsyncTransport) else PerProcess
         self._waits: PerLoop[dict[bool, SharedWaits]] | PerProcess[dict[bool, SharedWaits]] = scope(
             dict
@@ -240,7 +245,10 @@ class BaseClient:
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._own.transport.close()
+        try:
+            await self._own_claims.finish()
+        finally:
+            await self._own.transport.close()
 
     def new_request_id(self) -> str:
         """Return a new request id: a random version-4 UUID in hexadecimal."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -11,6 +12,7 @@ from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
 from timeball.client.api.job_keywords import as_tags
+from timeball.client.api.withdrawals import WITHDRAW_MS
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.transport.flow import (
     HttpCall,
@@ -52,6 +54,9 @@ class LeaseCalls(BaseClient):
         The leases start before this call returns, so measure them on a monotonic clock from the
         moment of the call.
 
+        A call that is cancelled withdraws its claim, so that no job loses an attempt. If you pass a
+        `request_id`, that is left to you: repeat the claim, or call `withdraw_claims`.
+
         Args:
             worker: The worker's name, which is recorded in each attempt.
             queue: The queue to claim from.
@@ -74,13 +79,14 @@ class LeaseCalls(BaseClient):
         Raises:
             NotFound: The cluster does not serve `queue`.
         """
+        claim_id = request_id or self.new_request_id()
         claim = messages.Claim(
             queue=queue,
             worker=worker,
             max_executions=max_executions,
             wait_ms=duration_ms(wait_ms, "wait_ms"),
             lease_ms=duration_ms(lease_ms, "lease_ms"),
-            request_id=request_id or self.new_request_id(),
+            request_id=claim_id,
             tags=as_tags("tags", tags),
             tasks=as_tags("tasks", tasks) or msgspec.UNSET,
         )
@@ -101,13 +107,19 @@ class LeaseCalls(BaseClient):
         call = lease_call(
             "/v1/claims", messages.Claimed, body, ", ".join(preferences), claim.wait_ms
         )
-        return await self._call(call, timeout_ms)
+        claiming = self._call(call, timeout_ms)
+        if request_id:
+            return await claiming
+        withdraw = partial(self.withdraw_claims, [claim_id], timeout_ms=WITHDRAW_MS)
+        if self._is_blocking:
+            return await self._own_claims.blocking(claiming, withdraw)
+        return await self._own_claims.in_loop(claiming, withdraw)
 
     @facts.changes(logged=False)
     async def withdraw_claims(
         self, request_ids: Sequence[str], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
-        """Release any leases that were granted to the cancelled claims with these request ids."""
+        """End the claims with these request ids, and release their leases. Do not repeat them."""
         results: list[messages.Report] = []
         for batch in in_batches(request_ids):
             body = encode_request({"request_ids": batch})

@@ -91,8 +91,6 @@ class StoreCalls(BaseClient):
     """Whether its creates write to an outbox (for the worker)."""
     _max_request_ms = 0
     """How long a request with references may take, so that their objects outlast it."""
-    _is_blocking = False
-    """Whether a `SyncClient` steps it, so that it must not suspend."""
     _has_compared_store = False
     _lacks_store = False
     """Whether the cluster has said that it has no default store."""

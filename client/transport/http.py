@@ -187,9 +187,6 @@ class HttpTransport:
             if self._closed:
                 raise closed_error() from None
             return _noted(interrupted(error, send.timeout_ms), send, pool, connection)
-        except asyncio.CancelledError:
-            connection.discard_response()
-            raise
         finally:
             pool.put(send.url, connection)
         return _noted(response.reply(), send, pool, connection)

@@ -103,8 +103,6 @@ class SyncConnection:
                 self.sock.shutdown(socket.SHUT_RDWR)
         self.sock.close()
 
-    discard_response = close
-
     def _timed(self, until_s: float) -> socket.socket:
         """Limit the socket's next operation to the time that is left."""
         left_s = until_s - self._now_ms() / 1_000

@@ -282,6 +282,7 @@ PAUSES = durable_runs([Step("sleep", 300)], [Step("sleep", 300)], paused=1.0)
 HELD_KEYS = durable_runs(
     [Step("call", child=Program("", [[Step("sleep", 900)]]), inherit=True)], keyed=1.0
 )
+RESETS = Scenario(8, workers=3, submitters=3, proxy_resets=True)
 REMOVAL = Scenario(3, Fault(QUIET_MS, "remove", LEADER), patches=[(members, "SETTLE_S", 3.0)])
 TRUNCATION = Scenario(
     6,
@@ -295,6 +296,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "rewind-and-truncate": (BAD_PATHS, {"applied", "lost", "stuck", "failure"}),
     "stale-tokens-count": (BAD_WORKERS, {"stale_accepted", "lost", "double_accepted"}),
     "follower-withdraws-the-whole-claim": (STALLS, {"repeats"}),
+    "reset-takes-the-lease": (RESETS, {"repeats"}),
     "early-answers": (JOBS, {"early"}),
     "leases-never-end": (CRASHES, {"stuck"}),
     "followers-differ": (JOBS, {"digests", "replicas"}),

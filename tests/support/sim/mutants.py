@@ -24,6 +24,7 @@ _CORE_BUGS = (
     "waiting-holder-frees-its-key",
     "stale-completion-adds-follow-ups",
     "follower-withdraws-the-whole-claim",
+    "reset-takes-the-lease",
 )
 _SECOND_DEFENCES = {
     "batch-mixes-keys": "edited-items-share-a-call",

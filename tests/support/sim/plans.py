@@ -108,6 +108,9 @@ class Plan(msgspec.Struct, frozen=True):
     archive: bool = False
     searches: bool = False
     notifications: bool = False
+    proxy_resets: bool = False
+    proxy_hides_closes: bool = False
+    """What a proxy between the clients and the nodes does; see `Web`."""
     election_timeouts_ms: tuple[int, ...] = ()
     """Each start of a node draws its setting from these, as in a rolling change."""
 
@@ -157,6 +160,7 @@ def plan(
     most = 3 if cost < 12 else 2
     huge_values = "real_worker" in on and random.Random(f"{seed}/huge").random() < 0.1
     is_patient = not (only or features) and random.Random(f"{seed}/elections").random() < 0.1
+    proxy = random.Random(f"{seed}/proxy")
     return Plan(
         seed=seed,
         nodes=nodes,
@@ -192,5 +196,7 @@ def plan(
         archive="archive" in on,
         searches="searches" in on,
         notifications="notifications" in on,
+        proxy_resets=proxy.random() < 0.4,
+        proxy_hides_closes=proxy.random() < 0.3,
         election_timeouts_ms=(400, 800, 1_500) if is_patient else (),
     )

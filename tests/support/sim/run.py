@@ -137,6 +137,8 @@ class Simulation:
         self._max_skew_ms = MAX_SKEW_MS if self._skewed else 0
         ahead_ms = self._max_skew_ms + LEAP_MS * plan.has(LEAP)
         self.web = Web(self.network, Holders(self._true_us, ahead_ms))
+        self.web.proxy_resets = plan.proxy_resets
+        self.web.proxy_hides_closes = plan.proxy_hides_closes
         self.violated = self._consensus_checker.violated
         self.places = self._make_places()
         self.machines = Machines(self)

@@ -14,7 +14,6 @@ GOOD = Report(
     waves=60,
     hung_up={"reset": 20_000, "close": 20_000, "half": 20_000},
     refused=0,
-    overslept=3,
     created=12_000,
     completed=12_000,
     given_back=15_000,
@@ -42,7 +41,6 @@ def test_good_hangup_trial_has_no_violations() -> None:
         ({"completed": 11_999}, "11999 of 12000 jobs completed"),
         ({"refused": 1}, "1 pollers could not connect"),
         ({"given_back": 0}, "ever granted a lease"),
-        ({"overslept": 60_000}, "disconnected too late"),
         ({"rss_mb": {"c": Memory(60.0, 90.0)}}, "node c grew from 60.0 to 90.0 MiB"),
     ],
 )
