@@ -17,7 +17,7 @@ import msgspec
 
 from support.sim.faults import KINDS, Fault
 from support.sim.limits import DEFAULTS
-from support.sim.plans import EARLY_PAUSES, FEATURES, Plan, plan
+from support.sim.plans import EARLY_PAUSES, FEATURES, Plan, liveness_plan, plan
 from support.sim.run import Outcome, simulate
 from support.sim.shrink import shrink
 from support.sim.unsafe import UNSAFE, unsafe
@@ -33,10 +33,12 @@ def main(arguments: list[str] | None = None) -> int:
     else:
         seeds = range(asked.first, asked.first + asked.seeds)
         limits = DEFAULTS if asked.default_limits else None
-        chosen = [
-            plan(seed, asked.only, asked.features, limits)
-            for seed in (seeds if asked.seed is None else [asked.seed])
-        ]
+        if asked.seed is not None:
+            seeds = [asked.seed]
+        if asked.liveness:
+            chosen = [liveness_plan(seed, asked.only) for seed in seeds]
+        else:
+            chosen = [plan(seed, asked.only, asked.features, limits) for seed in seeds]
     failed = _run_all(chosen, asked)
     if asked.shrink and failed:
         _shorten(failed[0], asked)
@@ -54,7 +56,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--only", nargs="+", default=(), choices=sorted(KINDS), help="these kinds of faults"
     )
-    parser.add_argument(
+    workload = parser.add_mutually_exclusive_group()
+    workload.add_argument("--liveness", action="store_true", help="run jobs under lasting faults")
+    workload.add_argument(
         "--features", nargs="+", default=(), choices=[*FEATURES, EARLY_PAUSES], help="only these"
     )
     parser.add_argument("--default-limits", action="store_true", help="draw no limits")
@@ -132,6 +136,7 @@ def _tell(outcome: Outcome, asked: argparse.Namespace) -> None:
     only = f" --only {' '.join(asked.only)}" if asked.only else ""
     only += f" --features {' '.join(asked.features)}" if asked.features else ""
     only += " --default-limits" if asked.default_limits else ""
+    only += " --liveness" if asked.liveness else ""
     print(f"seed {outcome.plan.seed} broke something:")
     for violation in outcome.violations[:10]:
         print(f"    {violation}")

@@ -5,6 +5,7 @@ It builds on the disk of the consensus tests, which tracks written and synced da
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import random
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from support.raft_harness import SimDisk, SimFile, SimWriter
 from support.sim.loop import SimLoop
 
 TYPICAL_SYNC_S = 0.0004
+MIN_FREE_BYTES = 8_192
 
 
 class AgeingFile(SimFile):
@@ -54,17 +56,42 @@ class AgeingFile(SimFile):
 
 
 class LateWriter(SimWriter):
-    """Starts its disk work after a delay, during which the node keeps running."""
+    """Starts its disk work after a delay, during which the node keeps running.
 
-    def __init__(self, loop: SimLoop, delay_s: Callable[[], float]) -> None:
+    On a throttled disk the node also runs during the syncs, as it does beside a real thread. The
+    work is done after the time of one sync, and reported after the time of all.
+    """
+
+    def __init__(self, loop: SimLoop, disk: FaultyDisk, delay_s: Callable[[], float]) -> None:
         super().__init__()
         self.slow = True
         self._loop = loop
+        self._disk = disk
         self._delay_s = delay_s
+        self._ends_at = 0.0
 
     def begin(self, work: Callable[[], None], ended: Callable[[Exception | None], None]) -> None:
-        super().begin(work, ended)
-        self._loop.call_later(self._delay_s(), self.wait)
+        def timed() -> None:
+            self._ends_at = began_at + self._disk.run_in_background(work)
+
+        def start() -> None:
+            if self.in_progress is timed:
+                SimWriter.wait(self)
+
+        began_at = self._loop.time()
+        super().begin(timed, ended)
+        self._loop.call_later(self._delay_s() + self._disk.throttled_s, start)
+
+    def wait(self) -> Exception | None:
+        error = super().wait()
+        self._loop.consume(max(0.0, self._ends_at - self._loop.time()))
+        return error
+
+    def _tell(self) -> None:
+        if self._ends_at > self._loop.time():
+            self._loop.call_at(self._ends_at, super()._tell)
+        else:
+            super()._tell()
 
 
 class FaultyDisk(SimDisk):
@@ -79,6 +106,12 @@ class FaultyDisk(SimDisk):
         self._loop = loop
         self._rng = rng
         self.sync_s = TYPICAL_SYNC_S
+        self.throttled_s = 0.0
+        """A further time for each sync. Unlike `sync_s`, it blocks only the calling thread."""
+        self._spend = loop.consume
+        """Charges time to the calling thread."""
+        self.is_low = False
+        """Whether it stays low on space, however much is written."""
         self.has_failed = False
         """Whether the running process may have met an injected fault of this disk."""
         self.emptied = True
@@ -91,10 +124,29 @@ class FaultyDisk(SimDisk):
     def may_fail(self, action: str, path: Path) -> None:
         if action == "sync":
             self._loop.consume(self.sync_s * self._rng.uniform(0.5, 1.5))
+            self._spend(self.throttled_s)
         super().may_fail(action, path)
 
     def writer(self) -> LateWriter:
-        return LateWriter(self._loop, lambda: self._rng.expovariate(1 / self.sync_s))
+        return LateWriter(self._loop, self, lambda: self._rng.expovariate(1 / self.sync_s))
+
+    def run_in_background(self, work: Callable[[], None]) -> float:
+        """Do the work of another thread. Return for how long that thread is throttled."""
+        spent_s: list[float] = []
+        self._spend = spent_s.append
+        try:
+            work()
+        finally:
+            self._spend = self._loop.consume
+        return sum(spent_s)
+
+    async def run_in_thread(self, work: Callable[[], None]) -> None:
+        throttled_s = self.run_in_background(work)
+        if throttled_s:
+            await asyncio.sleep(throttled_s)
+
+    def free_bytes(self, directory: Path) -> int:
+        return MIN_FREE_BYTES // 2 if self.is_low else super().free_bytes(directory)
 
     def once_done(self, effect: Callable[[], None]) -> None:
         """Apply an effect when the sync in progress ends."""

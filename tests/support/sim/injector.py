@@ -70,6 +70,14 @@ class Injector:
             ends = run.loop.time() + fault.for_ms / 1000
             run.loop.call_at_for(None, ends, self._end, number)
 
+    def begin_lasting(self, fault: Fault) -> None:
+        """Begin a fault that only `heal` ends."""
+        self._run.log("lasting fault", fault.kind, fault.who, fault.other, fault.amount)
+        undo = getattr(self, f"_{fault.kind}")(fault, self._run.places[fault.who])
+        if undo is not None:
+            self._number += 1
+            self._undo[self._number] = undo
+
     def _end(self, number: int) -> None:
         undo = self._undo.pop(number, None)
         if undo is not None:
@@ -146,6 +154,14 @@ class Injector:
             place.disk.sync_s = TYPICAL_SYNC_S
 
         return undo
+
+    def _throttled_disk(self, fault: Fault, place: Place) -> Undo:
+        place.disk.throttled_s = fault.amount
+        return lambda: setattr(place.disk, "throttled_s", 0.0)
+
+    def _low_disk(self, fault: Fault, place: Place) -> Undo:
+        place.disk.is_low = True
+        return lambda: setattr(place.disk, "is_low", False)
 
     def _full_disk(self, fault: Fault, place: Place) -> Undo:
         place.disk.fill()

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from support.sim.faults import BYTES_PER_S, LEADER, LEAP, QUIET_MS, Fault, draw_faults
+from support.sim.faults import BYTES_PER_S, LEADER, LEAP, MACHINES, QUIET_MS, Fault, draw_faults
 from support.sim.limits import DEFAULTS, Limits, draw_limits
 
 FEATURES = {
@@ -113,6 +113,8 @@ class Plan(msgspec.Struct, frozen=True):
     """What a proxy between the clients and the nodes does; see `Web`."""
     election_timeouts_ms: tuple[int, ...] = ()
     """Each start of a node draws its setting from these, as in a rolling change."""
+    liveness: bool = False
+    """Whether lasting faults follow the random ones; see `liveness.py`."""
 
     def has(self, kind: str) -> bool:
         return any(fault.kind == kind for fault in self.faults)
@@ -199,4 +201,28 @@ def plan(
         proxy_resets=proxy.random() < 0.4,
         proxy_hides_closes=proxy.random() < 0.3,
         election_timeouts_ms=(400, 800, 1_500) if is_patient else (),
+    )
+
+
+def liveness_plan(seed: int, only: Collection[str] = ()) -> Plan:
+    """Return a seed's run in the liveness mode. No limit or pause may hold its jobs back."""
+    rng = random.Random(f"{seed}/liveness plan")
+    length_ms = rng.randrange(7_000, 12_000)
+    changes = rng.random() < 0.2
+    nodes, skews_ms, faults = draw_faults(seed, length_ms, only, changes=changes, leaps=False)
+    if not changes and rng.random() < 0.3:  # five nodes allow far more kinds of partition
+        nodes = MACHINES
+        skews_ms = (skews_ms * 2)[:MACHINES]
+    return Plan(
+        seed=seed,
+        nodes=nodes,
+        workers=1,
+        submitters=2,
+        length_ms=length_ms,
+        snapshot_entries=rng.choice([60, 200, 800]),
+        skews_ms=skews_ms,
+        faults=faults,
+        bytes_per_s=rng.choice(BYTES_PER_S),
+        archive=rng.random() < 0.3,
+        liveness=True,
     )

@@ -53,11 +53,13 @@ from support.sim.clients.workflows import (
     WorkflowClient,
     check_at_rest,
 )
+from support.sim.disk import MIN_FREE_BYTES
 from support.sim.faults import CHANGES, CLOCK_JUMP, LEAP, LEAP_MS, MAX_SKEW_MS, UPGRADE, node_names
 from support.sim.host import simulated_host
 from support.sim.http import Web
 from support.sim.injector import Injector
 from support.sim.limit_uses import LimitUses
+from support.sim.liveness import BOUND_S, LENGTH_S, LivenessCheck
 from support.sim.loop import SimLoop, Spinning
 from support.sim.machines import Machines, MembersWitness
 from support.sim.mixed.workload import MixedWorkload
@@ -211,7 +213,7 @@ class Simulation:
             trailing_entries=max(1, plan.snapshot_entries // 10),
             segment_bytes=20_000,
             journal_step_bytes=4_096,
-            min_free_bytes=8_192,
+            min_free_bytes=MIN_FREE_BYTES,
             snapshot_chunk_bytes=3_000 * scale,
             min_inflight_bytes=2_048 * scale,
         )
@@ -302,6 +304,8 @@ class Simulation:
         self._auditor.process.start(self._audit())
         try:
             ends_s = self.plan.length_ms / 1000 + SETTLE_S + 60
+            if plan.liveness:
+                ends_s += LENGTH_S + BOUND_S
             with logged_bugs(self.violated):
                 self.loop.run(lambda: self._is_over() or self.loop.time() > ends_s)
         except Spinning as error:
@@ -377,6 +381,8 @@ class Simulation:
             self._start_worker()
         if any(map(self.plan.has, CHANGES)):
             await self.members_operator.settle()
+        if self.plan.liveness:
+            await LivenessCheck(self, self._around, self._injector).check()
         await self._all_ended()
         if self.plan.timekeepers or self.plan.early_pauses:
             self._consensus_checker.violations += await Closing(self._auditor).close()
@@ -387,7 +393,7 @@ class Simulation:
                 at_rest = await self._rest()
         self.final = final = await self._read_final_state() if at_rest else None
         if final is None:
-            self._consensus_checker.violated(f"stuck: {self._standing()}")
+            self._consensus_checker.violated(f"stuck: {self.standing()}")
         else:
             self._consensus_checker.violations += judge(
                 self.events, final, sheds_attempts=self.plan.limits.refuses
@@ -454,7 +460,8 @@ class Simulation:
                 return True
         return False
 
-    def _standing(self) -> str:
+    def standing(self) -> str:
+        """Describe each node, for the report of a stall."""
         lines = []
         for place in self.places.values():
             node = place.joined

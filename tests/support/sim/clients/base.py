@@ -60,6 +60,7 @@ FOLLOWED_QUEUES = ("followed-1", "followed-2")
 AUDITED = "audited"
 ERASED = "erased"
 LIMITED = "limited"
+PROBED = "probed"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
 SEPARATE = (
@@ -75,6 +76,7 @@ SEPARATE = (
     AUDITED,
     ERASED,
     LIMITED,
+    PROBED,
     NOTIFIED,
     *MIXED_QUEUES,
     REACTIONS,
