@@ -56,7 +56,7 @@ FIRST ?= 0
 .PHONY: demo bench wheel core core-0 core-1 test check static test-virtual test-realtime \
 	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
 	lint types types-python types-systems types-ui layers docs \
-	format fuzz simulate chaos timetables mutants cost record-cost setup chromium valgrind \
+	format fuzz simulate chaos chaos-haproxy timetables mutants cost record-cost setup chromium valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
@@ -257,6 +257,10 @@ simulate: $(TOOLS) $(FAST_CORE)
 MINUTES ?= 3
 chaos: $(TOOLS) $(FAST_CORE)
 	$(BIN)/timeball bench chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+chaos-haproxy: $(TOOLS) $(FAST_CORE)
+	haproxy="$$($(BIN)/python tests/support/programs.py haproxy)" && \
+		$(BIN)/timeball bench chaos --haproxy "$$haproxy" --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 # Kills the leader just as recurring jobs fire; 10 minutes unless MINUTES is given.
 timetables: MINUTES = 10

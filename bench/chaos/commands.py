@@ -53,6 +53,11 @@ ROUND_S = 180.0
     default=0,
 )
 @flag("--tls", "Encrypt all connections.")
+@option(
+    "--haproxy",
+    "Put the clients behind this HAProxy program, and reload it every few seconds.",
+    click.Path(exists=True, dir_okay=False, executable=True, resolve_path=True, path_type=Path),
+)
 @keep_option("every round's logs, data and recorded histories")
 @json_option
 def chaos(

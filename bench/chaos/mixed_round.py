@@ -14,6 +14,7 @@ from timeball.bench.chaos import feature_worker, load
 from timeball.bench.chaos.audit import Expected, check_outcomes, compare_scans, scan_node
 from timeball.bench.chaos.checkers import RULES
 from timeball.bench.chaos.features import QUEUES, Features, retrying_client
+from timeball.bench.chaos.haproxy import HaProxy
 from timeball.bench.chaos.nemesis import Nemesis
 from timeball.bench.chaos.plan import Fault
 from timeball.bench.chaos.pressure import Pressure
@@ -47,6 +48,8 @@ class Mix(NamedTuple):
     tls: bool = False
     has_faults: bool = True
     """Only faults need proxies and short timeouts. Both add much load to a busy machine."""
+    haproxy: Path | None = None
+    """The program, if the clients are behind HAProxy."""
 
     @property
     def presses(self) -> bool:
@@ -75,6 +78,8 @@ class MixedRound(Round):
         self._expected = Expected()
         if mix.memory_mib:
             self._cluster.launcher = memory_cap(mix.memory_mib)
+        if mix.haproxy is not None:
+            self._cluster.haproxy = HaProxy(mix.haproxy, self._directory)
         if mix.presses:
             fills = mix.memory_mib is not None
             self.pressure = Pressure(self._cluster, self._expected.hoarded, fills, mix.slow_readers)
@@ -105,6 +110,8 @@ class MixedRound(Round):
             parts += await self.pressure.parts(client, stop)
         for workers in (self._workers, self._feature_workers):
             parts.append(load.disrupt_workers(workers, self._child(), stop))
+        if self._cluster.haproxy is not None:
+            parts.append(self._cluster.haproxy.reload_until(stop))
         if self._mix.has_faults:
             parts += await self._sidecars(stop) + await self._repeaters(stop)
         return parts + self._features.parts(stop) + await self._recorded_parts(answer_ms, stop)

@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
+from timeball.bench.chaos.haproxy import HaProxy
 from timeball.bench.chaos.proxy import Links
 from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
 
@@ -30,11 +31,14 @@ class ProxiedCluster(LocalCluster):
         taken = {address.port for node in nodes for address in (node.raft, node.http)}
         needed = len(nodes) + 2 * len(nodes) * (len(nodes) - 1)
         ports = (port for port in free_ports(needed + len(taken)) if port not in taken)
-        self.client_urls = []
+        self.haproxy: HaProxy | None = None
+        """Set it before `start`, to put all clients behind it."""
+        self.client_urls_by_name: dict[str, str] = {}
+        """Where clients reach each node."""
         for node in nodes:
             port = next(ports)
             self.links.add(CLIENTS, node.name, port, node.http.port)
-            self.client_urls.append(f"{node.http_url.rpartition(':')[0]}:{port}")
+            self.client_urls_by_name[node.name] = f"{node.http_url.rpartition(':')[0]}:{port}"
         text = config.read_text("utf-8")
         shown = {node.name: text for node in nodes}
         for one, other in itertools.permutations(nodes, 2):
@@ -48,13 +52,15 @@ class ProxiedCluster(LocalCluster):
                 file.write(own)
 
     @property
-    def client_urls_by_name(self) -> dict[str, str]:
-        """Where clients reach each node."""
-        return dict(zip(self.names, self.client_urls, strict=True))
+    def client_urls(self) -> list[str]:
+        """The URLs for a client that may use any node."""
+        if self.haproxy is not None:
+            return [self.haproxy.url]
+        return list(self.client_urls_by_name.values())
 
     def bypass_proxies(self) -> None:
         """Connect everything directly. Call it before `start`, if no link will be broken."""
-        self.client_urls = self.urls
+        self.client_urls_by_name = {name: self.url(name) for name in self.names}
         for name in self.names:
             self.config_of(name).write_bytes(self.config.read_bytes())
 
@@ -66,10 +72,19 @@ class ProxiedCluster(LocalCluster):
         """Start the proxies, then the nodes; see `LocalCluster.start`."""
         await self.links.start()
         await super().start(on_delay)
+        if self.haproxy is not None:
+            try:
+                await self.haproxy.start(self.settings, self.client_urls_by_name)
+            except BaseException:
+                await self.close()
+                raise
+            self.client_urls_by_name = self.haproxy.urls_by_node
 
     async def close(self) -> None:
         """Stop every node, then the proxies."""
         try:
             await super().close()
         finally:
+            if self.haproxy is not None:
+                await self.haproxy.close()
             await self.links.close()

@@ -16,7 +16,8 @@ from pathlib import Path
 
 PARTS = (
     *("check", "test-long", "test-oldest", "test-newest", "mutants", "test-upgrade"),
-    *("test-compiled", "cost", "chaos", "simulate", "test-windows", "test-macos", "test-hosts"),
+    *("test-compiled", "cost", "chaos", "chaos-haproxy", "simulate"),
+    *("test-windows", "test-macos", "test-hosts"),
 )
 RECORD = Path("build/release-check.json")
 UNCOMMITTED = "uncommitted"

@@ -51,6 +51,12 @@ def install_shared_certificates(settings):
     default_ca_key(files.ca_file).write_bytes(pem.key_pem(authority.key))
 
 
+def loopback_bundle(settings):
+    """Return a certificate of the shared CA for loopback, followed by its key."""
+    certificate, key = _shared_authority().issue(settings.name, settings.nodes[0])
+    return pem.certificates_pem([certificate]) + pem.key_pem(key)
+
+
 def tls_settings(directory, *, mode="require", cluster="test", certificates=True):
     """Write the configuration of nodes a, b and c on the hosts a.test, b.test and c.test."""
     lines = [f'name = "{cluster}"', 'secret = "the secret of the cluster"']

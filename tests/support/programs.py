@@ -7,6 +7,8 @@ of the same name on PATH is used.
 
 from __future__ import annotations
 
+import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -22,7 +24,7 @@ class Package(NamedTuple):
     version: str
     """For Debian, the upstream version: its archive drops revisions that a fix has replaced."""
     libraries: tuple[str, ...] = ()
-    """Debian packages that are unpacked beside it; see `library_path`."""
+    """Debian packages that are unpacked beside it."""
 
     @property
     def directory(self) -> Path:
@@ -31,8 +33,12 @@ class Package(NamedTuple):
 
 _PROMETHEUS = Package("debian", "prometheus", "2.42.0")  # conda-forge's build lacks promtool
 _PGBOUNCER = Package("debian", "pgbouncer", "1.18.0", ("libc-ares2", "libevent-2.1-7"))
+_HAPROXY = Package(
+    "debian", "haproxy", "2.6.12", ("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1")
+)
 
 PROGRAMS = {
+    "haproxy": (_HAPROXY, "usr/sbin/haproxy"),
     "prometheus": (_PROMETHEUS, "usr/bin/prometheus"),
     "promtool": (_PROMETHEUS, "usr/bin/promtool"),
     "nginx": (Package("debian", "nginx", "1.22.1"), "usr/sbin/nginx"),
@@ -72,12 +78,20 @@ def program(name: str) -> Path:
             f"Install {name} yourself and put it on PATH, or run `make test`, which does not "
             "need it."
         ) from None
+    if package.libraries:
+        return _with_libraries(package, path)
     return package.directory / path
 
 
-def library_path(name: str) -> str:
-    """Return the `LD_LIBRARY_PATH` for a program whose package has `libraries`."""
-    return ":".join(map(str, PROGRAMS[name][0].directory.glob("**/lib/*-linux-gnu")))
+def _with_libraries(package: Package, path: str) -> Path:
+    """Return a script that runs a program with the libraries that were unpacked beside it."""
+    script = package.directory / Path(path).name
+    libraries = ":".join(map(str, package.directory.glob("**/lib/*-linux-gnu")))
+    command = shlex.join(["env", f"LD_LIBRARY_PATH={libraries}", str(package.directory / path)])
+    written = script.with_suffix(f".{os.getpid()}")  # tests run in parallel
+    written.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+    written.chmod(0o755)
+    return written.replace(script)
 
 
 def _install(package: Package) -> None:

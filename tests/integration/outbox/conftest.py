@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from support.programs import library_path, program
+from support.programs import program
 
 SETTINGS = """\
 [databases]
@@ -32,11 +32,10 @@ def pgbouncer(database):
         (home / "ini").write_text(SETTINGS.format(directory=directory, **server))
         user = ["--user=nobody"] if os.geteuid() == 0 else []  # as root it refuses to run
         command = [program("pgbouncer"), *user, home / "ini"]
-        variables = {"LD_LIBRARY_PATH": library_path("pgbouncer")}
         address = f"host={directory} port=6432 user={server['user']} dbname={server['dbname']}"
         with (
             (home / "log").open("wb") as log,
-            subprocess.Popen(command, env=variables, stderr=log) as process,
+            subprocess.Popen(command, stderr=log) as process,
         ):
             try:
                 while not _accepts(address):

@@ -1,0 +1,294 @@
+"""Leases behind a real HAProxy and a real nginx, and the files for them in configs/.
+
+`TIMEBALL_WORKER_PYTHON` names the Python of another release, to run its worker instead.
+"""
+
+import asyncio
+import contextlib
+import json
+import os
+import random
+import re
+import signal
+import sys
+import uuid
+from collections import Counter
+from pathlib import Path
+
+import anyio
+import pytest
+import pytest_asyncio
+
+from support.api_keys import ADMIN, TESTER, WORKER
+from support.certificates import shared_ca_file
+from support.load_balancers import CONFIGS, LoadBalancer
+from support.real_clusters import RealCluster
+from timeball.client import NewJob, Retry, Success
+from timeball.client.messages import MAX_BODY_BYTES
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+ONCE = Retry(max_attempts=1)
+OURS = ["haproxy", "nginx"]
+PYTHON = os.environ.get("TIMEBALL_WORKER_PYTHON", sys.executable)
+PYTHON_WORKER = """
+import asyncio, sys
+from timeball.client import Worker
+
+async def handle(context):
+    print(context.execution_id, "started", flush=True)
+    await asyncio.sleep(2)
+
+asyncio.run(Worker(None, sys.argv[1], handle, concurrency=15).run())
+"""
+BLOCKING_POLLER = """
+import sys
+from timeball.client import SyncClient
+
+SyncClient().claim(queue=sys.argv[1], worker="poller", wait_ms=40_000)
+"""
+WORKERS = {
+    "python": [(PYTHON, "-c", PYTHON_WORKER)],
+    "node": [("node", CONFIGS.parent / "examples/node_worker/worker.mjs")] * 15,
+    "curl": [("bash", Path(__file__).with_name("curl_worker.sh"))] * 15,
+}
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def url(request, shared_cluster, tmp_path):
+    kind = getattr(request, "param", "debian-haproxy")
+    async with LoadBalancer(kind, shared_cluster, tmp_path) as balancer:
+        yield balancer.url
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def direct(shared_cluster):
+    async with TESTER.client(shared_cluster.urls) as client:
+        yield client
+
+
+@pytest.fixture
+def queue():
+    return f"balanced-{uuid.uuid4().hex[:8]}"
+
+
+@contextlib.asynccontextmanager
+async def running(url, *command, stdout=None):
+    variables = WORKER.environment(url) | {"NODE_EXTRA_CA_CERTS": str(shared_ca_file())}
+    process = await asyncio.create_subprocess_exec(
+        *command, env=variables, stdout=stdout, start_new_session=True
+    )
+    try:
+        yield process
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+
+
+async def wait_for_claims(client, queue, *, waiting=True):
+    async with asyncio.timeout(30):
+        while True:
+            view = await client.queue(queue, consistency="strong")
+            if bool(view.waiting_claims) == waiting:
+                return
+            await asyncio.sleep(0.02)
+
+
+async def assert_next_job_is_free(client, queue):
+    await client.create(queue=queue, retry=ONCE)
+    claimed = await client.claim(queue=queue, worker="next", wait_ms=5_000)
+    assert [one.attempt for one in claimed.executions] == [1]
+    await client.complete([Success(one.execution_id, one.token) for one in claimed.executions])
+
+
+async def claim_once(url, queue, headers=(), **fields):
+    """Claim on a connection of its own. HAProxy then often resets its connection to the node."""
+    claim = {"queue": queue, "worker": "plain", "wait_ms": 5_000, **fields}
+    async with (
+        WORKER.session(headers=headers) as session,
+        session.post(f"{url}/v1/claims", json=claim) as response,
+    ):
+        (delivery,) = (await response.json())["executions"]
+    return delivery
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
+@pytest.mark.parametrize("kind", ["debian-haproxy", *OURS])
+async def test_jobs_start_once_through_a_reload_and_a_killed_leader(tmp_path, kind, secure):
+    log = tmp_path / "starts.log"
+
+    def starts():
+        pattern = r"(\d+-\d+)(?: started| succeeded| failed|: the report)"
+        return Counter(re.findall(pattern, log.read_text()))
+
+    async def wait_for_starts(count):
+        while starts().total() < count:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        cluster = await enter(RealCluster.in_directory(tmp_path / "cluster", secure=secure))
+        balancer = await enter(LoadBalancer(kind, cluster, tmp_path))
+        client = await enter(TESTER.client(balancer.url))
+        output = stack.enter_context(log.open("a"))
+        jobs = []
+        for name, commands in WORKERS.items():
+            for command in commands:
+                await enter(running(balancer.url, *command, name, stdout=output))
+            job = NewJob(queue=name, payload={"name": "Ada", "work_ms": 2_000}, retry=ONCE)
+            jobs += await client.create_many([job] * 150)
+        await wait_for_starts(80)
+        balancer.reload()
+        await wait_for_starts(200)
+        await cluster.kill(await cluster.leader())
+        ended = [await client.wait(job.execution_id, wait_ms=120_000) for job in jobs]
+        assert Counter(one.state for one in ended) == {"succeeded": 450}
+        await wait_for_starts(450)
+    assert starts() == {job.execution_id: 1 for job in jobs}
+
+
+async def test_lease_holds_after_haproxy_has_reset_the_connection(url, direct, queue):
+    await direct.create_many([NewJob(queue=queue, retry=ONCE)] * 6)
+    held = [await claim_once(url, queue, request_id=f"{queue}-{n}") for n in range(6)]
+    assert not (await direct.claim(queue=queue, worker="other", wait_ms=300)).executions
+    repeated = await claim_once(url, queue, request_id=f"{queue}-0")
+    assert repeated["token"] == held[0]["token"]
+    reports = await direct.complete([Success(one["execution_id"], one["token"]) for one in held])
+    assert [one.verdict for one in reports] == ["accepted"] * 6
+
+
+async def test_job_that_kills_its_worker_becomes_a_dead_letter(url, direct, queue):
+    for _ in range(6):
+        job = await direct.create(queue=queue, retry=ONCE)
+        await claim_once(url, queue, lease_ms=500)
+        assert (await direct.wait(job.execution_id, wait_ms=20_000)).state == "dead"
+
+
+async def test_prefetched_job_that_never_started_uses_no_attempt(url, direct, queue):
+    await direct.create(queue=queue, retry=ONCE)
+    await claim_once(url, queue, {"Prefer": "lease=reserved"}, lease_ms=500)
+    claimed = await direct.claim(queue=queue, worker="next", wait_ms=20_000)
+    assert [one.attempt for one in claimed.executions] == [1]
+    await direct.complete([Success(one.execution_id, one.token) for one in claimed.executions])
+
+
+@pytest.mark.parametrize(
+    "command",
+    [WORKERS["python"][0], WORKERS["node"][0], (sys.executable, "-c", BLOCKING_POLLER)],
+    ids=["python", "node", "sync-client"],
+)
+async def test_worker_that_has_stopped_gets_no_job(url, direct, queue, command):
+    async with running(url, *command, queue) as worker:
+        await wait_for_claims(direct, queue)
+        worker.send_signal(signal.SIGINT)
+        await worker.wait()
+    await assert_next_job_is_free(direct, queue)
+
+
+@pytest.mark.parametrize("url", OURS, indirect=True)
+async def test_killed_poller_gets_no_job_with_our_files(url, direct, queue):
+    async with running(url, sys.executable, "-c", BLOCKING_POLLER, queue):
+        await wait_for_claims(direct, queue)
+    await wait_for_claims(direct, queue, waiting=False)
+    await assert_next_job_is_free(direct, queue)
+
+
+async def test_claim_that_is_cancelled_as_its_client_closes_is_withdrawn(url, direct, queue):
+    async with WORKER.client(url) as client:
+        claim = asyncio.create_task(client.claim(queue=queue, worker="w", wait_ms=40_000))
+        await wait_for_claims(direct, queue)
+        claim.cancel()
+    await assert_next_job_is_free(direct, queue)
+
+
+async def test_claim_in_a_cancelled_scope_of_anyio_is_withdrawn(url, direct, queue):
+    async with WORKER.client(url) as client, anyio.create_task_group() as group:
+        group.start_soon(lambda: client.claim(queue=queue, worker="w", wait_ms=40_000))
+        await wait_for_claims(direct, queue)
+        group.cancel_scope.cancel()
+    await assert_next_job_is_free(direct, queue)
+
+
+async def test_cancelled_claim_with_the_callers_request_id_can_be_repeated(url, direct, queue):
+    options = {"queue": queue, "worker": "w", "wait_ms": 20_000, "request_id": queue}
+    async with WORKER.client(url) as client:
+        claim = asyncio.create_task(client.claim(**options))
+        await wait_for_claims(direct, queue)
+        claim.cancel()
+        await asyncio.wait([claim])
+        await direct.create(queue=queue, retry=ONCE)
+        (delivery,) = (await client.claim(**options)).executions
+        (report,) = await client.complete([Success(delivery.execution_id, delivery.token)])
+    assert report.verdict == "accepted"
+
+
+@pytest.mark.parametrize("is_balanced", [False, True])
+async def test_600_cancelled_claims_use_no_attempt(shared_cluster, url, direct, queue, is_balanced):
+    rng, loop = random.Random(1), asyncio.get_running_loop()
+    cancelled = 0
+    span_s = 0.01
+    async with WORKER.client(url if is_balanced else shared_cluster.urls) as client:
+        while cancelled < 600:
+            await direct.create(queue=queue, retry=ONCE)
+            claim = asyncio.create_task(
+                client.claim(queue=queue, worker="w", wait_ms=5_000, lease_ms=600_000)
+            )
+            loop.call_later(rng.uniform(0, span_s), claim.cancel)
+            await asyncio.wait([claim])
+            # One claim in five completes on any machine, so some are cancelled just before that.
+            span_s *= 1.02 if claim.cancelled() else 0.92
+            if claim.cancelled():
+                cancelled += 1
+                claim = direct.claim(queue=queue, worker="next", wait_ms=20_000)
+            (delivery,) = (await claim).executions
+            assert delivery.attempt == 1
+            await direct.complete([Success(delivery.execution_id, delivery.token)])
+
+
+@pytest.mark.parametrize("url", OURS, indirect=True)
+async def test_our_files_pass_large_requests_slashes_and_events(url, queue):
+    name = "pool/../a b%2F?é"
+    async with ADMIN.client(url) as client:
+        assert (await client.quiet_worker(name)).name == name
+        await client.resume_worker(name)
+
+    async def body():
+        yield json.dumps({"jobs": [{"queue": queue}]}).encode().ljust(MAX_BODY_BYTES)
+
+    async with (
+        TESTER.session(headers={"Content-Type": "application/json"}) as session,
+        session.get(f"{url}/v1/events?queue={queue}") as events,
+        session.post(f"{url}/v1/jobs/batch", data=body()) as created,
+    ):
+        assert created.status == 200
+        await asyncio.wait_for(events.content.readuntil(b"execution.created"), 30)
+
+
+@pytest.mark.timeout(150)
+async def test_our_files_outlast_the_longest_poll(shared_cluster, tmp_path, queue):
+    async def poll(kind):
+        claim = {"queue": queue, "worker": kind, "wait_ms": 60_000}
+        (tmp_path / kind).mkdir()
+        async with (
+            LoadBalancer(kind, shared_cluster, tmp_path / kind) as balancer,
+            WORKER.session() as session,
+            session.post(f"{balancer.url}/v1/claims", json=claim) as response,
+        ):
+            return response.status
+
+    assert await asyncio.gather(*map(poll, OURS)) == [200, 200]
+
+
+async def test_haproxy_reaches_a_node_while_none_is_ready(tmp_path):
+    async with (
+        RealCluster.in_directory(tmp_path / "cluster") as cluster,
+        LoadBalancer("haproxy", cluster, tmp_path) as balancer,
+        ADMIN.session() as session,
+    ):
+        await cluster.kill("a")
+        await cluster.kill("b")
+        await asyncio.sleep(10)  # the last node notices, and then fails two checks
+        async with session.get(f"{balancer.url}/v1/cluster") as response:
+            assert response.status == 200
