@@ -10,7 +10,9 @@ const URLS = process.env.TIMEBALL_URLS?.split(",") ?? [];
 const API_KEY = process.env.TIMEBALL_API_KEY;
 const QUEUE = process.argv[2] ?? "default";
 const LEASE_MS = Number(process.env.LEASE_MS ?? 10_000);
+const BEAT_MS = Math.ceil(LEASE_MS / 3); // AbortSignal.timeout accepts only whole numbers
 const WAIT_MS = 2_000;
+const WITHDRAW_MS = 5_000;
 const NAME = `${hostname()}-${process.pid}`;
 
 /** The work. It may run more than once: deduplicate its effects by `execution.idempotency_key`. */
@@ -33,9 +35,10 @@ async function post(path, body, { waitMs = 0, signal } = {}) {
   for (;;) {
     const tried = node;
     let pauseMs = 50 + Math.random() * 100;
+    const url = new URL(path, URLS[tried]);
+    const timeout = AbortSignal.timeout(waitMs + BEAT_MS);
     try {
-      const timeout = AbortSignal.timeout(waitMs + LEASE_MS / 3);
-      const response = await fetch(new URL(path, URLS[tried]), { ...request, signal: timeout });
+      const response = await fetch(url, { ...request, signal: timeout });
       const reply = await response.json();
       if (response.status < 500 && response.status !== 429) return { ok: response.ok, ...reply };
       pauseMs += reply.retry_after_ms ?? 0;
@@ -47,13 +50,29 @@ async function post(path, body, { waitMs = 0, signal } = {}) {
   }
 }
 
+/** Wait for a job. Return nothing if `signal` has aborted and the claim got no response. */
+async function claim(signal) {
+  const id = randomUUID();
+  const body = { queue: QUEUE, worker: NAME, wait_ms: WAIT_MS, lease_ms: LEASE_MS, request_id: id };
+  try {
+    return await post("/v1/claims", body, { waitMs: WAIT_MS, signal });
+  } catch (error) {
+    if (!signal.aborted) throw error;
+  }
+  // The lost response may have had a lease. Unless it is withdrawn, its job loses an attempt.
+  const limit = AbortSignal.timeout(WITHDRAW_MS);
+  await post(`/v1/claims/${id}/withdraw`, undefined, { signal: limit }).catch(() => {
+    console.error("the last claim was not withdrawn: no node responded");
+  });
+}
+
 /** Extend the lease until `done` aborts. Abort `work` if the lease is lost or the job cancelled. */
 async function keepLease(path, token, work, done) {
   for (;;) {
     const beat = await post(`${path}/heartbeat`, { token }, { signal: done });
     if (!beat.ok) return work.abort(new Error("the lease was lost"));
     if (beat.verdict === "cancel_requested") work.abort(new Error("the job was cancelled"));
-    await sleep(LEASE_MS / 3, undefined, { signal: done });
+    await sleep(BEAT_MS, undefined, { signal: done });
   }
 }
 
@@ -85,14 +104,7 @@ const stop = new AbortController();
 for (const name of ["SIGTERM", "SIGINT"]) process.once(name, () => stop.abort());
 
 while (!stop.signal.aborted) {
-  const claim = { queue: QUEUE, worker: NAME, wait_ms: WAIT_MS, lease_ms: LEASE_MS };
-  const claimed = await post(
-    "/v1/claims",
-    { ...claim, request_id: randomUUID() },
-    { waitMs: WAIT_MS, signal: stop.signal },
-  ).catch((error) => {
-    if (!stop.signal.aborted) throw error;
-  });
+  const claimed = await claim(stop.signal);
   if (!claimed) break;
   if (!claimed.ok) throw new Error(`cannot claim: ${claimed.detail}`);
   for (const execution of claimed.executions) await run(execution);

@@ -2,15 +2,18 @@
 
 import asyncio
 import contextlib
+import json
 import os
+import re
 import sys
 from pathlib import Path
 
+import httpx2
 import pytest
 
 from support.api_keys import DEVELOPER, WORKER
 from support.real_clusters import RealCluster
-from timeball.client import Retry
+from timeball.client import Client, Retry
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -68,8 +71,8 @@ async def test_nodejs_worker_keeps_its_lease_when_the_leader_dies(tmp_path):
         urls = sorted(cluster.urls, key=lambda url: url != cluster.url(leader))
         script = EXAMPLES / "node_worker/worker.mjs"
         variables = WORKER.variables(urls) | {"NODE_EXTRA_CA_CERTS": str(cluster.ca_file)}
-        async with running("node", script, "js", LEASE_MS="3000", **variables):
-            slow = await client.create(queue="js", payload={"name": "Ada", "work_ms": 5_500})
+        async with running("node", script, "js", **variables):
+            slow = await client.create(queue="js", payload={"name": "Ada", "work_ms": 12_000})
             bad = await client.create(queue="js", priority=0, retry=Retry(max_attempts=1))
             async with asyncio.timeout(WAIT_MS / 1_000):
                 while (await client.execution(slow.execution_id)).state != "running":  # noqa: ASYNC110
@@ -81,3 +84,29 @@ async def test_nodejs_worker_keeps_its_lease_when_the_leader_dies(tmp_path):
             assert [attempt.outcome for attempt in done.attempts] == ["succeeded"]
             dead = await client.wait(bad.execution_id, wait_ms=WAIT_MS)
             assert (dead.state, dead.attempts[0].error_type) == ("dead", "TypeError")
+
+
+async def test_nodejs_worker_that_stops_withdraws_a_claim_without_a_response(tmp_path):
+    async def lose_the_response(reader, writer):
+        """Pass one claim on, and stop the worker while its lease is on the way."""
+        with contextlib.closing(writer):
+            head = await reader.readuntil(b"\r\n\r\n")
+            length = int(re.search(rb"content-length: (\d+)", head)[1])
+            body = json.loads(await reader.readexactly(length))
+            async with httpx2.AsyncClient(trust_env=False, timeout=60) as http:
+                granted.set_result((await http.post(f"{url}/v1/claims", json=body)).json())
+            await reader.read()
+
+    granted = asyncio.Future()
+    async with (
+        RealCluster.in_directory(tmp_path, names=("a",), secure=False) as cluster,
+        Client(cluster.urls) as client,
+        await asyncio.start_server(lose_the_response, "127.0.0.1", 0) as proxy,
+    ):
+        [url] = cluster.urls
+        job = await client.create(queue="js", retry=Retry(max_attempts=1))
+        urls = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]},{url}"
+        async with running("node", EXAMPLES / "node_worker/worker.mjs", "js", TIMEBALL_URLS=urls):
+            assert len((await asyncio.wait_for(granted, 60))["executions"]) == 1
+        view = await client.execution(job.execution_id)
+        assert view.state == "scheduled", view
