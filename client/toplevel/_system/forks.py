@@ -49,10 +49,13 @@ class Forked:
 
     def end_if_unused(self) -> None:
         """Kill and reap it, unless its sockets were taken."""
-        if self.take_sockets():
+        if self._sockets:
             self.kill()
             with suppress(ChildProcessError):
                 os.waitpid(self._pid, 0)
+        # Only now: a child that finds them closed exits by itself, in a race with the signal.
+        for each in self.take_sockets():
+            each.close()
 
 
 def is_safe() -> bool:

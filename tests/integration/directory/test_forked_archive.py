@@ -56,7 +56,7 @@ def test_one_that_dies_is_reaped_and_its_successor_is_spawned(product):
 
 def test_a_node_that_cannot_start_reaps_it(product):
     notes_children = """
-import os, pathlib
+import os, pathlib, time
 end = os._exit
 def note(code):
     pathlib.Path(f"../children-{os.getpid()}").write_text(
@@ -64,6 +64,12 @@ def note(code):
     )
     end(code)
 os._exit = note
+
+kill = os.kill
+def kill_late(*arguments):  # as on a busy host: the child runs before the signal is sent
+    time.sleep(1)
+    kill(*arguments)
+os.kill = kill_late
 """
     product.write("data/jobs/settings.toml", "[tls]")
     product.python("-c", CREATE, code=1, **product.in_node(notes_children))
