@@ -37,6 +37,8 @@ START_OPTIONS = _by_name(
 
 OPTIONS = START_OPTIONS | _by_name(
     {
+        "delay delay_ms": f"{START_OPTIONS['delay']}, or create(schedule=After(...))",
+        "run_at": f"{START_OPTIONS['run_at']}, or create(schedule=At(...))",
         "bind context": "remove it and the parameter that it fills, and call current_execution()",
         "base actor_class": "there are no task classes; use hooks, or a decorator below @task",
         "actor_name shadow": "use @task(name=...)",
@@ -69,7 +71,7 @@ OPTIONS = START_OPTIONS | _by_name(
         "result_ttl failure_ttl result_expires keep_result keep_result_forever": (
             "use app.queue(name, archive_keep=timedelta(...))"
         ),
-        "cron crontab every run_every interval repeat beat_schedule": _SCHEDULE,
+        "cron crontab every run_every interval interval_ms repeat beat_schedule": _SCHEDULE,
         "timezone tz utc": "use Cron(..., time_zone=...)",
         "immediate is_async task_always_eager": "in tests, use an ImmediateCluster",
         "acks_late reject_on_worker_lost": "remove it: a job always runs again if its worker dies",
@@ -85,7 +87,7 @@ CONSTRUCTOR_KEYWORDS = {
     | _by_name(
         {
             "max": OPTIONS["max_retries"],
-            "interval delay countdown": _BACKOFF,
+            "interval interval_ms delay delay_ms countdown": _BACKOFF,
             "defer": "Retry is a policy; in a task, raise RetryLater(timedelta(...))",
         }
     ),

@@ -266,7 +266,29 @@ def _unknown_field(name: str, types: list[inspect.Type]) -> str:
         return "unknown field; none is allowed here"
     if name in INTERVAL_OPTIONS and "interval_ms" in known and "months" not in known:
         return "only a schedule of type interval has this field, and a union cannot contain one"
-    return f"unknown field{suggestion(name, known)}; allowed: {', '.join(dict.fromkeys(known))}"
+    hint = suggestion(name, known)
+    nested = _nested_matches(name, types, known)
+    if nested and f"{name}_ms" not in known:
+        hint = f" (did you mean {one_of(nested)}?)"
+    return f"unknown field{hint}; allowed: {', '.join(dict.fromkeys(known))}"
+
+
+def _nested_matches(name: str, types: list[inspect.Type], known: list[str]) -> list[str]:
+    """Return where a name belongs one level down, such as ``'retry.max_attempts'``."""
+    found = []
+    for outer in known:
+        for record in _members(types, outer):
+            if not isinstance(record, inspect.StructType):
+                continue
+            fields = {field.encode_name for field in record.fields}
+            if not fields.isdisjoint(known):
+                continue  # it describes another thing of the same kind, as a job's `on_end` does
+            matches = sorted(fields & {name, f"{name}_ms"})
+            if matches:
+                found.append(f"'{outer}.{matches[0]}'")
+            elif record.tag == name.removeprefix("run_"):  # `cron`, or `run_at` for the type `at`
+                found.append(f"{outer!r} of {record.tag_field} {record.tag!r}")
+    return found
 
 
 def _describe(types: Sequence[inspect.Type]) -> str:

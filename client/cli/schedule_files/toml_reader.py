@@ -373,6 +373,8 @@ def _check_keys(table: Table, known: Collection[str], prefix: str) -> None:
     for key in table:
         if key not in known:
             hint = suggestion(key.lower(), known) or f"; expected one of {', '.join(sorted(known))}"
+            if key in keys.RETRY and "retry" in known:
+                hint = f" (did you mean 'retry.{key}'?)"
             raise _InvalidKey(prefix + key, f"unknown key{hint}")
 
 

@@ -105,6 +105,7 @@ def test_a_job_of_another_owner_is_replaced_only_on_request(schedule, jobs):
         (HEAD + 'cron = "61 * * * *"', ":5: bad: cron: minute: 61 is not within 0-59"),
         (HEAD + 'cron = "@daily"\ntime_zone = "Berlin"', ":6: bad: time_zone: 'Berlin' is not"),
         (HEAD + 'Cron = "@daily"', ":5: bad: Cron: unknown key (did you mean 'cron'?)"),
+        (HEAD + "max_attempts = 5", ":5: bad: max_attempts: unknown key (did you mean 'retry.max_"),
         (HEAD + "every = 5", ":5: bad: every: '5' has no unit"),
         (HEAD + 'every = "5ms"', ":5: bad: every: expected"),
         (HEAD + "priority = 1", ":4: bad: needs one of these keys: cron, every, rules"),

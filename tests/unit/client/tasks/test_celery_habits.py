@@ -53,6 +53,12 @@ def test_wrong_option_of_one_job_names_the_right_form(option, message):
         send.with_options(**{option: 5})
 
 
+@pytest.mark.parametrize("option", ["delay_ms", "delay", "run_at", "interval_ms"])
+def test_a_time_as_an_option_of_create_names_the_schedule(timeball_recording, option):
+    with pytest.raises(TypeError, match="schedule="):
+        timeball_recording.client().create(**{option: 5})
+
+
 def test_countdown_among_the_arguments_names_the_right_form():
     with pytest.raises(TypeError, match=r"for countdown, use with_options\(delay="):
         send.envelope("ann", countdown=5)

@@ -63,6 +63,13 @@ async def test_no_route_leaks_a_raw_decoder_error_message(api, method, path):
         ({"priority": 12}, "priority: expected an integer from 0 to 9, got 12"),
         ({"queue": "my queue"}, "queue: expected a name of 1 to 64 letters, digits"),
         ({"prioritty": 1}, "prioritty: unknown field (did you mean 'priority'?); allowed: queue"),
+        ({"delay_ms": 1}, "(did you mean 'schedule.delay_ms' or 'debounce.delay_ms'?)"),
+        ({"interval": 1}, "(did you mean 'schedule.interval_ms'?)"),
+        ({"every": 1}, "(did you mean 'schedule' of type 'every'?)"),
+        ({"run_at": 1}, "(did you mean 'schedule' of type 'at'?)"),
+        ({"max_attempts": 1}, "(did you mean 'retry.max_attempts'?)"),
+        ({"timeout": 1}, "(did you mean 'timeout_ms'?)"),
+        ({"app": "shop"}, "app: unknown field; allowed"),  # not that of the job in `on_end`
         ({"retry": {"backoff": "exp"}}, "'exponential', 'fixed', 'linear' or 'list', got 'exp'"),
         ({"schedule": {"type": "after", "delay_ms": "5m"}}, "(in milliseconds), got '5m'"),
         ({"schedule": {"type": "at", "timezone": "UTC"}}, "allowed: time"),
