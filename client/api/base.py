@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, NoReturn, Protocol, Self, TypeVar
 from urllib.parse import quote
 
+from timeball._system.clocks import monotonic_lag_s
 from timeball.client import messages
 from timeball.client.api import call_deadline
 from timeball.client.api.blocking_waits import WORKER_LOOP
@@ -118,6 +119,16 @@ class Environment(NamedTuple):
     """Takes the handler and the context of an attempt, and returns the handler to call."""
     start_from_thread: Callable[[Any, Any], Future[Any]] = asyncio.run_coroutine_threadsafe
     """Starts a call in the event loop for a handler in a thread or process, which waits for it."""
+
+    @property
+    def is_real_time(self) -> bool:
+        """Whether the clocks are those of the system."""
+        return self.wall_clock_ms is wall_ms
+
+    @property
+    def clock_lag_s(self) -> float:
+        """How old a reading of the event loop's clock may be. Virtual time is exact."""
+        return monotonic_lag_s() if self.is_real_time else 0.0
 
 
 Surroundings = Environment

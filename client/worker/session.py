@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from timeball.client.api.base import wall_ms
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import Handover, ProxyTarget, client_proxy
 from timeball.client.definitions.code_digest import LoadedCode
@@ -120,7 +119,8 @@ class Session:
             began_s=self._began_s,
             clock=clock_of(self.loop),
             is_in_order=self._checkpoints.is_in_order,
-            is_real_time=client.surroundings.wall_clock_ms is wall_ms,
+            is_real_time=client.surroundings.is_real_time,
+            clock_lag_s=client.surroundings.clock_lag_s,
         )
         durable = partial(DurableRun, writer)
         access = WorkerAccess(

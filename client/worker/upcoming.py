@@ -2,7 +2,8 @@
 
 The wait is the leader's due time minus the leader's time in the response, counted on the monotonic
 clock from the response's arrival. So no execution starts early, whatever this machine's wall clock
-says and however long the response took.
+says and however long the response took. A worker whose monotonic clock is coarse requests nothing
+ahead, and leaves the wait to the leader.
 
 Wake-ups are spaced a few milliseconds apart, because one costs as much as several short handlers.
 """

@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
+from timeball._system.clocks import monotonic_lag_s
 from timeball.client.api.proxy import Handover, ProxyTarget, Request
 from timeball.client.durable.observed.branches import WRITING
 from timeball.client.durable.record.calls import DurableCall
@@ -54,6 +55,8 @@ class RunWriter(NamedTuple):
     """Gets each call once it has its numbered name and its hash."""
     is_real_time: bool = False
     """Whether slow work belongs in a thread. In virtual time, that would only reorder events."""
+    clock_lag_s: float = 0.0
+    """How old a reading of `clock` may be. A wait adds this, so that it never ends early."""
 
     def start(self, item: CheckpointWrite) -> Future[CheckpointResult]:
         """Begin a write. The future gets any error."""
@@ -104,6 +107,7 @@ def writer_over(perform: Callable[[Request], Any]) -> RunWriter:
         handover_of=lambda token: perform(Request("handover", "", (token,))),
         unstored=_UNSTORED_IN_PROCESS,
         background=background,
+        clock_lag_s=monotonic_lag_s(),
         can_watch=True,
     )
 

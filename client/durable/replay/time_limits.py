@@ -89,6 +89,7 @@ class TimeLimits:
     ) -> None:
         self.table, self.decision, self.clock = table, decision, writer.clock
         self.context, self.interruptions, self.waits = context, interruptions, waits
+        self.clock_lag_s = writer.clock_lag_s
         self.made = table.made
         self.on_entry: Callable[[DurableCall, bool], None] = lambda *_: None
         """Gets each deadline before it is written, and whether its block has finished before."""
@@ -253,7 +254,9 @@ class TimeLimit:
         if is_interrupted(stored) and not self.must_expire():
             return  # the job is cancelled, and its clean-up has a limit of its own
         self._began_s = owner.clock()
-        self._ends_s = self._began_s + (stored.remaining_ms or 0) / 1_000
+        self._ends_s = self._began_s
+        if stored.remaining_ms:
+            self._ends_s += stored.remaining_ms / 1_000 + owner.clock_lag_s
         self.is_open = True
         _AROUND.set((*_AROUND.get(), self))
 

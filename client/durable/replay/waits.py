@@ -365,8 +365,9 @@ class Waits:
     async def stay(self, call: DurableCall, stored: Checkpoint, called_s: float) -> None:
         """Sleep from the time of the call. The task goes on while the end is being stored."""
         clock = self._writer.clock
-        ends_s = called_s + call.poll()["delay_ms"] / 1_000
-        due_s = clock() + (stored.remaining_ms or 0) / 1_000
+        lag_s = self._writer.clock_lag_s
+        ends_s = called_s + lag_s + call.poll()["delay_ms"] / 1_000
+        due_s = clock() + lag_s + (stored.remaining_ms or 0) / 1_000
         self._staying += 1
         self._head_start.add_call(1)
         try:
@@ -375,7 +376,8 @@ class Waits:
         finally:
             self._staying -= 1
             self._head_start.add_call(-1)
-        self.record(self._record_end(call, due_s - clock()))
+        # asyncio fires a timer up to one tick of its clock early.
+        self.record(self._record_end(call, due_s - clock() + lag_s))
         self._table.stored[call.name] = replace(stored, status="done", remaining_ms=None)
 
     async def _record_end(self, call: DurableCall, after_s: float) -> None:

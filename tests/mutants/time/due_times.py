@@ -78,6 +78,22 @@ RULES = (
         ["test_steady_stream_of_jobs_is_delivered_ahead_and_none_starts_early"],
     ),
     Mutant(
+        "a-coarse-clock-times-jobs",
+        "A worker with a coarse clock requests no execution ahead.",
+        "client/worker/fetcher.py::Fetcher.__init__",
+        "shared.client.surroundings.clock_lag_s == 0",
+        "True",
+        ["test_no_wait_ends_early_on_a_coarse_clock"],
+    ),
+    Mutant(
+        "a-coarse-clock-shortens-a-sleep",
+        "A sleep in the worker allows for the age of the clock's reading.",
+        "client/durable/replay/waits.py::Waits.stay",
+        "called_s + lag_s",
+        "called_s",
+        ["test_no_wait_ends_early_on_a_coarse_clock"],
+    ),
+    Mutant(
         "every-claim-is-delivered-ahead",
         "Only a claim that asks for it gets executions before they are due.",
         "cluster/dispatch/claims/matcher.py::ClaimMatcher._deliver",

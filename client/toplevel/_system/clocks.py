@@ -1,0 +1,16 @@
+"""How exact the monotonic clock is. On Windows before Python 3.13, it ticks every 15.6 ms."""
+
+import time
+
+_MILLISECOND_S = 0.001
+
+
+def monotonic_lag_s() -> float:
+    """Return how old a reading of `time.monotonic` may be; 0 if that is below a millisecond.
+
+    A wait that is counted from such a reading must be longer by this much, or it may end early.
+    """
+    tick_s = time.get_clock_info("monotonic").resolution
+    if tick_s < _MILLISECOND_S:
+        return 0.0
+    return tick_s + _MILLISECOND_S  # Windows also rounds each tick down to a whole millisecond
