@@ -45,8 +45,10 @@ from timeball.cluster.server.node import Node
 
 _log = logging.getLogger(__name__)
 
-MEMORY_MIB = 512
+MEMORY_MIB = 4_096
 """The most that the node plans for by default. It also leaves half to the application."""
+SMALL_MEMORY_MIB = 512
+"""The default memory beyond this is only for a backlog."""
 _UNPUBLISHED = f"{SOCKET}.new"
 _START_POLL_S = 0.01
 
@@ -132,6 +134,7 @@ def _build(
     memory = plan_memory(settings.process.memory_mib, nodes_on_host=1)
     if not settings.process.memory_mib:
         memory = MemoryPlan.of(min(memory.total // 2, MEMORY_MIB * MIB), "a directory's default")
+        memory = memory.only_for_backlog_beyond(SMALL_MEMORY_MIB * MIB)
     raft = RaftSettings(
         cluster=settings.name,
         min_free_bytes=settings.process.min_free_mib * MIB,

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.runtime.idle import IdlePacer
+from timeball.cluster.runtime.resources import MemoryPlan
 from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
@@ -29,10 +30,10 @@ class BudgetKeeper:
         propose: Callable[[Operation], asyncio.Future[object]],
         configured: Budget,
         name: str,
-        own_bytes: int,
+        memory: MemoryPlan,
         pacer: IdlePacer,
     ) -> None:
-        """`own_bytes` is the largest state that this node can hold; 0 if that is unknown.
+        """`memory.state` is the largest state that this node can hold; 0 if that is unknown.
 
         If `configured` has a size, it overrides what the nodes can hold.
         """
@@ -41,7 +42,8 @@ class BudgetKeeper:
         self._replica = replica
         self._propose = propose
         self._configured = configured
-        self._reported = {name: own_bytes} if own_bytes else {}
+        self._reported = {name: memory.state} if memory.state else {}
+        self._retention_bytes = memory.retention
         self._timer: Handle | None = None
         self._proposed: asyncio.Future[object] | None = None
 
@@ -77,7 +79,10 @@ class BudgetKeeper:
         members = self._replica.members
         sizes = [(size, name) for name, size in self._reported.items() if name in members]
         max_bytes, node = min(sizes, default=(0, ""))
-        return Budget(max_bytes, self._configured.queue_share_pct, node)
+        retention_bytes = 0
+        if self._state.level >= feature_levels.RETENTION_BUDGET:
+            retention_bytes = min(self._retention_bytes, max_bytes)
+        return Budget(max_bytes, self._configured.queue_share_pct, node, retention_bytes)
 
     def _done(self, result: asyncio.Future[object]) -> None:
         error = result.exception()

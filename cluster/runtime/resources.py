@@ -43,6 +43,8 @@ class MemoryPlan(NamedTuple):
     connections: int
     requests: int
     responses: int
+    retention: int = 0
+    """The budget by which finished records leave the state, if it is not `state`."""
 
     @classmethod
     def of(cls, total: int, source: str) -> Self:
@@ -62,6 +64,13 @@ class MemoryPlan(NamedTuple):
             requests=min(clients // 5, _MAX_BUFFER_BYTES),
             responses=min(clients // 4, _MAX_BUFFER_BYTES),
         )
+
+    def only_for_backlog_beyond(self, size: int) -> Self:
+        """Return a plan for as many jobs, with the buffers and history of a node of this size."""
+        if self.total <= size:
+            return self
+        small = self.of(size, self.source)
+        return small._replace(total=self.total, state=self.state, retention=small.state)
 
 
 UNLIMITED: Final = MemoryPlan.of(2**50, "")._replace(state=0)

@@ -189,7 +189,7 @@ class RaftGroup(StateObserver):
             self.commit.propose,
             configured,
             name,
-            memory.state,
+            memory,
             self.pacer,
         )
         self._retention = RetentionTimer(

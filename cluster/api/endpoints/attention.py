@@ -37,6 +37,7 @@ from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.health.waiting_runs import filling_memory, filling_queues
 from timeball.cluster.history.children import handled_among
 from timeball.cluster.maintenance.log_time import format_duration
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.services.named_limits import overridden_settings
 from timeball.cluster.services.queues import settings_of
 from timeball.cluster.services.versions import versions_of
@@ -88,7 +89,7 @@ async def list_findings(call: ApiCall) -> FindingList:
     """Needs no leader: a node that has just started reports on the cluster alone."""
     only_cluster = call.query.choice("subject", ("cluster",)) is not None
     await wait_until_fresh(call.query, call.services.replica)
-    found = [*check_cluster(await node_statuses(call)), *_check_pause(call)]
+    found = [*check_cluster(await node_statuses(call)), *_check_pause(call), *_check_keys(call)]
     try:
         found += [] if only_cluster else await _check_jobs(call)
     except Unavailable as error:
@@ -104,6 +105,23 @@ def _check_pause(call: ApiCall) -> Iterator[Finding]:
     cause, lasted = pause.cause, format_duration(pause.waited_ms)
     detail = f"{cause.text}. It has lasted {lasted}. {cause.remedy}."
     yield Finding(pause.severity, "No jobs are delivered", detail, "cluster", cause=cause.label)
+
+
+def _check_keys(call: ApiCall) -> Iterator[Finding]:
+    """Report idempotency keys that were forgotten early, for as long as a key usually lasts."""
+    state = call.services.state
+    if call.scope is not None or not state.keys.forgotten_ms:
+        return
+    ago_ms = max(call.services.now_ms() - state.keys.forgotten_ms, 0)
+    if ago_ms >= state.settings.idempotency_window_ms:
+        return
+    detail = (
+        f"A repeated enqueue can create its job again. The latest was forgotten"
+        f" {format_duration(ago_ms)} ago. Use shorter windows, or raise `idempotency_keys` under"
+        f" [limits], which is {state.settings.idempotency_keys:,}. If there were fewer keys than"
+        f" that, {advice().more_memory}."
+    )
+    yield Finding("warning", "Idempotency keys are forgotten early", detail, "cluster")
 
 
 async def _check_jobs(call: ApiCall) -> list[Finding]:

@@ -5,6 +5,9 @@ removes the same records at the same entry, and no entry stalls.
 
 While the state takes more than half of its memory budget, each kind of record is also cut down to
 its part of the budget. The parts add up to about that half, so they cannot keep new work out.
+
+A directory gives retention a smaller budget, so that only a backlog makes it large. Idempotency
+keys still go by the whole budget, because a key that is forgotten lets a job run twice.
 """
 
 # Compiled with mypyc.
@@ -32,6 +35,7 @@ from timeball.cluster.state.schema.bounds import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import (
     ENDED_GO_FIRST,
+    FORGOTTEN_KEYS,
     RESUMED_OVERDUE,
     SEPARATE_DEAD_RUNS,
     WAITING_RUNS,
@@ -65,7 +69,7 @@ def trim(store: Store) -> None:
     settle_finished(store)
     _trim_finished(store, steps)
     _trim_dead(store, steps)
-    store.counters.keys_forgotten += store.keys.trim(now_ms, settings.idempotency_keys, steps)
+    _count_forgotten_keys(store, store.keys.trim(now_ms, settings.idempotency_keys, steps))
     store.requests.trim(now_ms, settings.request_memory_ms, settings.request_memory, steps)
     store.claims.trim(now_ms, settings.claim_memory_ms, settings.claim_memory, steps)
     store.receipts.trim(now_ms, settings.request_memory_ms, settings.request_memory, steps)
@@ -78,6 +82,12 @@ def trim(store: Store) -> None:
     store.count_other_bytes()
     if store.memory.used > store.memory.retention_limit:
         _trim_to_budget(store, steps)
+
+
+def _count_forgotten_keys(store: Store, count: int) -> None:
+    store.counters.keys_forgotten += count
+    if count and store.level >= FORGOTTEN_KEYS:
+        store.keys.forgotten_ms = store.log_time_ms
 
 
 def settle_finished(store: Store) -> None:
@@ -97,7 +107,7 @@ def delete_finished(store: Store, records: list[Execution | EndedJob]) -> None:
 def allowed_bytes(store: Store, size: int, part: int) -> int:
     """Return how far a kind of record that takes `size` bytes must shrink for the budget."""
     memory = store.memory
-    return max(memory.limit // part, size - (memory.used - memory.retention_limit))
+    return max(memory.retention_budget // part, size - (memory.used - memory.retention_limit))
 
 
 def _trim_to_budget(store: Store, steps: int) -> None:
@@ -121,8 +131,9 @@ def _trim_to_budget(store: Store, steps: int) -> None:
         if memory.dead <= allowed or _is_about_to_resume(store):
             break
         _remove_oldest_dead(store)
-    allowed = allowed_bytes(store, store.keys.size, _KEYS_PART)
-    store.counters.keys_forgotten += store.keys.shrink(allowed, steps)
+    excess = memory.used - memory.pressure_limit
+    allowed = max(memory.limit // _KEYS_PART, store.keys.size - excess)
+    _count_forgotten_keys(store, store.keys.shrink(allowed, steps))
     store.count_other_bytes()
     if store.level < ENDED_GO_FIRST:
         _trim_ended_schedules(store, steps)
@@ -130,7 +141,7 @@ def _trim_to_budget(store: Store, steps: int) -> None:
 
 def has_spare_schedules(store: Store) -> bool:
     """Return whether ended schedules exceed their part. Nothing else limits them."""
-    part = store.memory.limit // _ENDED_SCHEDULES_PART
+    part = store.memory.retention_budget // _ENDED_SCHEDULES_PART
     return store.level >= ENDED_GO_FIRST and store.ended_schedules.size > part
 
 

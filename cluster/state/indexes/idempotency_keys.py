@@ -126,6 +126,8 @@ class IdempotencyKeys:
         """Their bytes. The other keys count as part of their jobs."""
         self.held = 0
         """How many keys are held until their job ends."""
+        self.forgotten_ms = 0
+        """The log time at which a key last left before the end of its window; 0 if none has."""
         self.has_hashes = False
         """Whether `replace_by_hash` may have been used. It only saves lookups."""
 
@@ -250,6 +252,7 @@ class IdempotencyKeys:
         Only the record that takes precedence (see `add`) may be revived. Which records a node can
         still find by name depends on when it loaded a snapshot, so all are indexed again first.
         """
+        self.forgotten_ms = min(self.forgotten_ms, now_ms)
         records = list(self)
         for record in records:
             self._name(record)

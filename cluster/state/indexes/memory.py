@@ -50,6 +50,10 @@ class MemoryAccount:
         """What drafts and running workflows hold, by the queue of each step."""
         self.budget = DEFAULT_BUDGET
         self.limit = self.new_work_limit = self.retention_limit = self.share_pct = 0
+        self.retention_budget = 0
+        """What retention divides among finished records: `limit`, or less in a directory."""
+        self.pressure_limit = 0
+        """Beyond it, memory is short. It is the `retention_limit` of the whole budget."""
         self.set_budget(DEFAULT_BUDGET)
 
     def set_budget(self, budget: Budget) -> None:
@@ -57,7 +61,9 @@ class MemoryAccount:
         self.budget = budget
         self.limit = budget.max_bytes or MAX_SETTING
         self.new_work_limit = self.limit * NEW_WORK_PCT // 100
-        self.retention_limit = self.limit * RETENTION_PCT // 100
+        self.pressure_limit = self.limit * RETENTION_PCT // 100
+        self.retention_budget = budget.retention_bytes or self.limit
+        self.retention_limit = self.retention_budget * RETENTION_PCT // 100
         self.share_pct = budget.queue_share_pct
 
     @property
@@ -74,7 +80,7 @@ class MemoryAccount:
     def has_room_for_debts(self) -> bool:
         """Whether a full queue can grow further without stopping the new work of the others."""
         is_uncounted = self.debt < self.limit // _DEBT_PART and self.used < self.limit
-        return is_uncounted or self.used < self.retention_limit
+        return is_uncounted or self.used < self.pressure_limit
 
     def fits(self, size: int) -> bool:
         """Return whether work in progress may grow by this much."""

@@ -26,7 +26,7 @@ from __future__ import annotations
 from typing import Final
 
 FIRST_LEVEL: Final = 1  # the level of an empty state
-SUPPORTED_LEVEL: Final = 20
+SUPPORTED_LEVEL: Final = 21
 
 RECEIPTS: Final = 2  # of administrative writes
 RESERVED_LEASES: Final = 2
@@ -198,3 +198,6 @@ ZONE_CHANGES: Final = 19  # a planned run follows new rules of its time zone
 KEY_USES: Final = 19  # the state knows which of the API keys that expire are in use
 
 CLUSTER_PAUSE: Final = 20
+
+RETENTION_BUDGET: Final = 21  # retention may have a smaller budget than the jobs
+FORGOTTEN_KEYS: Final = 21  # the state has the time at which an idempotency key last left early

@@ -832,6 +832,10 @@ class SetBudget(Operation, frozen=True, tag=40):
 
     budget: Budget
 
+    def required_level(self) -> int:
+        """Return the level of a separate budget for retention, if it has one."""
+        return feature_levels.RETENTION_BUDGET if self.budget.retention_bytes else self.LEVEL
+
 
 class SendRow(Operation, frozen=True, tag=43):
     """Create an outbox row's `job` or `workflow`, unless `key` has a receipt (`features.outbox`).

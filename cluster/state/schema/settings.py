@@ -124,10 +124,18 @@ class Budget(msgspec.Struct, frozen=True, array_like=True, gc=False):
     queue_share_pct: int = 90
     node: str = ""
     """The node whose memory decided `max_bytes`; "" if a setting did."""
+    retention_bytes: int = 0
+    """Retention treats finished records as if this were the budget. 0 means `max_bytes`."""
 
     def is_valid(self) -> bool:
         """Check the limits."""
-        return 0 <= self.max_bytes <= MAX_SETTING and 0 < self.queue_share_pct <= 100
+        has_valid_sizes = 0 <= self.retention_bytes <= self.max_bytes <= MAX_SETTING
+        return has_valid_sizes and 0 < self.queue_share_pct <= 100
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields as a snapshot stores them: without that of a later level, if unset."""
+        fields = msgspec.structs.astuple(self)
+        return fields if self.retention_bytes else fields[:-1]
 
 
 DEFAULT_BUDGET: Final = Budget()

@@ -43,11 +43,17 @@ class Header(msgspec.Struct, array_like=True, frozen=True):
     catch_up_us: int = 0
     budget: Budget = DEFAULT_BUDGET
     """Written only if it is not the default, which needs level 5."""
+    key_forgotten_ms: int = 0
+    """Likewise, with level 21."""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields that are written."""
-        fields = msgspec.structs.astuple(self)
-        return fields[:-1] if self.budget == DEFAULT_BUDGET else fields
+        fields = msgspec.structs.astuple(self)[:-2]
+        if self.key_forgotten_ms:
+            return (*fields, self.budget.stored(), self.key_forgotten_ms)
+        if self.budget != DEFAULT_BUDGET:
+            return (*fields, self.budget.stored())
+        return fields
 
 
 class QueueTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -215,6 +215,7 @@ class SnapshotLoader(JobLoader):
         if not header.budget.is_valid():
             refuse("the memory budget is invalid")
         store.memory.set_budget(header.budget)
+        store.keys.forgotten_ms = header.key_forgotten_ms
         self._highest_number = (header.applied_index + 1) * NUMBERED_PER_ENTRY - 1
 
     def _queue(self, totals: QueueTotals) -> None:

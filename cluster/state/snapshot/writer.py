@@ -208,6 +208,7 @@ class SnapshotWriter(ChangeListener):
                     store.level,
                     store.catch_up_us,
                     store.memory.budget,
+                    store.keys.forgotten_ms,
                 ).stored(),
             )
         )

@@ -918,7 +918,8 @@ class Recorder:
             return self.declare()
         if rng.random() < 0.02:
             max_bytes = rng.choice([0, 0, -1, 100_000, 200_000, 400_000])
-            return SetBudget(Budget(max_bytes, rng.choice([50, 90, 100]), "a"))
+            retention_bytes = rng.choice([0, 30_000])
+            return SetBudget(Budget(max_bytes, rng.choice([50, 90, 100]), "a", retention_bytes))
         if rng.random() < 0.04:
             return self.outbox_operation(index)
         if rng.random() < 0.06:

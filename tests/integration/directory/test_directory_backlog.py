@@ -1,0 +1,53 @@
+"""A directory takes a large backlog if its machine has room, and imports can be repeated."""
+
+import pytest
+
+from timeball.client import NewJob, SyncClient
+from timeball.cluster.runtime.resources import MIB, plan_memory
+
+FILL = """
+    from timeball import App
+
+    @App("shop").task(name="store")
+    def store(text: str) -> None: ...
+
+    jobs = store.enqueue_many([("x" * 500_000,)] * 240)
+    print("created", sum(job.status == "created" for job in jobs))
+"""
+SMALL_MACHINE = """
+    import resource
+
+    resource.setrlimit(resource.RLIMIT_DATA, (800 * 2**20, 800 * 2**20))
+"""
+
+
+def created_by(product, source):
+    product.write("fill.py", source)
+    return int(product.finish(product.start("fill.py")).rpartition("created ")[2].split()[0])
+
+
+def test_default_directory_takes_a_backlog_of_120_mb(product):
+    if plan_memory(0, nodes_on_host=1).total < 2_048 * MIB:
+        pytest.skip("this machine is too small")
+    assert created_by(product, FILL) == 240
+
+
+def test_small_machine_refuses_before_it_runs_out(product):
+    assert 20 < created_by(product, SMALL_MACHINE + FILL) < 120
+    assert "MemoryError" not in product.log
+
+
+def test_next_node_reports_an_import_with_too_many_keys(product):
+    def titles(client):
+        return [finding.title for finding in client.findings().findings]
+
+    product.write("data/jobs/settings.toml", "[limits]\nidempotency_keys = 10")
+    jobs = [NewJob(idempotency_key=f"user-{number}") for number in range(11)]
+    with SyncClient(product.url) as client:
+        client.create_many(jobs[:10])
+        assert "Idempotency keys are forgotten early" not in titles(client)
+        client.create_many(jobs)
+        client.take_snapshot()
+    product.wait_until_no_process_is_left()
+    with SyncClient(product.url) as client:
+        assert "Idempotency keys are forgotten early" in titles(client)
