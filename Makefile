@@ -54,7 +54,7 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo bench wheel core core-0 core-1 test check static test-virtual test-realtime \
-	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
+	release-check test-interpreted test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
 	lint types types-python types-systems types-ui layers docs \
 	format fuzz simulate chaos chaos-haproxy timetables mutants cost record-cost setup chromium valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
@@ -84,13 +84,19 @@ endif
 # Compiles the core in this checkout, so that .venv/bin/timeball runs it.
 core: core-1
 
-# The quick tests, or those of them in TESTS. tests/support/selection.py has the tier of each test.
+# The quick tests, or all that TESTS names. tests/support/selection.py has the tier of each test.
+ifdef TESTS
+# Tests beyond the quick ones may need the extra `dev`, of which some packages are only for Linux.
+test: $(if $(filter Linux,$(shell uname)),$(TOOLS),$(TEST_TOOLS)) $(EVERYDAY_CORE)
+	$(PYTEST) $(PARALLEL) $(TESTS)
+else
 test: $(TEST_TOOLS) $(EVERYDAY_CORE)
-	@$(PYTEST) $(PARALLEL) --tier quick $(TESTS); status=$$?; \
+	@$(PYTEST) $(PARALLEL) --tier quick; status=$$?; \
 	echo; echo "These were the quick tests. Left out:"; \
 	echo "  lint, types, docs, slower tests, agents, the simulator, real workers, a browser:  .ci/run"; \
 	echo "  the longest tests, the compiled core, mutants, chaos, upgrades, other Pythons:    make release-check"; \
 	exit $$status
+endif
 
 check:
 	.ci/run
@@ -107,8 +113,14 @@ test-realtime: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
 	$(PYTEST) $(BY_FILE) 3 --above quick --tier ci --phase realtime
 
 # Runs the parts that have not passed on this commit, or on any from SINCE on.
+# A new environment gets the Python that `.ci/run` would choose, although another part comes first.
 release-check:
+	@$(MAKE) --silent $(BIN)/python PYTHON="$${PYTHON:-$$(python3 tests/support/programs.py python3.14 || echo python3)}"
 	"$(PYTHON)" tests/project/release_check.py $(if $(SINCE),--since $(SINCE))
+
+# The tests with real processes that `.ci/run` leaves out, on the build that `pip install` makes.
+test-interpreted: setup core-0
+	$(PYTEST) $(BY_FILE) 3 --above ci --phase realtime
 
 test-long: setup $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) --above ci --phase virtual

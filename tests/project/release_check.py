@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 
 PARTS = (
+    "test-interpreted",
     *("check", "test-long", "test-oldest", "test-newest", "mutants", "test-upgrade"),
     *("test-compiled", "cost", "chaos", "chaos-haproxy", "simulate"),
     *("test-windows", "test-macos", "test-hosts"),
@@ -64,12 +65,12 @@ def save(record):
 
 
 def print_table(results):
-    print(f"\n{'part':15}{'result':9}{'commit':13}minutes")
+    print(f"\n{'part':18}{'result':9}{'commit':13}minutes")
     for part in PARTS:
         if one := results.get(part):
-            print(f"{part:15}{one['result']:9}{one['commit'][:11]:13}{one['seconds'] / 60:7.1f}")
+            print(f"{part:18}{one['result']:9}{one['commit'][:11]:13}{one['seconds'] / 60:7.1f}")
         else:
-            print(f"{part:15}not run")
+            print(f"{part:18}not run")
     for part, one in results.items():
         if one["result"] == "UNABLE":
             print(f"\nThis machine cannot run {part}, so the check has not passed: {one['reason']}")

@@ -85,6 +85,18 @@ def test_every_test_is_run_by_the_command_of_its_tier():
     ] == []
 
 
+def test_the_release_check_begins_with_real_processes_on_the_interpreted_core():
+    commands = recipes(PARTS[0], "TIMEBALL_COMPILE=1")
+    assert covered_by(commands) == {("release", "realtime")}
+    assert recipes("core-0") in commands
+
+
+def test_make_test_runs_every_tier_of_what_it_is_given():
+    [arguments] = re.findall(r"-m pytest (.*)", recipes("test", "TESTS=tests/raft"))
+    assert "tests/raft" in arguments
+    assert "--tier" not in arguments
+
+
 @pytest.mark.parametrize(
     "table", [TIERS, PHASES, NEEDS_LINUX, NEEDS_UNIX], ids=["tiers", "phases", "Linux", "Unix"]
 )

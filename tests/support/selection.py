@@ -98,8 +98,8 @@ TIERS = {
         "mutants/test_mutants.py::test_patch_that_uses_a_stale_name",
         "mutants/test_mutants.py::test_runner_",
         *_in("project", "alert_rules compiled_wheel distribution growth_work"),
-        *_in("properties", "buckets_model catchup_model core_interpreted cron_model ready_"),
-        *_in("properties", "state_model timetable_model wheel_model workflow_model"),
+        *_in("properties", "catchup_model core_interpreted cron_model ready_"),
+        *_in("properties", "state_model timetable_model workflow_model"),
         *_in("unit/cluster/dispatch", "dispatch_nights"),
         "unit/cluster/bulk/test_reactions_on_nodes.py::test_bulk_cancel_of_100_000",
         # Large cases of what cheaper tests also cover.
