@@ -215,7 +215,8 @@ def _cpu_spent_s(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> dic
 def cpu_per_execution(observed: Observed, executions: int) -> Figures:
     """CPU time in the window over executions in it, microseconds; workers in sum."""
     began, ended = observed.began, observed.ended
-    spent = _cpu_spent_s(began.nodes, ended.nodes)
+    # The CPU time of a killed node is lost, and its new process counts from zero.
+    spent = {} if observed.kills else _cpu_spent_s(began.nodes, ended.nodes)
     followers = [cpu_s for name, cpu_s in spent.items() if name != observed.leader]
     known = observed.leader is not None and bool(spent)
     generators = _cpu_spent_s(began.generators, ended.generators)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from array import array
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 from hdrh.histogram import HdrHistogram
@@ -15,12 +16,14 @@ from timeball.bench.harness.probes import (
     SNAPSHOT_S,
     SNAPSHOTS,
     Buckets,
+    Usage,
     read_usage,
 )
-from timeball.bench.load.driver import Kill
+from timeball.bench.load.driver import Kill, Moment
 from timeball.bench.load.hdr import DIGITS, MAX_US
 from timeball.bench.load.results import (
     Lags,
+    cpu_per_execution,
     failover_figures,
     snapshot_figures,
     stall_figures,
@@ -151,6 +154,18 @@ def test_restarted_or_unreachable_node_reports_no_stalls() -> None:
     assert figures["by_node"] == {"b": 4.0}
     nothing = stall_figures(Seen(None, {"a": {}}, {"a": {}}))
     assert (nothing["max"], nothing["over_20_ms"]) == (None, None)
+
+
+def test_cpu_time_of_the_cluster_is_unknown_after_a_kill() -> None:
+    def moment(cpu_s: float) -> Moment:
+        usage = Usage(cpu_s, rss_mb=50)
+        return Moment(dict.fromkeys("abc", usage), {"worker": usage}, None, {})
+
+    observed = SimpleNamespace(began=moment(1), ended=moment(2), leader=None, kills=[])
+    assert cpu_per_execution(observed, 100_000)["cluster"] == 30
+    observed.kills = [Kill("a", 0, 1.0)]
+    figures = cpu_per_execution(observed, 100_000)
+    assert (figures["cluster"], figures["worker"]) == (None, 10)
 
 
 def test_bench_counts_the_snapshots_of_all_nodes() -> None:
