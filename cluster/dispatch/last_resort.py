@@ -329,10 +329,19 @@ class LastResort:
         return granted + [one for one in others if self._group_of(one) in groups]
 
     def _only_wait(self, group: _Group, holders: list[Execution], execution: Execution) -> bool:
-        """Whether some holder of the queue waits, and none of the group is working."""
-        table, is_related = execution.table, execution.job.id in self._state.durable.waiters
-        is_related |= table is not None and bool(table.children or table.parent)
-        if own := [one for one in holders if one.state not in TERMINAL] + [execution] * is_related:
+        """Whether some holder of the queue waits, and none of the group is working.
+
+        `execution` counts with the group's `holders` if it is related to other jobs. Example: a
+        refused parent waits for a child that is running. The group is then working, even if it
+        has no holder. With nothing of its own to judge by, it goes by the queue's other holders.
+        """
+        own = [one for one in holders if one.state not in TERMINAL]
+        table = execution.table
+        is_awaited = execution.job.id in self._state.durable.waiters
+        has_family = table is not None and bool(table.children or table.parent)
+        if is_awaited or has_family:
+            own.append(execution)
+        if own:
             return not self._any_works(own)
         others = (one for one in self._state.durable.holders if one.job.queue == group.queue)
         return any(not self._any_works([one]) for one in others)

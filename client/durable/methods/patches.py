@@ -1,7 +1,14 @@
 """`run.patched`: whether a run takes the code that a deploy has added.
 
-    $patch-…   [name, pass, answer, reason]; False also stands for the earlier passes that have no
-               fact, and its reason is the stored call that was still to be made
+    $patch-…   [name, pass, answer, reason]
+
+A *pass* counts how often the run has come to the patch, as in a loop. Each True is stored, but a
+series of False needs only its last: an earlier pass without a fact is False too. The reason of a
+False is the stored call that the replay had yet to make.
+
+Example: a deploy adds the patch "tax" to a loop of which a run has finished three rounds. The
+replay stores ["tax", 3, False, "charge-3"], which also answers passes 1 and 2. The fourth round
+is new, and stores ["tax", 4, True, ""].
 
 An answer is queued at once, so it is stored before any call that begins later. If the table has a
 call that the replay has yet to make, and no answer, then code without the patch has passed here.

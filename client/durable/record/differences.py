@@ -112,9 +112,14 @@ class Differences:
             self._context.warn(f"{what}. {remedy}")
             return
         delivered = self._context.delivery.durable
-        if not (self._has_logged or (delivered and any(_GOES_ON in x for x in delivered.warnings))):
+        earlier_warnings = delivered.warnings if delivered else ()
+        if not self._has_logged and not any(_GOES_ON in each for each in earlier_warnings):
             self._context.warn(f"{what}. {_GOES_ON}. {remedy}")
-        self.has_warned, self._has_logged = not self.has_other_code, True
+        self._has_logged = True
+        # With the same code, this difference explains later ones: a new date in a prompt may also
+        # change the calls after it. With other code, those may come from the deploy instead, so
+        # their own checks must still report them.
+        self.has_warned = not self.has_other_code
 
     @property
     def has_other_code(self) -> bool:

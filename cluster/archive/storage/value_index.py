@@ -15,7 +15,6 @@ import re
 import sqlite3
 import struct
 from array import array
-from collections import deque
 from itertools import accumulate, pairwise
 
 from timeball.cluster.archive.storage.database import WAITING, scalar
@@ -118,13 +117,9 @@ class ValueIndex:
         for shard, listed in stale.fetchall():
             own = dict(db.execute("SELECT block, count FROM indexed WHERE shard = ?", (shard,)))
             blocks = enumerate(struct.iter_unpack("<q", listed))
-            gone = re.escape(bytes([number for number, (block,) in blocks if block not in own]))
-            rest = b".{%d}" % (ENTRY_BYTES - 1)
-            kept = re.compile(b"[%b]%b|((?:[^%b]%b)+)" % (gone, rest, gone, rest), re.DOTALL)
-            first, sql = (
-                shard * (BUCKETS + 1),
-                "SELECT entries, id FROM buckets WHERE id BETWEEN ? AND ?",
-            )
+            kept = _entries_except([number for number, (block,) in blocks if block not in own])
+            first = shard * (BUCKETS + 1)
+            sql = "SELECT entries, id FROM buckets WHERE id BETWEEN ? AND ?"
             buckets = db.execute(sql, (first, first + BUCKETS - 1)).fetchall()
             db.executemany(
                 "UPDATE buckets SET entries = ? WHERE id = ?",
@@ -159,17 +154,39 @@ class ValueIndex:
         db.execute(sql, (shard, _FRESH, last))
 
 
+def _entries_except(block_numbers: list[int]) -> re.Pattern[bytes]:
+    """Return a pattern whose `findall` gives a bucket's entries, except those of these blocks.
+
+    Each match is one unwanted entry, or a run of the others, and only a run is captured. So every
+    match begins at an entry's first byte, which is the number of its block.
+
+    Example: without block 1, `0aaaa 2bbbb 1cccc 2dddd` gives `0aaaa 2bbbb`, nothing and `2dddd`.
+    """
+    numbers = re.escape(bytes(block_numbers))
+    rest = b".{%d}" % (ENTRY_BYTES - 1)
+    unwanted = b"[%b]%b" % (numbers, rest)
+    wanted = b"[^%b]%b" % (numbers, rest)
+    return re.compile(b"%b|((?:%b)+)" % (unwanted, wanted), re.DOTALL)
+
+
 def _buckets(blocks: list[bytes]) -> list[bytes]:
-    """Sort the entries of some blocks into buckets. No step of the interpreter is per entry."""
+    """Sort the entries of some blocks into buckets.
+
+    An entry's first byte chooses its bucket, and is replaced by the number of its block.
+    Example: the blocks `7aaaa 9bbbb` and `7cccc` give `0aaaa 1cccc` in bucket 7, and `0bbbb` in 9.
+
+    For speed, the entries are padded to eight bytes, and moved as integers.
+    """
     packed = b"".join(blocks)
-    wide = bytearray(len(packed) // ENTRY_BYTES * 8)  # so that an entry is an integer
+    wide = bytearray(len(packed) // ENTRY_BYTES * 8)
     wide[::8] = b"".join([bytes([n]) * (len(one) // ENTRY_BYTES) for n, one in enumerate(blocks)])
     for place in range(1, ENTRY_BYTES):
         wide[place::8] = packed[place::ENTRY_BYTES]
     buckets = [array("Q") for _ in range(BUCKETS)]
-    targets = map(buckets.__getitem__, packed[::ENTRY_BYTES])
-    deque(map(array.append, targets, array("Q", wide)), 0)
-    ordered, entries = b"".join(buckets), bytearray(len(packed))
+    for first_byte, entry in zip(packed[::ENTRY_BYTES], array("Q", wide), strict=True):
+        buckets[first_byte].append(entry)
+    ordered = b"".join(buckets)
+    entries = bytearray(len(packed))
     for place in range(ENTRY_BYTES):
         entries[place::ENTRY_BYTES] = ordered[place::8]
     bounds = accumulate([ENTRY_BYTES * len(bucket) for bucket in buckets], initial=0)
