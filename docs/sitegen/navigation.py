@@ -11,13 +11,17 @@ INDEXES = {
     "Authors of clients": "client-authors.md",
     "Contributors": "internals/README.md",
 }
+EDGE_CASES = "reference/edge-cases/"
 FIRST_CELL = re.compile(r"^\|([^|]*)\|", re.MULTILINE)
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#:]+)\)")
 
 
 def navigation(pages: dict[str, str]) -> list[Any]:
     """Return the tabs. `pages` has the Markdown of all pages, by their paths."""
-    return [{reader: _tab(index, pages)} for reader, index in INDEXES.items()]
+    tabs = {reader: _tab(index, pages) for reader, index in INDEXES.items()}
+    # No index lists these pages, but a page outside the tabs would have no navigation beside it.
+    tabs["Users"].append({"Edge cases": sorted(x for x in pages if x.startswith(EDGE_CASES))})
+    return [{reader: tab} for reader, tab in tabs.items()]
 
 
 def _tab(index: str, pages: dict[str, str]) -> list[Any]:

@@ -131,10 +131,10 @@ def pages_under(entry: object) -> list[str]:
     return [path for each in entry for path in pages_under(each)]
 
 
-def test_every_page_is_in_one_index_except_edge_cases_and_early_upgrades() -> None:
+def test_every_page_is_once_in_the_navigation_except_early_upgrades() -> None:
     listed = pages_under(navigation(MANUAL))
     assert [path for path in listed if listed.count(path) > 1] == []
-    assert MANUAL.keys() - listed == {*EDGE_CASES, "upgrading-early-releases.md"}
+    assert MANUAL.keys() - listed == {"upgrading-early-releases.md"}
 
 
 def test_the_index_for_users_lists_no_internals_and_no_protocol() -> None:
