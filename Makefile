@@ -35,6 +35,7 @@ FAST_CORE := core-$(or $(TIMEBALL_COMPILE),$(if $(shell command -v $(firstword $
 COMPILED_STAMP := $(VENV)/.compiled
 BUILT_STAMP := build/core/.built
 COMPILED_SOURCES := $(shell grep -rlx --include='*.py' '. Compiled with mypyc\.' client wheel cluster bench)
+PACKAGE_SOURCES := pyproject.toml constraints.txt setup.py $(shell find client wheel cluster bench -name '*.py')
 REMOVE_COMPILED := find client wheel cluster bench -name '*.so' -exec rm -f {} +
 
 PYTEST := $(BIN)/python -m pytest
@@ -53,7 +54,7 @@ TOGETHER := --no-print-directory --keep-going --jobs=3
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo bench wheel core core-0 core-1 test check static test-virtual test-realtime \
+.PHONY: demo bench figures wheel core core-0 core-1 test check static test-virtual test-realtime \
 	release-check test-interpreted test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
 	lint types types-python types-systems types-ui layers docs \
 	format fuzz simulate chaos chaos-haproxy timetables mutants cost record-cost setup chromium valgrind \
@@ -69,6 +70,17 @@ bench: $(BENCH_TOOLS)
 		$(MAKE) --silent --no-print-directory core-$$core CORE_TOOLS=$(COMPILER)
 	@mkdir -p build/bench
 	@TMPDIR="$(CURDIR)/build/bench" $(BIN)/timeball bench headline --plot build/bench/fire-lag.png $(BENCH)
+
+# The README's figures, of both builds and with the Python of .venv. Run it on an idle machine.
+# FIGURES adds options, such as `--scale 0.01 --runs 1` for a trial.
+figures: build/figures/.installed
+	@$(BIN)/python tests/project/figures.py --directory build/figures \
+		--default build/figures/core-0/bin/python --compiled build/figures/core-1/bin/python $(FIGURES)
+
+build/figures/.installed: $(PACKAGE_SOURCES) | $(SERVER)
+	for core in 0 1; do $(BIN)/python -m venv --clear $(@D)/core-$$core \
+		&& TIMEBALL_COMPILE=$$core $(PINNED) $(@D)/core-$$core/bin/python $(INSTALL) '.[server]' || exit; done
+	touch $@
 
 # A wheel with the compiled core, in dist/. On Linux, auditwheel tags it with the oldest glibc that
 # it runs on. It uses no other library, so there is nothing to patch.
@@ -293,7 +305,7 @@ record-cost: build/cost/.installed valgrind
 
 # The counts depend on the interpreter, so they are taken on the budget's, whichever .venv has.
 COST_PYTHON ?= $$("$(PYTHON)" tests/support/programs.py python3.14)
-build/cost/.installed: pyproject.toml constraints.txt setup.py $(shell find client wheel cluster bench -name '*.py')
+build/cost/.installed: $(PACKAGE_SOURCES)
 	python="$(COST_PYTHON)" && "$$python" -m venv --clear $(@D)
 	TIMEBALL_COMPILE=1 $(PINNED) $(@D)/bin/python $(INSTALL) '.[server]' mypy
 	touch $@

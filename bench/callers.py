@@ -79,9 +79,9 @@ def enqueue_note(user: int) -> None:
     note.enqueue(user, "hello")
 
 
-async def measure(callers: int, seconds: float, runner: Runner) -> Throughput:
+async def measure(callers: int, seconds: float, runner: Runner, nodes: int = 3) -> Throughput:
     """Let the callers enqueue as fast as they can, and wait for their jobs."""
-    cluster = await runner.cluster()
+    cluster = await runner.cluster(names=tuple("abc"[:nodes]))
     client, urls = await runner.client(cluster.urls), ",".join(cluster.urls)
     environment = {**os.environ, "TIMEBALL_URLS": urls}
     worker = asyncio.create_task(run_timeball("worker", __name__, env=environment))
@@ -132,10 +132,11 @@ def _cpu_s(cluster: LocalCluster) -> float:
 @click.command("callers")
 @option("--callers", "How many processes enqueue.", click.IntRange(1, 64), default=4)
 @option("--seconds", "How long they enqueue.", click.FloatRange(0.1, 600), default=6.0)
+@option("--nodes", "How many nodes the cluster has.", click.IntRange(1, 3), default=3)
 @keep_option("logs and data")
-def callers(callers: int, seconds: float, keep: Path | None) -> None:
+def callers(callers: int, seconds: float, nodes: int, keep: Path | None) -> None:
     """Enqueue one job at a time from several processes, as a web application does.
 
     Prints one JSON object: the rate, the median time of a call, and the nodes' CPU time for a job.
     """
-    run_trial("callers", partial(measure, callers, seconds), keep)
+    run_trial("callers", partial(measure, callers, seconds, nodes=nodes), keep)

@@ -49,8 +49,8 @@ class Runner(AsyncExitStack):
         self.show = show
 
     async def cluster(self, **options: Any) -> LocalCluster:
-        """Start three nodes; see `write_config` for the options."""
-        self.show("Starting three nodes")
+        """Start a cluster, by default of three nodes; see `write_config` for the options."""
+        self.show("Starting the nodes")
         return await self.enter_async_context(LocalCluster.in_directory(self.directory, **options))
 
     async def client(self, urls: Sequence[str], **options: Any) -> Client:
