@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -10,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from timeball._system import files
+from timeball._system import files, users
 from timeball.client import errors
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
@@ -23,6 +24,8 @@ from timeball.client.messages.backup import (
 from timeball.client.store.objects import find_object
 from timeball.client.transport.flow import HttpCall, NoReply
 from timeball.client.transport.sse import SILENCE_MS, ResponseStream, open_stream, stream_request
+
+log = logging.getLogger("timeball.client")
 
 _PATH = "/v1/cluster/backup"
 MAX_DOWNLOADS = 3
@@ -186,6 +189,8 @@ def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
         Path(partial).unlink(missing_ok=True)
         raise
     files.sync_directory(path.parent)
+    if warning := users.exposure_warning(path):
+        log.warning("%s", warning)
 
 
 def _delete_abandoned(directory: Path) -> None:

@@ -14,7 +14,8 @@ def local_time_zone() -> str | None:
         return setting
     if not Path(setting).exists():  # Unix then uses UTC, but Windows has its own names of zones
         return "UTC" if is_local_time_utc() else None
-    _, found, name = str(Path(setting).resolve()).partition("/zoneinfo/")
+    target = str(Path(setting).resolve()).replace("/zoneinfo.default/", "/zoneinfo/")  # on macOS
+    _, found, name = target.partition("/zoneinfo/")
     return name.removeprefix("posix/").replace("Etc/UTC", "UTC") if found else None
 
 

@@ -12,7 +12,11 @@ from pathlib import Path
 import click
 
 from timeball.cluster.config import ConfigError, Settings, load_settings
-from timeball.cluster.provisioning.options import extra_hosts, reporting_file_errors
+from timeball.cluster.provisioning.options import (
+    extra_hosts,
+    reporting_file_errors,
+    warn_if_exposed,
+)
 from timeball.cluster.tls import pem
 from timeball.cluster.tls.authority import (
     CA_DAYS,
@@ -94,6 +98,7 @@ def issue(config: Path, names: list[str], hosts: list[str], days: int, ca_key: P
             paths = settings.tls_files(name)
             expiry = pem.read_certificates(paths.cert_file)[0].not_valid_after_utc
             click.echo(f"{name}: {paths.cert_file}, {paths.key_file} (expires {expiry:%Y-%m-%d})")
+            warn_if_exposed(paths.key_file)
     click.echo("Copy each pair to its node. A running node loads it without a restart.")
 
 
@@ -121,6 +126,7 @@ def add_ca(config: Path, ca_key: Path | None) -> None:
             old_key = pem.key_pem(pem.read_key(key_file))
             files.append((_previous(key_file), old_key, pem.PRIVATE_MODE))
         pem.replace_files([*files, (key_file, pem.key_pem(authority.key), pem.PRIVATE_MODE)])
+    warn_if_exposed(key_file)
     click.echo(f"Added a new CA to {ca_file}; its private key is {key_file}.")
     click.echo(f"Copy {ca_file.name} to every node and client, then run `timeball cert issue`.")
 

@@ -9,15 +9,15 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from shlex import quote
 
 import click
 
 from timeball._system.files import open_descriptor, sync
+from timeball._system.processes import export_command, quote
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.config import Address, ConfigError, Settings, parse_settings
 from timeball.cluster.config.editing import node_table, quoted
-from timeball.cluster.provisioning.options import extra_hosts, parse_host
+from timeball.cluster.provisioning.options import extra_hosts, parse_host, warn_if_exposed
 from timeball.cluster.tls.authority import File, certificate_files
 from timeball.cluster.tls.pem import PRIVATE_MODE, PUBLIC_MODE
 
@@ -116,6 +116,7 @@ def init(
             f"cannot write {error.filename or directory}: {error.strerror}; nothing was written"
         ) from error
     click.echo(_next_steps(settings))
+    warn_if_exposed(settings.path.with_name(ADMIN_KEY_FILE))
     for warning in settings.warnings:
         click.echo(f"Warning: {warning}", err=True)
 
@@ -132,6 +133,7 @@ def _next_steps(settings: Settings) -> str:
     if len(settings.nodes) == 1:
         start = start.replace(" in a terminal of its own", "").replace("each node", "the node")
     config = quote(str(settings.path)) if local else settings.path.name
+    urls = ",".join(node.http_url for node in settings.nodes)
     return "\n".join(
         [
             f"Wrote the configuration, certificates and admin key to {directory}",
@@ -140,9 +142,9 @@ def _next_steps(settings: Settings) -> str:
             *(f"  timeball server --config {config} --node {node.name}" for node in settings.nodes),
             "",
             "Connect as the administrator:",
-            f"  export TIMEBALL_URLS={quote(','.join(node.http_url for node in settings.nodes))}",
-            f"  export TIMEBALL_CA_FILE={quote(str(directory / 'ca.pem'))}",
-            f"  export TIMEBALL_API_KEY_FILE={quote(str(directory / ADMIN_KEY_FILE))}",
+            f"  {export_command('TIMEBALL_URLS', urls)}",
+            f"  {export_command('TIMEBALL_CA_FILE', str(directory / 'ca.pem'))}",
+            f"  {export_command('TIMEBALL_API_KEY_FILE', str(directory / ADMIN_KEY_FILE))}",
             "  timeball cluster",
             "",
             *_growth_steps(settings),

@@ -20,7 +20,7 @@ from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.config.address import parse_address
 from timeball.cluster.config.editing import Addresses, with_members
 from timeball.cluster.config.environment import REFERENCE
-from timeball.cluster.provisioning.options import parse_host, reporting_file_errors
+from timeball.cluster.provisioning.options import parse_host, reporting_file_errors, warn_if_exposed
 from timeball.cluster.tls import pem
 from timeball.cluster.tls.authority import Authority, current_hosts, default_ca_key
 from timeball.cluster.tls.credentials import load_credentials
@@ -173,6 +173,7 @@ def _provide_certificate(
     authority = Authority.load(files.ca_file, key_file)
     hosts = [*(kept if kept and not renew else _shared_hosts(settings, node)), *hosts]
     pem.replace_files(authority.node_files(settings, node, hosts))
+    warn_if_exposed(settings.tls_files(node).key_file)
 
 
 def _shared_hosts(settings: Settings, node: str) -> list[str]:

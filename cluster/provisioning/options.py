@@ -6,9 +6,11 @@ import contextlib
 import ipaddress
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 
+from timeball._system import users
 from timeball.cluster.config import ConfigError
 from timeball.cluster.server.command_errors import CommandFailed
 from timeball.cluster.server.exit_codes import EXIT_CONFIG
@@ -56,3 +58,9 @@ extra_hosts = click.option(
     help="Another DNS name or IP address for the certificates, such as a load balancer's. "
     "Repeatable.",
 )
+
+
+def warn_if_exposed(key_file: Path) -> None:
+    """Warn if other users can read a key that was just written."""
+    if warning := users.exposure_warning(key_file):
+        click.echo(f"Warning: {warning}", err=True)

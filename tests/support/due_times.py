@@ -23,7 +23,7 @@ async def starts(client):
     async def lag_ms(run):
         return time.time_ns() // 1_000_000 - run.delivery.due_ms
 
-    return await _run_jobs(client, "starts", lag_ms, count=300, every_ms=2)
+    return await _run_jobs(client, "starts", lag_ms, count=900, every_ms=5)
 
 
 async def sleeps(client):
@@ -59,7 +59,7 @@ async def _run_jobs(client, queue, lag_ms, count, every_ms):
 
     async with client, Worker(client, queue, handler, concurrency=100):
         await client.cluster()  # a directory's node has to start
-        first_ms = time.time_ns() // 1_000_000 + 300
+        first_ms = time.time_ns() // 1_000_000 + 1_000
         await client.create_many(
             [NewJob(queue=queue, schedule=At(first_ms + n * every_ms)) for n in range(count)]
         )

@@ -1,10 +1,13 @@
 """Runs a test's programs on Windows, which has no /proc to find them in."""
 
+import ctypes
 import os
 import subprocess
 
 from support.directories import Product, until
 from timeball._system import locks, processes, signals
+
+_ACCESS_LIST = 4
 
 
 class WindowsProduct(Product):
@@ -25,6 +28,16 @@ class WindowsProduct(Product):
         process.output = path.read_text
         self._started.append(process)
         return process
+
+    def share(self, directory):
+        """Let everyone use a directory and its new files. Wine's `icacls` does nothing."""
+        from timeball._system.windows.api import check, kernel, security
+
+        descriptor = ctypes.c_void_p()
+        parse = security.ConvertStringSecurityDescriptorToSecurityDescriptorW
+        check(parse("D:(A;OICI;FA;;;WD)", 1, ctypes.byref(descriptor), None))
+        check(security.SetFileSecurityW(str(directory), _ACCESS_LIST, descriptor))
+        kernel.LocalFree(descriptor)
 
     @property
     def has_node(self):

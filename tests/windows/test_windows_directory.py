@@ -188,3 +188,9 @@ def test_rename_waits_for_a_scanner_but_not_for_ever(product, held):
         files.replace(source, target)
         closing.join()
     assert target.read_text() == "new"
+
+
+def test_node_starts_if_the_program_in_the_base_prefix_cannot_run(product):
+    """That of the Microsoft Store has to be started through its alias."""
+    product.python("-c", f"import sys; sys.base_prefix = 'C:/WindowsApps'\n{CREATE}")
+    assert payloads(product.url) == [1]

@@ -1,5 +1,6 @@
 """Workers and commands on Windows: Ctrl-C, supervisors, reloaders, and what refuses."""
 
+import asyncio
 import json
 import os
 import subprocess
@@ -8,11 +9,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from support import consoles
+from support import consoles, due_times
 from support.directories import until
 from support.tasks.worker_programs import free_dev_port
 from timeball._system import signals
-from timeball.client import SyncClient
+from timeball.client import Client, SyncClient
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -241,3 +242,9 @@ def test_what_a_worker_cannot_do_refuses_before_a_node_starts(product, options):
     assert "on Windows" in worker.output()
     assert "Traceback" not in worker.output()
     assert not product.jobs.exists()
+
+
+@pytest.mark.parametrize("measure", due_times.MEASURES)
+def test_nothing_is_early(product, measure):
+    client = Client(product.url, timeout_ms=300_000, failover_wait_ms=300_000)
+    assert [lag_ms for lag_ms in asyncio.run(measure(client)) if lag_ms < 0] == []

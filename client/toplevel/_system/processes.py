@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -49,9 +51,19 @@ def variables(environment: Mapping[str, str]) -> dict[str, str]:
     return dict(environment)
 
 
+def quote(text: str) -> str:
+    """Return a text as one word of this system's shell, which on Windows is PowerShell."""
+    if sys.platform == "win32":
+        escaped = re.sub(r'([`$"“”„])', r"`\1", text)
+        return f'"{escaped}"'
+    return shlex.quote(text)
+
+
 def export_command(name: str, value: str) -> str:
-    """Return the line that sets a variable in this system's shell. `value` needs no escapes."""
-    return f'$env:{name} = "{value}"' if sys.platform == "win32" else f"export {name}={value}"
+    """Return the line that sets a variable in this system's shell."""
+    if sys.platform == "win32":
+        return f"$env:{name} = {quote(value)}"
+    return f"export {name}={quote(value)}"
 
 
 def apart_options(environment: Mapping[str, str]) -> dict[str, Any]:

@@ -12,8 +12,11 @@ if sys.platform == "win32":
     from timeball._system.windows import security as windows
 
     PRIVACY_ADVICE = "in the Security tab of its properties"
+    # With this mode, a directory inherits its parent's access list; see `create_private`.
+    SUBDIRECTORY_MODE = 0o777
 else:
     PRIVACY_ADVICE = "with `chmod 700`"
+    SUBDIRECTORY_MODE = 0o700
 
 
 def user_id() -> int | None:
@@ -62,6 +65,31 @@ def make_private(directory: Path) -> None:
         windows.make_private(directory)
     else:
         directory.chmod(0o700)
+
+
+def create_private(directory: Path) -> None:
+    """Create a directory for this user alone, and any missing parents. Raises OSError."""
+    directory.mkdir(0o700, parents=True, exist_ok=True)
+    if sys.platform == "win32":
+        # That mode admits the owner. In a run as administrator, this is the group Administrators,
+        # so the same user's next run would be locked out.
+        windows.make_private(directory)
+
+
+def exposure_warning(secret: Path) -> str:
+    """Return a warning if the mode 0600 has not kept other users from a new file, or else "".
+
+    Windows ignores the mode. The access list is left alone, because a service may need the file.
+    """
+    if sys.platform == "win32":
+        with suppress(OSError):  # some file systems have no access lists to read
+            # A new file inherits from its directory, but Wine does not show that.
+            if not (windows.is_private(secret.parent) or windows.is_private(secret)):
+                return (
+                    f"other users have access to {secret}; unless they need it, make "
+                    f"{secret.parent} private {PRIVACY_ADVICE}"
+                )
+    return ""
 
 
 def as_owner_of(path: Path) -> dict[str, Any]:

@@ -39,7 +39,11 @@ if sys.platform == "win32":
         program = Path(sys.executable or "")
         if sys.prefix == sys.base_prefix and program.name.lower().startswith("python"):
             return str(program)
-        return str(Path(sys.base_prefix, "python.exe"))  # also if another program embeds Python
+        # For the Microsoft Store's Python this is an alias. Its `base_prefix` may be forbidden.
+        base = Path(getattr(sys, "_base_executable", ""))
+        if base.name.lower() in ("python.exe", "pythonw.exe"):
+            return str(base.with_name("python.exe"))
+        return str(Path(sys.base_prefix, "python.exe"))  # another program embeds Python
 
     def venv_variables() -> dict[str, str]:
         """Return what the launcher would set."""
