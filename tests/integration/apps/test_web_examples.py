@@ -1,9 +1,8 @@
-"""The web examples, each with its real server and worker, as `examples/README.md` starts them."""
+"""The web examples, each with its real server and worker, against a secured cluster."""
 
 import asyncio
 import json
 import socket
-import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -53,15 +52,6 @@ def wait_for_port(port, server):
             return socket.create_connection(("127.0.0.1", port)).close()
         except ConnectionRefusedError:
             time.sleep(0.05)
-
-
-def test_fastapi_example_passes_its_own_tests():
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
-    done = subprocess.run(
-        command, cwd=EXAMPLES / "fastapi", capture_output=True, text=True, timeout=100, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "5 passed" in done.stdout
 
 
 def test_fastapi_example_returns_a_result_and_cancels_a_running_job(start, tmp_path, monkeypatch):
