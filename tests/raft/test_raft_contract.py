@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import re
+import socket
 from importlib.metadata import version
 from pathlib import Path
 
@@ -104,3 +105,9 @@ def test_pysyncobj_keeps_the_extension_points_that_the_adapter_uses():
 def test_no_pickle_is_used_by_the_consensus_layer():
     for path in DIRECTORY.rglob("*.py"):
         assert not re.search(r"^\s*(import|from) .*pickle", path.read_text(), re.MULTILINE)
+
+
+def test_the_socket_module_still_converts_addresses() -> None:
+    """A user's test cluster runs in their process, beside libraries such as psutil."""
+    packed = socket.inet_pton(socket.AF_INET, "127.0.0.1")
+    assert socket.inet_ntop(socket.AF_INET, packed) == "127.0.0.1"

@@ -14,6 +14,8 @@ test pins the library's version, the hash of its source, and every private name 
 
 from __future__ import annotations
 
+import _socket
+import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -27,6 +29,11 @@ from timeball.cluster.raft.interface import Role
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.interface import Network, Receiver
 from timeball.cluster.raft.transport.messages import Message
+
+# Importing pysyncobj replaces these for the whole process, and its `inet_ntop` raises on Unix.
+# That would break libraries such as psutil in a user's tests, where the node shares their process.
+socket.inet_ntop = _socket.inet_ntop
+socket.inet_pton = _socket.inet_pton
 
 if TYPE_CHECKING:
 
