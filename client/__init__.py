@@ -175,6 +175,7 @@ if TYPE_CHECKING:
     from timeball.client.tasks import Ending as Ending
     from timeball.client.tasks import Envelope as Envelope
     from timeball.client.tasks import InvalidArguments as InvalidArguments
+    from timeball.client.tasks import PreparedCall as PreparedCall
     from timeball.client.tasks import Running as Running
     from timeball.client.tasks import SyncTaskJob as SyncTaskJob
     from timeball.client.tasks import SyncTaskSchedule as SyncTaskSchedule
@@ -222,7 +223,7 @@ _LAZY = {
     "outbox.errors": "NotCommitted RowRefused",
     "outbox.outbox": "Outbox OutboxStatus",
     "outbox.table": "StoredRow",
-    "tasks": "SyncTaskSchedule TaskSchedule "
+    "tasks": "PreparedCall SyncTaskSchedule TaskSchedule "
     "App BatchTask Ending Envelope InvalidArguments Running SyncTaskJob Task TaskFailed "
     "TaskJob UnknownTask task",
     "tasks.replies": "ReplyTimeout RequestFailed",

@@ -31,7 +31,7 @@ Each class has an HTTP status and a problem type. A node renders the exception a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 import msgspec
 
@@ -273,12 +273,18 @@ class PreconditionFailed(TimeballError):
 
 
 class Overloaded(TimeballError):
-    """A limit was reached and the request was not applied. Retry after `retry_after_ms`."""
+    """A limit was reached and the request was not applied. Retry after `retry_after_ms`.
+
+    Attributes:
+        jobs: If `enqueue_many` has given up waiting for room, the handle of each of its calls.
+            The jobs exist, except those with the status "refused". Otherwise it is empty.
+    """
 
     status = 503
     code = "overloaded"
     title = "The cluster is overloaded"
     outcome = "not_applied"
+    jobs: Sequence[Any] = ()
 
 
 class Unavailable(TimeballError):

@@ -359,6 +359,7 @@ class SyncClient:
     load = blocking(Client.load)
     clean_store = blocking(Client.clean_store)
     reset_stores = blocking(Client.reset_stores)
+    _pause = blocking(Client._pause)
     _has_store = blocking(Client._has_store)
     _check_result = blocking(Client._check_result)
     _load_payload = blocking(Client._load_payload)

@@ -137,6 +137,9 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     """The id of the execution that runs in place of one that was withdrawn."""
     reason: str = ""
     """Tells apart some errors of one `type`, such as "inbox_full"."""
+    ended_jobs: int = 0
+    """For a job of a batch that found no room: a count that changes whenever a one-time job of the
+    full queue ends. While it does, waiting can help."""
 
 
 def clip(text: str, max_length: int) -> str:

@@ -19,6 +19,7 @@ from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.endings import Ending
 from timeball.client.tasks.enqueue import CallArguments
 from timeball.client.tasks.envelope import Envelope, envelope_of
+from timeball.client.tasks.prepared import PreparedCall
 from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob
 from timeball.client.tasks.routing import TaskRoute, UnknownTask
 from timeball.client.tasks.running import Running
@@ -32,6 +33,7 @@ __all__ = [
     "Envelope",
     "InvalidArguments",
     "Options",
+    "PreparedCall",
     "Running",
     "SyncTaskJob",
     "SyncTaskSchedule",

@@ -22,11 +22,14 @@ from timeball.client.middleware import (
 )
 
 
-def creator(app: Any, client: Client | SyncClient) -> Any:
-    """Return what creates the jobs of an app's tasks: `client`, inside the app's middleware."""
+def creator(app: Any, client: Client | SyncClient, sender: Any = None) -> Any:
+    """Return what creates the jobs of an app's tasks: `client`, inside the app's middleware.
+
+    The `create_many` of a `sender` replaces that of the client.
+    """
     if app is None or not app.create_middleware:
-        return client
-    return _Creator(app.create_middleware, client)
+        return sender or client
+    return _Creator(app.create_middleware, client, sender)
 
 
 def around_create(
@@ -39,9 +42,15 @@ def around_create(
 class _Creator:
     """Has the `create` and `create_many` of its client, blocking or async as they are."""
 
-    def __init__(self, middleware: Sequence[CreateMiddleware], client: Client | SyncClient) -> None:
+    def __init__(
+        self,
+        middleware: Sequence[CreateMiddleware],
+        client: Client | SyncClient,
+        sender: Any = None,
+    ) -> None:
         self._middleware = middleware
         self._client = client
+        self._sender = sender or client
 
     def create(self, *, request_id: str | None = None, **fields: Any) -> Any:
         def send(job: NewJob) -> Any:
@@ -54,7 +63,7 @@ class _Creator:
         batch_forms = around_create_many(self._middleware)
         if len(batch_forms) < len(self._middleware):
             return self._finish(self._one_by_one(jobs))
-        return self._finish(self._through(batch_forms, self._client.create_many, jobs))
+        return self._finish(self._through(batch_forms, self._sender.create_many, jobs))
 
     def around(self, create: Callable[[NewJob], Any], job: NewJob) -> Any:
         return self._finish(self._through(self._middleware, create, job))
@@ -63,7 +72,7 @@ class _Creator:
         """Send batches of one, so that a refused job is a result, as in any other batch."""
 
         async def send(job: NewJob) -> JobCreated:
-            created: list[JobCreated] = await self._through((), self._client.create_many, [job])
+            created: list[JobCreated] = await self._through((), self._sender.create_many, [job])
             return created[0]
 
         results: list[JobCreated] = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -50,9 +50,10 @@ from timeball.client.tasks.endings import (
     reaction_of,
     stored_arguments,
 )
-from timeball.client.tasks.enqueue import CallArguments, EnqueueMethods
+from timeball.client.tasks.enqueue import CallArguments, Calls, EnqueueMethods
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.fit import Fit
+from timeball.client.tasks.full_queues import WaitingSender, WhenFull, log_refusals
 from timeball.client.tasks.named_limits import check_limits, limits_of_call, with_call_limits
 from timeball.client.tasks.options import (
     CALL_ONLY,
@@ -68,6 +69,7 @@ from timeball.client.tasks.options import (
     with_debounced_defaults,
     with_start,
 )
+from timeball.client.tasks.prepared import PreparedCall, unpack
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.tasks.results import (
     JobsOf,
@@ -357,49 +359,102 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
 
     @overload
     def submit_many(
-        self: Task[P, Coroutine[Any, Any, T]], client: Client, calls: Iterable[CallArguments], /
+        self: Task[P, Coroutine[Any, Any, T]],
+        client: Client,
+        calls: Calls,
+        /,
+        *,
+        when_full: WhenFull = "refuse",
     ) -> Coroutine[Any, Any, JobsOf[TaskJob[T]]]: ...
     @overload
     def submit_many(
-        self: Task[P, Coroutine[Any, Any, T]], client: SyncClient, calls: Iterable[CallArguments], /
+        self: Task[P, Coroutine[Any, Any, T]],
+        client: SyncClient,
+        calls: Calls,
+        /,
+        *,
+        when_full: WhenFull = "refuse",
     ) -> JobsOf[SyncTaskJob[T]]: ...
     @overload
     def submit_many(
-        self, client: Client, calls: Iterable[CallArguments], /
+        self, client: Client, calls: Calls, /, *, when_full: WhenFull = "refuse"
     ) -> Coroutine[Any, Any, JobsOf[TaskJob[R]]]: ...
     @overload
     def submit_many(
-        self, client: SyncClient, calls: Iterable[CallArguments], /
+        self, client: SyncClient, calls: Calls, /, *, when_full: WhenFull = "refuse"
     ) -> JobsOf[SyncTaskJob[R]]: ...
 
-    def submit_many(self, client: Client | SyncClient, calls: Iterable[CallArguments], /) -> Any:
+    def submit_many(
+        self, client: Client | SyncClient, calls: Calls, /, *, when_full: WhenFull = "refuse"
+    ) -> Any:
         """Create one job per call, up to 1,000 per request. Await it with a `Client`.
 
-        Each call is a dict of keyword arguments or a tuple of positional ones. All calls are
-        validated before any is sent; an invalid one raises as in `submit`, with a note that gives
-        its index. Otherwise this returns and raises like `Client.create_many`.
+        All calls are validated before any is sent; an invalid one raises as in `submit`, with a
+        note that gives its index. Otherwise this returns and raises like `Client.create_many`.
 
-        It refuses an `idempotency_key`, because all of its jobs would get the same one.
+        Args:
+            client: Any client of the cluster.
+            calls: Each is a dict of keyword arguments, a tuple of positional ones, or the result of
+                this task's `prepare`. Only a prepared call can have an `idempotency_key`.
+            when_full: With "refuse", a job for which there is no room gets the status "refused".
+                "wait" sends it when there is room, and logs its progress. A write to an outbox
+                returns at once either way, and the relay waits.
+
+        Raises:
+            Overloaded: With "wait": for 30 s, there was no room and no one-time job of the queue
+                has ended. The error's `jobs` are the handles, whose `status` says which exist.
+        """
+        if when_full not in ("refuse", "wait"):
+            raise ValueError(f'{self.name}: when_full is "refuse" or "wait", got {when_full!r}')
+        jobs, tasks = self._jobs_of_calls(calls)
+        waiting = WaitingSender(client, self.name, len(jobs)) if when_full == "wait" else None
+        create_many = creator(self.app, client, waiting).create_many
+        create = partial(create_many, jobs)
+        if needs_preparing(self):
+            outgoing = [OutgoingCall(tasks.get(at, self), job) for at, job in enumerate(jobs)]
+            create = partial(send_prepared, client, outgoing, create_many)
+
+        def finish(handles: Any) -> Any:
+            for at, task in tasks.items():
+                if task.queue != self.queue and len(handles) == len(jobs):
+                    read = partial(task._result, client)  # it warns of a wait in its own queue
+                    handles[at] = bind(client, read, lambda: True, handles[at])
+            if waiting is not None:
+                waiting.raise_if_given_up(handles)
+            log_refusals(handles)
+            return handles
+
+        if self._connection is not None:
+            refuse_other_use(self.name, client)  # now, and not when the coroutine is awaited
+        return then(client, partial(self._bound, client, create), finish)
+
+    def _jobs_of_calls(self, calls: Calls) -> tuple[list[NewJob], dict[int, Task[P, R]]]:
+        """Return the jobs of a batch, and by index the copies of this task that have prepared them.
+
+        A copy is larger than its job, so it is kept only for a hook or for its other queue.
         """
         options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
-        for unique in options.keys() & {"idempotency_key", "request_id"}:
-            raise TypeError(
-                f"{self.name}: all of these jobs would get the same {unique}; enqueue them one by "
-                "one, or use client.create_many with NewJob(payload=task.envelope(...), "
-                "idempotency_key=...)"
-            )
+        unique = options.keys() & {"idempotency_key", "request_id"}
         jobs = []
+        tasks = {}
         for index, call in enumerate(calls):
             try:
-                jobs.append(self._job_of_call(call, options))
+                if isinstance(call, PreparedCall):
+                    task, job = unpack(call, self)
+                    if self._hooks.before_enqueue or job.queue != self.queue:
+                        tasks[index] = task
+                    jobs.append(job)
+                elif unique:
+                    raise TypeError(
+                        f"{self.name}: all of these jobs would get the same {min(unique)}; make "
+                        "each call with task.with_options(idempotency_key=...).prepare(...)"
+                    )
+                else:
+                    jobs.append(self._job_of_call(call, options))
             except (TypeError, InvalidRequest) as error:
                 error.add_note(f"In calls[{index}]; nothing was submitted.")
                 raise
-        create_many = creator(self.app, client).create_many
-        if needs_preparing(self):
-            prepared = [OutgoingCall(self, job) for job in jobs]
-            return self._bound(client, partial(send_prepared, client, prepared, create_many))
-        return self._bound(client, partial(create_many, jobs))
+        return jobs, tasks
 
     @overload
     def result(
@@ -586,12 +641,18 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         return around_create(self.app, client, create, NewJob(payload=call, **options))
 
     def _job_of_call(self, call: CallArguments, options: Mapping[str, Any]) -> NewJob:
-        if not isinstance(call, tuple | Mapping):
+        if isinstance(call, tuple):
+            return self._new_job(call, {}, options)
+        if not isinstance(call, Mapping):
             raise TypeError(
                 f"{self.name}: a call is a dict of keyword arguments or a tuple of positional "
                 f"arguments, got {type(call).__name__}; for one argument write (value,)"
             )
-        args, kwargs = (call, {}) if isinstance(call, tuple) else ((), dict(call))
+        return self._new_job((), dict(call), options)
+
+    def _new_job(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any]
+    ) -> NewJob:
         payload = self._envelope(args, kwargs)
         if "limits" in options or "batch" in options:
             options = self._call_options(options, args, kwargs)

@@ -13,6 +13,8 @@ from timeball.client.hooks.enqueue import OutgoingCall, send_prepared
 from timeball.client.messages import NewJob, Recurring
 from timeball.client.outbox import destination
 from timeball.client.tasks.app_middleware import around_create
+from timeball.client.tasks.full_queues import WhenFull
+from timeball.client.tasks.prepared import PreparedCall
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, find_job
 from timeball.client.transport.outage import drop_frames
 
@@ -22,6 +24,7 @@ T = TypeVar("T")
 
 CallArguments = Mapping[str, Any] | tuple[Any, ...]
 """The arguments of one call: a dict of keyword arguments, or a tuple of positional ones."""
+Calls = Iterable[CallArguments | PreparedCall]
 
 
 class EnqueueMethods(Generic[P, R]):
@@ -84,25 +87,53 @@ class EnqueueMethods(Generic[P, R]):
             drop_frames(error)
             raise
 
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> PreparedCall:
+        """Return a call with this task's options, for `enqueue_many`. It creates no job.
+
+        After `with_options`, it gives one job of a batch its own time, key or other options.
+        Hooks and middleware run when the batch is sent.
+
+        Raises:
+            TypeError: As for `enqueue`.
+            InvalidRequest: An argument or an option is invalid.
+        """
+        task = _once(self)
+        options = {k: v for k, v in task.options.items() if v is not None}
+        if "request_id" in options:
+            raise TypeError(f"{task.name}: a job of a batch has no request_id; use idempotency_key")
+        return PreparedCall(task, task._new_job(args, kwargs, options))
+
     @overload
     def enqueue_many(
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]], calls: Iterable[CallArguments], /
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
+        calls: Calls,
+        /,
+        *,
+        when_full: WhenFull = "refuse",
     ) -> JobsOf[SyncTaskJob[T]]: ...
     @overload
-    def enqueue_many(self, calls: Iterable[CallArguments], /) -> JobsOf[SyncTaskJob[R]]: ...
-    def enqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
-        """Enqueue one job per call, in batches. See `submit_many` for the calls and the result."""
-        return _once(self).submit_many(self._sync_client(), calls)
+    def enqueue_many(
+        self, calls: Calls, /, *, when_full: WhenFull = "refuse"
+    ) -> JobsOf[SyncTaskJob[R]]: ...
+    def enqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
+        """Enqueue one job per call, in batches. See `submit_many` for the arguments and result."""
+        return _once(self).submit_many(self._sync_client(), calls, when_full=when_full)
 
     @overload
     async def aenqueue_many(
-        self: EnqueueMethods[P, Coroutine[Any, Any, T]], calls: Iterable[CallArguments], /
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
+        calls: Calls,
+        /,
+        *,
+        when_full: WhenFull = "refuse",
     ) -> JobsOf[TaskJob[T]]: ...
     @overload
-    async def aenqueue_many(self, calls: Iterable[CallArguments], /) -> JobsOf[TaskJob[R]]: ...
-    async def aenqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
+    async def aenqueue_many(
+        self, calls: Calls, /, *, when_full: WhenFull = "refuse"
+    ) -> JobsOf[TaskJob[R]]: ...
+    async def aenqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Like `enqueue_many`, for async code."""
-        return await _once(self).submit_many(await self._client(), calls)
+        return await _once(self).submit_many(await self._client(), calls, when_full=when_full)
 
     @overload
     def send_or_start(

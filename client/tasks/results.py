@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -616,7 +615,6 @@ def bind(
 ) -> Any:
     """Give a `JobCreated`, or each in a list, the methods of a handle. Keep a test double."""
     if isinstance(created, list):
-        _log_refusals(created)
         return list(map(partial(bind, client, read, lambda: True), created))  # any may be refused
     if not isinstance(created, JobCreated):
         return created
@@ -624,18 +622,6 @@ def bind(
     job: _BoundJob = kind.of(created, read, client)
     vars(job)["status_may_differ"] = status_may_differ
     return job
-
-
-def _log_refusals(jobs: list[object]) -> None:
-    """A batch returns its refusals instead of raising them, and few callers look at each handle."""
-    if problems := [job.problem for job in jobs if isinstance(job, JobCreated) and job.problem]:
-        first = problems[0]
-        logging.getLogger("timeball.client").warning(
-            "the cluster refused %d of %d jobs (%s); check each handle's `status` and `problem`",
-            len(problems),
-            len(jobs),
-            first.detail if first.status == 429 else first.title,  # others may quote arguments
-        )
 
 
 if TYPE_CHECKING:

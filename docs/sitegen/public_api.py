@@ -27,7 +27,7 @@ PAGES = {
         "Tasks",
         {
             CLIENT: "App Running task Task BatchTask SyncTaskJob TaskJob SyncTaskSchedule "
-            "TaskSchedule "
+            "TaskSchedule PreparedCall "
             "TaskFailed InvalidArguments "
             "UnknownTask Ending "
             "Envelope"
@@ -183,7 +183,15 @@ INTERNAL = {
 }
 """For each module or class, the released names that only Timeball itself should use."""
 
-CREATED_BY_TIMEBALL = {"BatchTask", "BlockingCalls", "ExecutionContext", "Signal", "Step", "Task"}
+CREATED_BY_TIMEBALL = {
+    "BatchTask",
+    "BlockingCalls",
+    "ExecutionContext",
+    "PreparedCall",
+    "Signal",
+    "Step",
+    "Task",
+}
 """Classes whose constructors are left out, as are those of exceptions that users do not raise."""
 RAISED_BY_USERS = {"RetryLater", "Snooze"}
 

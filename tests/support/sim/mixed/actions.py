@@ -72,6 +72,14 @@ class Operator:
         for created in await self._client.create_many((jobs * 4)[:4]):
             self._checker.acknowledged(created)
 
+    async def submit_prepared(self) -> None:
+        task, program = self._workload.draw(self._rng)
+        with suppress(TimeoutError):  # a run is shorter than the longest wait
+            async with asyncio.timeout(5):
+                calls = [task.prepare(program)] * 2
+                for created in await task.submit_many(self._client, calls, when_full="wait"):
+                    self._checker.acknowledged(created)
+
     async def submit_workflow(self) -> None:
         self._workflows.append((await self._client.create_workflow(self._steps())).workflow_id)
 

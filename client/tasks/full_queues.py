@@ -1,0 +1,154 @@
+"""What `enqueue_many` does about refused jobs: it warns, or waits for room.
+
+A job is sent again only after the cluster has refused it, so none is created twice. Each request is
+an ordinary `create_many`, which a durable task records and its replay skips.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, Literal
+
+from timeball.client.api.blocking_waits import WORKER_LOOP
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient, invoke, run_sync
+from timeball.client.errors import Overloaded, TimeballError
+from timeball.client.messages import MAX_BATCH, JobCreated, NewJob, Problem
+from timeball.client.transport import guards
+from timeball.client.transport.scopes import loop_and_thread
+
+_log = logging.getLogger("timeball.client")
+
+WhenFull = Literal["refuse", "wait"]
+"""What a batch does with the jobs for which there is no room."""
+
+STALL_MS = 30_000
+_MIN_PAUSE_MS = 20
+_MAX_PAUSE_MS = 1_000
+_LOG_EVERY_MS = 10_000
+
+
+def log_refusals(jobs: object) -> None:
+    """A batch returns its refusals instead of raising them, and few callers look at each handle."""
+    if not isinstance(jobs, list):
+        return  # a test double's result
+    problems = [job.problem for job in jobs if isinstance(job, JobCreated) and job.problem]
+    if not problems:
+        return
+    cause = problems[0].title  # the detail may quote arguments
+    remedy = "check each handle's `status` and `problem`"
+    if problems[0].status == 429:
+        cause = problems[0].detail
+        remedy += ', or pass when_full="wait"'
+    _log.warning(
+        "the cluster refused %d of %d jobs (%s); %s", len(problems), len(jobs), cause, remedy
+    )
+
+
+class WaitingSender:
+    """Sends the `total` jobs of one call. An app's middleware may pass them on in several parts.
+
+    Once it has given up, it refuses all further jobs itself, so that each job still has a result.
+    Its times are sums of its pauses, which also hold in a test cluster's virtual time.
+    """
+
+    def __init__(self, client: Client | SyncClient, task: str, total: int) -> None:
+        here = loop_and_thread()
+        if isinstance(client, SyncClient) and here is not None and here == WORKER_LOOP.get():
+            raise RuntimeError(
+                f'{task}: when_full="wait" would block the event loop of the worker, which may '
+                "have to make the room; use `await task.aenqueue_many(...)`"
+            )
+        self._client = client
+        self._task = task
+        self._total = total
+        self._submitted = 0
+        self._ended_jobs = 0
+        self._stalled_ms = 0
+        """How long it has waited since a job was accepted, or one of the full queue has ended."""
+        self._until_log_ms = 0
+        self._given_up_at: Problem | None = None
+
+    def create_many(self, jobs: Sequence[NewJob]) -> Any:
+        """Like the client's `create_many`, and blocking or async as that is."""
+        sending = self._send_all(jobs)
+        return sending if isinstance(self._client, Client) else run_sync(sending)
+
+    def raise_if_given_up(self, handles: list[JobCreated]) -> None:
+        """Raise `Overloaded` with the call's handles if it has given up."""
+        problem = self._given_up_at
+        if problem is None:
+            return
+        existing = sum(job.status != "refused" for job in handles)
+        error = Overloaded(
+            f"{self._task}: there was no room, and no job has finished, for {STALL_MS // 1_000} s: "
+            f"{problem.detail}. {existing:,} of the {len(handles):,} jobs exist; in this error's "
+            '`jobs`, the others have the status "refused"',
+            status=problem.status,
+            retry_after_ms=problem.retry_after_ms,
+        )
+        error.jobs = handles
+        raise error
+
+    async def _send_all(self, jobs: Sequence[NewJob]) -> list[JobCreated]:
+        results: dict[int, JobCreated] = {}
+        unsent = deque(range(len(jobs)))
+        size = MAX_BATCH
+        while unsent and self._given_up_at is None:
+            places = [unsent.popleft() for _ in range(min(size, len(unsent)))]
+            created = await self._send([jobs[place] for place in places])
+            refused: dict[int, Problem] = {}
+            for place, result in zip(places, created, strict=True):
+                if result.problem is not None and result.problem.status == 429:
+                    refused[place] = result.problem
+                else:
+                    results[place] = result
+                    self._submitted += 1
+                    self._stalled_ms = 0
+            # The log stores refused jobs too, so a full queue is probed with few of them.
+            size = min(2 * (len(places) - len(refused)) + 1, MAX_BATCH)
+            if refused:
+                unsent.extendleft(reversed(refused))
+                await self._wait(refused[unsent[0]])
+        refusal = JobCreated("refused", problem=self._given_up_at)
+        return [results.get(place, refusal) for place in range(len(jobs))]
+
+    async def _send(self, jobs: list[NewJob]) -> list[JobCreated]:
+        try:
+            created: list[JobCreated] = await invoke(self._client, "create_many", jobs)
+        except TimeballError as error:
+            error.add_note(
+                f"This concerns a part of {len(jobs)} jobs. Before it, {self._submitted} of the "
+                f"{self._total} jobs were already submitted."
+            )
+            raise
+        if len(created) != len(jobs):
+            raise RuntimeError(
+                f'{self._task}: when_full="wait" needs a result for each job, but the middleware '
+                f"of the client has returned {len(created)} for {len(jobs)}"
+            )
+        return created
+
+    async def _wait(self, problem: Problem) -> None:
+        # The records of finished jobs may take the room that they free, so a queue can stay full
+        # for long although it moves.
+        if problem.ended_jobs != self._ended_jobs:
+            self._ended_jobs = problem.ended_jobs
+            self._stalled_ms = 0
+        if self._stalled_ms >= STALL_MS:
+            self._given_up_at = problem
+            return
+        if self._until_log_ms <= 0:
+            self._until_log_ms = _LOG_EVERY_MS
+            # A warning, because a script that has not set up logging shows nothing lower.
+            _log.warning(
+                "%s: submitted %d of %d jobs, and waiting for room (%s)",
+                *(self._task, self._submitted, self._total, problem.detail),
+            )
+        pause_ms = min(max(self._stalled_ms, _MIN_PAUSE_MS), _MAX_PAUSE_MS)
+        guards.before_wait()
+        await invoke(self._client, "_pause", pause_ms)
+        self._stalled_ms += pause_ms
+        self._until_log_ms -= pause_ms

@@ -1,0 +1,166 @@
+"""`enqueue_many` refuses the jobs for which there is no room, or waits for room."""
+
+import asyncio
+import sqlite3
+from contextlib import closing, suppress
+from datetime import timedelta
+
+import pytest
+
+from timeball import App, Every, current_execution
+from timeball.client import Outbox, Overloaded, Unavailable
+from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
+
+DAY = timedelta(days=1)
+app = App("import", queue="rows")
+loaded = []
+
+
+@app.task(name="load")
+async def load(row: int, seconds: int = 0) -> None:
+    await asyncio.sleep(seconds)
+    loaded.append(row)
+
+
+@app.task(name="load_all", queue="files")
+async def load_all() -> None:
+    with suppress(Overloaded):
+        await load.aenqueue_many(rows(10), when_full="wait")
+    await current_execution().sleep("later", DAY)
+
+
+@app.task(name="in_thread", queue="files")
+def in_thread() -> None:
+    load.enqueue_many(rows(10), when_full="wait")
+    current_execution().sync.sleep("later", DAY)
+
+
+@app.task(name="blocking", queue="files")
+async def blocking() -> None:
+    with pytest.raises(RuntimeError, match="aenqueue_many"):
+        load.enqueue_many(rows(10), when_full="wait")
+
+
+def rows(count, seconds=0):
+    return [load.prepare(row, seconds) for row in range(count)]
+
+
+@pytest.fixture(autouse=True)
+def _nothing_loaded():
+    loaded.clear()
+
+
+@pytest.fixture
+async def cluster():
+    async with VirtualCluster(tasks=app) as started:
+        await started.client().update_queue("rows", max_pending=3, max_concurrency=1)
+        yield started
+
+
+async def test_default_refuses_at_once_and_names_the_option(cluster, caplog):
+    jobs = await load.aenqueue_many(rows(5))
+    assert [job.status for job in jobs] == ["created"] * 3 + ["refused"] * 2
+    assert 'pass when_full="wait"' in caplog.text
+    with pytest.raises(ValueError, match='"refuse" or "wait"'):
+        await load.aenqueue_many(rows(5), when_full="block")
+
+
+async def test_all_jobs_pass_through_a_small_queue_once_and_in_order(cluster, caplog):
+    jobs = await load.aenqueue_many(rows(10, seconds=20), when_full="wait")
+    await cluster.advance(minutes=2)
+    assert sorted(loaded) == list(range(10))
+    assert jobs == sorted(jobs, key=lambda job: int(job.job_id))
+    assert "submitted 3 of 10 jobs" in caplog.text
+    assert "submitted 9 of 10 jobs" in caplog.text
+    assert "refused" not in caplog.text
+
+
+async def test_wait_ends_after_30_s_in_which_only_a_schedule_has_run(cluster):
+    await load.aput_schedule("tick", Every(timedelta(seconds=5)), -1)
+    began_ms = cluster.now_ms
+    with pytest.raises(Overloaded, match=r"quota.* 2 of the 5 jobs exist") as raised:
+        async with asyncio.timeout(100):
+            await load.with_options(delay=DAY).aenqueue_many([(1,)] * 5, when_full="wait")
+    assert 30_000 <= cluster.now_ms - began_ms < 33_000
+    assert loaded
+    assert [job.status for job in raised.value.jobs] == ["created"] * 2 + ["refused"] * 3
+    assert await raised.value.jobs[0].state() == "scheduled"
+
+
+async def test_job_that_is_refused_for_another_reason_is_not_sent_again(cluster, caplog):
+    keyed = load.with_options(idempotency_key="a")
+    jobs = await load.aenqueue_many([keyed.prepare(1), keyed.prepare(2)], when_full="wait")
+    assert [job.status for job in jobs] == ["created", "refused"]
+    assert "refused 1 of 2" in caplog.text
+    assert "when_full" not in caplog.text
+
+
+async def test_error_of_an_outage_says_how_many_jobs_exist(cluster):
+    await cluster.client().update_queue("rows", state="paused")
+    sending = asyncio.create_task(load.aenqueue_many(rows(5), when_full="wait"))
+    await asyncio.sleep(2)
+    cluster.way.cut()
+    with pytest.raises(Unavailable, match="3 of the 5 jobs were already submitted"):
+        await sending
+    cluster.way.mend()
+
+
+@pytest.mark.parametrize("task", [load_all, in_thread])
+async def test_replay_of_a_durable_task_repeats_no_job(cluster, task):
+    await (await task.aenqueue()).result()
+    assert sorted(loaded) == list(range(10))
+
+
+async def test_replay_sends_only_the_jobs_that_its_task_had_given_up(cluster):
+    await cluster.client().update_queue("rows", state="paused")
+    job = await load_all.aenqueue()
+    await cluster.advance(minutes=5)
+    await cluster.client().update_queue("rows", state="active")
+    await job.result()
+    await cluster.advance(seconds=5)
+    assert sorted(loaded) == list(range(10))
+
+
+async def test_blocking_wait_is_refused_in_an_async_task(cluster):
+    await (await blocking.aenqueue()).result()
+    assert not loaded
+
+
+def test_hooks_and_an_apps_middleware_see_each_job_once():
+    seen = []
+
+    async def middleware(job, call_next):
+        seen.append("middleware")
+        return await call_next(job)
+
+    task = App("hooked", queue="rows", create_middleware=[middleware]).task(name="hooked")(
+        load.function
+    )
+    task.before_enqueue(lambda job: seen.append("hook"))
+    with RecordingCluster() as cluster:
+        cluster.client().update_queue("rows", max_pending=1)
+        with pytest.raises(Overloaded, match="1 of the 3 jobs exist"):
+            task.enqueue_many([(1,)] * 3, when_full="wait")
+    assert seen == ["hook"] * 3 + ["middleware"] * 3
+
+
+def test_immediate_cluster_makes_room():
+    with ImmediateCluster(app) as cluster:
+        cluster.client().update_queue("rows", max_pending=3)
+        load.enqueue_many(rows(10), when_full="wait")
+    assert loaded == list(range(10))
+
+
+def test_outbox_takes_all_calls_with_their_options(tmp_path):
+    path = tmp_path / "shop.db"
+    outbox = Outbox(path)
+    outbox.create_tables()
+    with RecordingCluster(app) as cluster, closing(sqlite3.connect(path)) as connection:
+        with pytest.raises(TypeError, match="whole batch"):
+            load.enqueue_many([load.using(connection).prepare(1)])
+        calls = [load.with_options(priority=row).prepare(row) for row in range(3)]
+        with connection:
+            load.using(connection).enqueue_many(calls, when_full="wait")
+        outbox.relay()
+        cluster.run_until_idle()
+    assert loaded == [2, 1, 0]
