@@ -85,6 +85,13 @@ async def test_agent_publishes_after_an_approval(reader):
         assert (await page.locator("#text").text_content()).endswith("Published. ")
 
 
+def open_crontab(reader, section=None):
+    """Add the README's line for `HOME`. Without it, the commands run in the account's real home."""
+    reader.open("crontab", section)
+    crontab = reader.directory / "crontab"
+    crontab.write_text(f"HOME={reader.home}\n{crontab.read_text()}")
+
+
 def assert_reminder_is_written(reader):
     with SyncClient(f"dir:{reader.directory}/data/jobs") as client:
         [reminder] = [view for view in client.schedules() if view.name.startswith("cron.cat")]
@@ -94,7 +101,7 @@ def assert_reminder_is_written(reader):
 
 
 def test_crontab_is_imported_beside_a_worker(reader):
-    reader.open("crontab")
+    open_crontab(reader)
     reader.start(reader.next("timeball worker"))
     until((reader.directory / "data/jobs/node.sock").exists)
     reader.run(reader.next("export"))
@@ -105,7 +112,7 @@ def test_crontab_is_imported_beside_a_worker(reader):
 
 
 def test_crontab_is_imported_before_a_worker(reader):
-    reader.open("crontab", "A crontab")
+    open_crontab(reader, "A crontab")
     reader.run(reader.next("export"))
     reader.run(reader.next("schedule import"))
     reader.start(reader.next("timeball worker"))
