@@ -52,6 +52,7 @@ def test_make_with_a_newer_python_replaces_only_an_old_environment(clone, is_old
 
 def test_pip_install_names_the_cause_and_the_remedy():
     program = f"import runpy; setup = runpy.run_path('setup.py')\n{AS_OLD}setup['main']()"
-    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True)
+    command = [sys.executable, "-P", "-c", program]  # or our wheel/ hides that of setuptools
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert "has Python 3.9.6, but Timeball needs 3.11" in done.stderr
     assert "-m venv --clear .venv" in done.stderr
