@@ -102,7 +102,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The last journal segment is preallocated with zeros in steps of this size."""
 
     min_free_bytes: int = 256 * 1024 * 1024
-    """With less free disk space, a node neither leads nor runs for election.
+    """With less free disk space, a node leads only to pass on its log and hand over.
 
     It continues as a follower down to a quarter of this.
     """

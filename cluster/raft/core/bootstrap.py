@@ -192,6 +192,14 @@ class Membership:
                 f"because their data is empty or incomplete: {listed}; put back the data "
                 "directories of a majority (see docs/guides/runbook.md)"
             )
+        absent = [name for name in members if name != engine.name and not engine.connected(name)]
+        can_vote = set(members) - {*without, *absent}
+        if without and engine.leader is None and len(can_vote) < newest.quorum:
+            return (
+                f"no leader can be elected: nodes with a new data directory ({', '.join(without)}) "
+                "cannot vote until they have caught up, because that could lose jobs; start or "
+                f"reconnect these nodes: {', '.join(absent)} (see docs/guides/runbook.md)"
+            )
         if standing != VOTER:
             return "this node has a new data directory and cannot vote until it has caught up"
         if self._file_is_ahead:

@@ -3,6 +3,12 @@
 A node that hears no leader first asks whether it could win (pre-vote). A pre-vote changes no state,
 so a partitioned or restarted node cannot depose a leader that the others still hear. If a majority
 agrees, the node raises its term, votes for itself and requests votes.
+
+A vote may take longer than an election timeout, because the voter must sync it. So a timeout does
+not end an election: the candidate counts late votes until its next pre-vote succeeds.
+
+A follower also asks if its leader is *stuck*: it is heard, but commits nothing. Such a leader may
+owe its quorum to a node with a full disk, while this follower reaches a majority that can write.
 """
 
 from __future__ import annotations
@@ -24,6 +30,9 @@ from timeball.cluster.raft.transport.messages import (
     VoteRequest,
 )
 
+_STUCK_TIMEOUTS = 4
+"""A leader is stuck once an entry has waited for a commit for this many election timeouts."""
+
 
 class Host(Networked, Protocol):
     """What elections need from the engine."""
@@ -40,6 +49,8 @@ class Host(Networked, Protocol):
 
     def save_term(self, term: int, vote: str | None) -> None: ...
 
+    def step_down(self, term: int, vote: str | None = None) -> None: ...
+
     def become_candidate(self) -> None: ...
 
     def become_leader(self) -> None: ...
@@ -55,50 +66,80 @@ class Candidacy:
     def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._ballot: Ballot | None = None
+        """The pre-vote or the election for which this node is sending requests."""
+        self._election: Ballot | None = None
+        """The votes for this node in the current term. It outlasts its requests."""
+        self._voted_at = float("-inf")
+        """When this node last gave its vote to another."""
+        self._blocked_peer_at = float("-inf")
+        """When this node last refused a pre-vote because of its longer log or a stuck leader."""
+        self._commit_index = 0
+        self._stuck_at = float("inf")
+        """When the leader counts as stuck, unless it commits beyond `_commit_index`."""
         self._asked_at = 0.0
         self._transfer = False
 
     def abandon(self) -> None:
         self._ballot = None
+        self._election = None
 
     def tick(self, now: float) -> None:
         engine = self._engine
+        self._watch_commits(now)
         if engine.timer.due(now):
-            if engine.membership.may_lead:
+            engine.timer.reset(now)
+            engine.forget_leader()
+            self._start_pre_vote()
+        elif now >= self._stuck_at:
+            if now - self._asked_at >= engine.settings.election_max_s:
                 self._start_pre_vote()
-            else:
-                engine.forget_leader()
-                engine.timer.reset(now)
-        elif self._ballot and now - self._asked_at >= engine.settings.probe_retry_s:
+        elif engine.leader is not None:
+            self.abandon()  # the leader is no longer stuck
+        elif now - self._asked_at >= engine.settings.probe_retry_s:
             self._ask()
 
-    def _start_pre_vote(self) -> None:
-        """Start a pre-vote after the election timeout.
-
-        A node that is low on disk space does not run, because a leader must write everything. Nor
-        does a node whose clock cannot be trusted.
-        """
+    def _watch_commits(self, now: float) -> None:
         engine = self._engine
-        engine.timer.reset(engine.clock())
-        engine.forget_leader()
-        if engine.space.low:
-            self.abandon()
+        waits = engine.leader is not None and engine.commit_index < engine.last_index
+        if not waits or engine.commit_index != self._commit_index:
+            self._commit_index = engine.commit_index
+            self._stuck_at = now + _STUCK_TIMEOUTS * engine.settings.election_max_s
+
+    def _start_pre_vote(self) -> None:
+        """Start a pre-vote, if this node's status, disk and clock allow it to run."""
+        engine = self._engine
+        self._ballot = None
+        if not engine.membership.may_lead:
+            return
+        if not self._has_space_to_run():
             return
         if not engine.clocks.may_campaign(engine.clock()):
-            self.abandon()
             return
-        self._transfer = False
         self._ballot = Ballot(engine.term, engine.members.voters, engine.name, pre_vote=True)
         self._count()
         self._ask()
 
-    def _campaign(self) -> None:
+    def _has_space_to_run(self) -> bool:
+        """A node that is low on space runs only while it keeps another node from winning.
+
+        As leader it accepts no writes: it sends its entries to the others, and hands over. If all
+        nodes are low, none asks for votes, so none runs.
+        """
+        engine = self._engine
+        if not engine.space.low:
+            return True
+        blocks_peer = engine.clock() - self._blocked_peer_at < engine.settings.election_max_s
+        return blocks_peer and not engine.space.full
+
+    def _campaign(self, *, transfer: bool = False) -> None:
         """Raise the term and request votes. The node's own vote is durable before any is sent."""
         engine = self._engine
         engine.become_candidate()
-        self._note_election(transfer=self._transfer)
+        self._transfer = transfer
+        self._note_election(transfer=transfer)
         engine.timer.reset(engine.clock())
-        self._ballot = Ballot(engine.term, engine.members.voters, engine.name, pre_vote=False)
+        self._election = Ballot(engine.term, engine.members.voters, engine.name, pre_vote=False)
+        self._ballot = self._election
         self._count()
         self._ask()
 
@@ -107,14 +148,11 @@ class Candidacy:
             self._engine.stats.unplanned_elections += 1
 
     def _count(self) -> None:
-        ballot = self._ballot
-        if ballot is None or not ballot.won:
-            return
-        if ballot.pre_vote:
-            self._campaign()
-        else:
-            self._ballot = None
+        if self._election is not None and self._election.won:
+            self.abandon()
             self._engine.become_leader()
+        elif self._ballot is not None and self._ballot.won:
+            self._campaign()
 
     def _ask(self) -> None:
         ballot, engine = self._ballot, self._engine
@@ -139,13 +177,16 @@ class Candidacy:
         if message.term < engine.term:
             self._answer_lower_term(peer, message)
             return False
-        if not isinstance(message, PreVoteRequest):
-            if isinstance(message, VoteRequest) and self._protects_live_leader(message):
+        if isinstance(message, VoteRequest):
+            if self._protects_live_leader(message):
                 engine.send(peer, VoteReply(engine.term, granted=False))
                 return False
+            # One write stores both the term and the vote, which halves the wait for the disk.
+            vote = peer if self._would_vote(message) else None
+            engine.step_down(message.term, vote)
+            self._note_election(transfer=message.transfer)
+        elif not isinstance(message, PreVoteRequest):
             engine.step_down(message.term)
-            if isinstance(message, VoteRequest):
-                self._note_election(transfer=message.transfer)
         return True
 
     def _protects_live_leader(self, message: VoteRequest) -> bool:
@@ -171,23 +212,24 @@ class Candidacy:
             case PreVoteReply():
                 ballot = self._ballot
                 asked = ballot is not None and ballot.pre_vote and ballot.term == message.asked_term
-                self._on_reply(peer, message.granted and asked)
+                if message.granted and asked:
+                    self._on_grant(peer, ballot)
             case VoteRequest():
                 self._on_vote_request(peer, message)
             case VoteReply():
-                asked = self._ballot is not None and not self._ballot.pre_vote
-                self._on_reply(peer, message.granted and asked)
+                if message.granted:
+                    self._on_grant(peer, self._election)
             case TimeoutNow():
                 votes = self._engine.membership.may_lead and not self._engine.space.low
                 if not self._engine.clocks.fit:
                     return
                 if peer == self._engine.leader and votes:
-                    self._transfer = True
-                    self._campaign()
+                    self._campaign(transfer=True)
 
-    def _on_reply(self, peer: str, counts: bool) -> None:
-        if counts and self._ballot is not None:
-            self._ballot.grant(peer)
+    def _on_grant(self, peer: str, ballot: Ballot | None) -> None:
+        if ballot is not None:
+            assert ballot.term == self._engine.term, "a new term abandons both ballots"
+            ballot.grant(peer)
             self._count()
 
     def _would_vote(self, message: PreVoteRequest | VoteRequest) -> bool:
@@ -199,8 +241,14 @@ class Candidacy:
 
     def _on_pre_vote_request(self, peer: str, message: PreVoteRequest) -> None:
         engine = self._engine
+        now = engine.clock()
+        if not self._would_vote(message) or now >= self._stuck_at:
+            self._blocked_peer_at = now
+        # Requests queue up while a vote is synced. Granting one would depose the winner at once.
+        has_just_voted = now - self._voted_at < engine.settings.election_min_s
         granted = (
             self._would_vote(message)
+            and not has_just_voted
             and not engine.has_live_leader()
             and not engine.space.full  # the vote could not be made durable
         )
@@ -219,5 +267,6 @@ class Candidacy:
         if granted:
             if engine.vote is None:
                 engine.save_term(engine.term, peer)
-            engine.timer.reset(engine.clock())
+            self._voted_at = engine.clock()
+            engine.timer.reset(self._voted_at)
         engine.send(peer, VoteReply(engine.term, granted))

@@ -1,7 +1,8 @@
 """Monitors free disk space, and reacts when it runs low.
 
-A leader hands over its leadership, preferably to a follower that is fully caught up. Writes that
-failed on a full disk are retried once there is space again, so no restart is needed.
+A leader hands over its leadership, preferably to a follower that is fully caught up. It waits
+while a follower catches up, because no other node may have its entries. Writes that failed on a
+full disk are retried once there is space again, so no restart is needed.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
-from timeball.cluster.raft.core.context import Local
+from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull
@@ -19,7 +20,7 @@ from timeball.cluster.raft.storage.disk_space import DiskSpace
 _logger = logging.getLogger(__name__)
 
 
-class Host(Local, Protocol):
+class Host(Networked, Protocol):
     """What the disk monitor needs from the engine."""
 
     journal_sync: JournalSync
@@ -34,6 +35,8 @@ class DiskMonitor:
     def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._lead_until: float | None = None
+        self._replicated = (0, 0)
+        """The entries and snapshot bytes that all followers had when `_lead_until` was set."""
         self._marked_at = float("-inf")
         self.space = DiskSpace(engine.settings)
 
@@ -101,7 +104,14 @@ class DiskMonitor:
     def _hand_over_leadership(self, now: float) -> None:
         engine = self._engine
         assert engine.leadership is not None
-        if self._lead_until is None:
+        followers = [engine.leadership.progress(peer) for peer in engine.others]
+        replicated = (
+            sum(follower.match for follower in followers),
+            sum(follower.snapshot_acked for follower in followers),
+        )
+        is_needed = all(follower.match < engine.last_index for follower in followers)
+        if self._lead_until is None or (is_needed and replicated > self._replicated):
+            self._replicated = replicated
             self._lead_until = now + engine.settings.transfer_timeout_s
         if self.space.full or now >= self._lead_until:
             engine.step_down(engine.term)

@@ -222,10 +222,10 @@ class Engine(PySyncObjAdapter):
         self.leadership = Leadership(self)
         self.leadership.begin()
 
-    def step_down(self, term: int) -> None:
-        """Become a follower in `term`, with no known leader."""
+    def step_down(self, term: int, vote: str | None = None) -> None:
+        """Become a follower in `term`, with no known leader. A new term is stored with `vote`."""
         if term > self.term:
-            self.save_term(term, None)
+            self.save_term(term, vote)
         self._candidacy.abandon()
         self._set_role("follower", leader=None)
         self.timer.reset(self.clock())

@@ -66,7 +66,7 @@ class Follower:
         self._incoming: tuple[str, int, int, int] | None = None
         self._installation: asyncio.Task[None] | None = None
         self._reassure_at = 0.0
-        """When to next notify the leader that its message is still arriving."""
+        """When to next notify the leader that this node is alive, though slow to respond."""
 
     def receive(self, peer: str, message: Message) -> bool:
         """Handle an append or a snapshot chunk. Return False for any other message."""
@@ -88,11 +88,16 @@ class Follower:
         engine = self._engine
         if engine.leader != peer or engine.halted is not None:
             return
+        engine.timer.heard_leader(engine.clock())
+        self._reassure(peer)
+
+    def _reassure(self, leader: str) -> None:
+        """Notify the leader that this node is alive, so that it keeps its quorum."""
+        engine = self._engine
         now = engine.clock()
-        engine.timer.heard_leader(now)
         if now >= self._reassure_at:
             self._reassure_at = now + engine.settings.heartbeat_s
-            engine.send(peer, engine.membership.append_reply(False, 0))
+            engine.send(leader, engine.membership.append_reply(False, 0))
 
     def _on_append(self, peer: str, message: Append) -> None:
         engine = self._engine
@@ -155,6 +160,8 @@ class Follower:
         pending.round = max(pending.round, round_number)
         if self._engine.storage.unsynced:
             self._engine.journal_sync.sync_soon()
+            if self._engine.journal_sync.is_slow:
+                self._reassure(leader)
         else:
             self.durable()
 

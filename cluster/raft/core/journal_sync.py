@@ -56,6 +56,13 @@ class JournalSync:
         """Whether a task is scheduled or in flight. `Engine.acknowledge_durable` follows it."""
         return self._scheduled or self._began_at is not None
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether the task in flight has taken longer than the time between two heartbeats."""
+        if self._began_at is None:
+            return False
+        return self._engine.clock() - self._began_at > self._engine.settings.heartbeat_s
+
     def sync_soon(self) -> None:
         """Request a sync of everything that is appended by the time the I/O thread is free."""
         self._sync_wanted = True

@@ -337,6 +337,8 @@ class Leadership:
         self.read_index.heard(peer, reply.round)
         if not reply.accepted:
             if progress.refused(reply, self._next_try(reply)):
+                if progress.reveals_rollback(reply):
+                    self._warn_of_rollback(peer)
                 self._advance(peer)
             return
         assert reply.index <= engine.last_index, f"{peer} acknowledged beyond the end of the log"
@@ -348,6 +350,16 @@ class Leadership:
         if engine.leadership is self:
             self._admit(peer, progress)
             self._advance(peer)
+
+    def _warn_of_rollback(self, peer: str) -> None:
+        _logger.warning(
+            "node %s: node %s has lost log entries that it had acknowledged, as if it was started "
+            "from an older snapshot or copy of its disk. It is getting them again, but with "
+            "another node down this can lose jobs. Never put back an older copy: start the node "
+            "with an empty data directory instead (see docs/guides/runbook.md#lose-a-disk)",
+            self._engine.name,
+            peer,
+        )
 
     def _recognise(self, progress: FollowerProgress, reply: AppendReply | SnapshotReply) -> bool:
         """Return whether the reply is from the peer's current disk.

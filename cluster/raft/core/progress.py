@@ -54,6 +54,8 @@ class FollowerProgress:
     def __init__(self, next_index: int, now: float, window: SendWindow) -> None:
         self.window = window
         self.match = 0
+        self._earlier_match = 0
+        """The highest `match` of this disk on earlier connections."""
         self.incarnation: int | None = None
         """The id of the follower's disk; None until it has replied."""
         self.votes = True
@@ -97,6 +99,7 @@ class FollowerProgress:
         if self.incarnation is not None:
             self._gone.add(self.incarnation)
             self.restart(next_index)
+            self._earlier_match = 0
         self.incarnation, self.votes, self.join_index = incarnation, votes, None
         return True
 
@@ -124,6 +127,7 @@ class FollowerProgress:
 
     def restart(self, next_index: int) -> None:
         """Start over on a new connection: the follower may have lost everything."""
+        self._earlier_match = max(self._earlier_match, self.match)
         self.match = 0
         self.level = None
         self.catching_up = False
@@ -208,6 +212,14 @@ class FollowerProgress:
         if self.state is PROBING and reply.index != self.next - 1:
             return False
         self.become_probing(max(self.match + 1, min(next_index, reply.index)))
+        return True
+
+    def reveals_rollback(self, refusal: AppendReply) -> bool:
+        """Return True, once, if the disk lacks an entry that it has acknowledged."""
+        missing_index = refusal.index if refusal.hint_term else refusal.hint_index
+        if not 0 < missing_index <= self._earlier_match:  # a reply to an old term has no hint
+            return False
+        self._earlier_match = 0
         return True
 
     def installed(self, index: int) -> None:

@@ -1,7 +1,7 @@
 """Classifies a node's free disk space.
 
     plenty   no restrictions
-    low      below `min_free_bytes`: the node follows and votes, but does not lead
+    low      below `min_free_bytes`: the node follows and votes, and leads only to hand over
     full     below a quarter of that, or a write failed: the node accepts no more entries
 
 The thresholds detect a filling disk while writes still succeed. Recovery needs more space than the

@@ -22,9 +22,9 @@ RULES = (
     Mutant(
         "joining-disk-stands",
         "A joining node never starts an election.",
-        f"{CANDIDACY}::Candidacy.tick",
-        "if engine.membership.may_lead:",
-        "if True:",
+        f"{CANDIDACY}::Candidacy._start_pre_vote",
+        "if not engine.membership.may_lead:",
+        "if False:",
         ["test_joining_node_neither_votes_nor_starts_an_election"],
     ),
     Mutant(

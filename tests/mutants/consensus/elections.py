@@ -3,8 +3,10 @@
 from mutants.mutant import Mutant
 
 CANDIDACY = "cluster/raft/core/candidate.py"
+DISKWATCH = "cluster/raft/core/disk_monitor.py"
 ELECTIONS = "cluster/raft/core/election.py"
 ENGINE = "cluster/raft/core/engine.py"
+FOLLOWING = "cluster/raft/core/follower.py"
 LEADING = "cluster/raft/core/leader.py"
 
 TERMS = (
@@ -12,9 +14,9 @@ TERMS = (
         "acknowledgement-of-an-older-term-counts",
         "An acknowledgement from an older term is ignored (F6).",
         f"{CANDIDACY}::Candidacy.agree_on_term",
-        "            return False\n        if not isinstance(message, PreVoteRequest):",
+        "            return False\n        if isinstance(message, VoteRequest):",
         '            return type(message).__name__ == "AppendReply"\n'
-        "        if not isinstance(message, PreVoteRequest):",
+        "        if isinstance(message, VoteRequest):",
         [
             "test_acknowledgement_from_an_older_term_is_ignored",
             "test_acknowledgement_delayed_past_two_elections_commits_nothing",
@@ -53,6 +55,14 @@ VOTES = (
         f"{CANDIDACY}::Candidacy._on_vote_request",
         "engine.save_term(engine.term, peer)",
         "pass",
+        ["test_vote_in_a_term_that_began_with_a_refusal_is_granted_and_durable"],
+    ),
+    Mutant(
+        "vote-is-not-stored",
+        "A vote is stored with its term (F8).",
+        f"{ENGINE}::Engine.save_term",
+        "self.storage.save_vote(term, vote)",
+        "self.storage.save_vote(term, None)",
         [
             "test_vote_survives_a_power_loss",
             "test_voter_killed_right_after_voting_does_not_elect_a_second_leader",
@@ -168,4 +178,71 @@ VOTES = (
     ),
 )
 
-RULES = (*TERMS, *VOTES)
+SICK_MACHINES = (
+    Mutant(
+        "late-votes-are-dropped",
+        "A vote counts although the election timeout has passed.",
+        f"{CANDIDACY}::Candidacy._start_pre_vote",
+        "self._ballot = None",
+        "self.abandon()",
+        ["test_vote_that_arrives_after_several_election_timeouts_still_counts"],
+    ),
+    Mutant(
+        "pre-vote-counts-as-a-vote",
+        "A pre-vote never counts in the election that is still open.",
+        f"{CANDIDACY}::Candidacy.receive",
+        "self._on_grant(peer, ballot)",
+        "self._on_grant(peer, self._election or ballot)",
+        ["test_pre_vote_and_late_vote_do_not_add_up_to_a_majority"],
+    ),
+    Mutant(
+        "refused-candidate-takes-the-vote",
+        "A new term is stored with a vote only if that vote is granted.",
+        f"{CANDIDACY}::Candidacy.agree_on_term",
+        "peer if self._would_vote(message) else None",
+        "peer",
+        ["test_vote_in_a_term_that_began_with_a_refusal_is_granted_and_durable"],
+    ),
+    Mutant(
+        "voter-deposes-its-candidate",
+        "A node that has just voted grants no pre-vote.",
+        f"{CANDIDACY}::Candidacy._on_pre_vote_request",
+        "and not has_just_voted",
+        "",
+        ["test_voter_grants_no_pre_vote_until_its_candidate_has_had_time_to_win"],
+    ),
+    Mutant(
+        "syncing-follower-is-silent",
+        "A follower responds to heartbeats during a slow sync.",
+        f"{FOLLOWING}::Follower._acknowledge",
+        "self._reassure(leader)",
+        "pass",
+        ["test_follower_responds_to_heartbeats_during_a_slow_sync_but_acknowledges_nothing"],
+    ),
+    Mutant(
+        "low-node-never-stands",
+        "A node low on disk runs for election if it blocks another node.",
+        f"{CANDIDACY}::Candidacy._has_space_to_run",
+        "return blocks_peer and",
+        "return False and",
+        ["test_node_low_on_disk_with_the_longest_log_wins_and_hands_over"],
+    ),
+    Mutant(
+        "low-leader-leaves-too-soon",
+        "A leader low on disk stays while its successor catches up.",
+        f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
+        "(is_needed and",
+        "(False and",
+        ["test_leader_low_on_disk_stays_while_its_successor_catches_up"],
+    ),
+    Mutant(
+        "stuck-leader-stays",
+        "A follower runs for election if its leader commits nothing.",
+        f"{CANDIDACY}::Candidacy.tick",
+        "elif now >= self._stuck_at:",
+        "elif False:",
+        ["test_leader_that_owes_its_quorum_to_a_full_disk_is_replaced"],
+    ),
+)
+
+RULES = (*TERMS, *VOTES, *SICK_MACHINES)

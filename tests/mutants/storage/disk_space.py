@@ -134,9 +134,9 @@ RULES = (
     ),
     Mutant(
         "low-node-stands",
-        "A node low on disk starts no election.",
+        "A node low on disk starts no election, unless it blocks another node.",
         f"{CANDIDACY}::Candidacy._start_pre_vote",
-        "if engine.space.low:",
+        "if not self._has_space_to_run():",
         "if False:",
         ["test_node_low_on_disk_starts_no_election_and_recovers_by_itself"],
     ),

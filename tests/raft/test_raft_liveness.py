@@ -1,0 +1,227 @@
+"""A majority that can work gets a leader, although its disks are slow or short of space."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from support.raft_harness import Cluster, Member, Puppet, virtual
+from timeball.cluster.raft.transport.messages import (
+    AppendReply,
+    PreVoteReply,
+    PreVoteRequest,
+    VoteReply,
+    VoteRequest,
+)
+
+LOW_BYTES = 200 * 2**20
+
+
+async def campaign(puppet: Puppet) -> int:
+    """Let the node win its next pre-vote. Return the term in which it then asks for votes."""
+    await puppet.cluster.wait(lambda: puppet.heard(PreVoteRequest))
+    term = puppet.consensus.term
+    puppet.say("b", PreVoteReply(term, term, granted=True))
+    assert puppet.heard(VoteRequest)
+    return term + 1
+
+
+# Slow disks.
+
+
+@virtual
+async def test_vote_that_arrives_after_several_election_timeouts_still_counts():
+    puppet = await Puppet.start()
+    term = await campaign(puppet)
+    await asyncio.sleep(3)
+    puppet.say("b", VoteReply(term, granted=True))
+    assert (puppet.consensus.role, puppet.consensus.term) == ("leader", term)
+
+
+@virtual
+async def test_late_vote_does_not_count_in_the_next_election():
+    puppet = await Puppet.start()
+    term = await campaign(puppet)
+    await campaign(puppet)
+    puppet.say("b", VoteReply(term, granted=True))
+    assert (puppet.consensus.role, puppet.consensus.term) == ("candidate", term + 1)
+
+
+@virtual
+async def test_pre_vote_and_late_vote_do_not_add_up_to_a_majority():
+    puppet = await Puppet.start("abcde")
+    await puppet.cluster.wait(lambda: puppet.heard(PreVoteRequest))
+    for peer in "bc":
+        puppet.say(peer, PreVoteReply(0, 0, granted=True))
+    await asyncio.sleep(1)
+    puppet.say("b", PreVoteReply(1, 1, granted=True))
+    puppet.say("c", VoteReply(1, granted=True))
+    assert (puppet.consensus.role, puppet.consensus.term) == ("candidate", 1)
+
+
+@virtual
+async def test_new_term_and_its_vote_take_one_write():
+    puppet = await Puppet.start()
+    syncs = puppet.node.disk.syncs
+    puppet.say("b", VoteRequest(1, 0, 0, transfer=False))
+    assert puppet.heard(VoteReply) == [VoteReply(1, granted=True)]
+    assert puppet.node.disk.syncs == syncs + 1
+
+
+@virtual
+async def test_vote_in_a_term_that_began_with_a_refusal_is_granted_and_durable():
+    puppet = await Puppet.start()
+    puppet.follow((1, b"one"))
+    await asyncio.sleep(1)
+    puppet.say("b", VoteRequest(2, 0, 0, transfer=False))
+    puppet.say("c", VoteRequest(2, 1, 1, transfer=False))
+    assert [reply.granted for reply in puppet.heard(VoteReply)] == [False, True]
+    puppet.cluster.kill("a", power_lost=True)
+    await puppet.restart(found=False)
+    puppet.say("b", VoteRequest(2, 1, 1, transfer=False))
+    assert puppet.heard(VoteReply) == [VoteReply(2, granted=False)]
+
+
+@virtual
+async def test_voter_grants_no_pre_vote_until_its_candidate_has_had_time_to_win():
+    puppet = await Puppet.start()
+    puppet.say("b", VoteRequest(1, 0, 0, transfer=False))
+    puppet.say("c", PreVoteRequest(1, 0, 0))
+    await asyncio.sleep(puppet.cluster.settings.election_min_s + 0.001)
+    puppet.say("c", PreVoteRequest(1, 0, 0))
+    assert [reply.granted for reply in puppet.heard(PreVoteReply)] == [False, True]
+
+
+@virtual
+async def test_follower_responds_to_heartbeats_during_a_slow_sync_but_acknowledges_nothing():
+    puppet = await Puppet.start()
+    puppet.node.engine.storage.writer.slow = True
+    puppet.follow((1, b"one"))
+    await puppet.settle()
+    puppet.follow(prev=(1, 1))
+    assert not puppet.heard(AppendReply), "a fast sync costs no further message"
+    await asyncio.sleep(0.2)
+    puppet.follow(prev=(1, 1))
+    assert [(reply.accepted, reply.index) for reply in puppet.heard(AppendReply)] == [(False, 0)]
+
+
+@pytest.mark.parametrize("seed", range(3))
+@virtual
+async def test_failover_is_fast_just_after_one_slow_sync(seed: int):
+    cluster = await Cluster(seed=seed).start()
+    await cluster.propose(b"one")
+    writers = [member.engine.storage.writer for member in cluster.members.values()]
+    for writer in writers:
+        writer.slow = True
+    cluster.leader.consensus.append(b"slow")
+    await asyncio.sleep(0.9)
+    for writer in writers:
+        writer.slow = False
+        writer.wait()
+    await cluster.settled()
+    cluster.kill(cluster.leader.name)
+    await cluster.wait(lambda: cluster.leader, limit_s=0.4)
+
+
+# Little space.
+
+
+async def leave_longest_log_on_low_disk(cluster: Cluster, entries: list[bytes]) -> list[Member]:
+    """Kill the leader. Return the follower that is low on space, and the one that is behind."""
+    await cluster.propose(b"one")
+    leader = cluster.leader
+    low, behind = cluster.followers()
+    low.disk.capacity = LOW_BYTES
+    await cluster.wait(lambda: low.consensus.room == "low")
+    cluster.isolate(behind.name)
+    for entry in entries:
+        index = leader.consensus.append(entry)
+    await cluster.wait(lambda: low.consensus.applied_index == index)
+    cluster.kill(leader.name)
+    cluster.heal()
+    return [low, behind]
+
+
+@pytest.mark.parametrize("seed", range(10))
+@virtual
+async def test_node_low_on_disk_with_the_longest_log_wins_and_hands_over(seed: int):
+    cluster = await Cluster(seed=seed).start()
+    _, behind = await leave_longest_log_on_low_disk(cluster, [b"two"])
+    await cluster.wait(lambda: behind.leads, limit_s=2)
+    await cluster.propose(b"three")
+    assert behind.machine.entries() == [b"one", b"two", b"three"]
+
+
+@pytest.mark.parametrize("by_snapshot", [False, True])
+@virtual
+async def test_leader_low_on_disk_stays_while_its_successor_catches_up(by_snapshot: bool):
+    cluster = await Cluster(trailing_entries=1).start()
+    entries = [cluster.rng.randbytes(2_000) for _ in range(100)]
+    low, behind = await leave_longest_log_on_low_disk(cluster, entries)
+    cluster.wire.bytes_per_s[behind.name] = 40_000
+    if by_snapshot:
+        await cluster.snapshot(low.name)
+    await cluster.wait(lambda: behind.leads)
+    assert low.consensus.stats.leaderships == 1
+    assert bool(behind.recorder.installed) == by_snapshot
+
+
+@virtual
+async def test_no_election_is_held_while_all_disks_are_low():
+    cluster = await Cluster().start()
+    await cluster.propose(b"one")
+    term = cluster.leader.consensus.term
+    cluster.isolate(cluster.followers()[0].name)
+    cluster.leader.consensus.append(b"the logs differ")
+    for member in cluster.members.values():
+        member.disk.capacity = LOW_BYTES
+    await asyncio.sleep(5)
+    cluster.heal()
+    await asyncio.sleep(20)
+    for member in cluster.members.values():
+        assert member.consensus.term <= term + 1, "one handover may precede a disk check"
+        assert "low on disk space" in member.consensus.obstacle
+
+
+@pytest.mark.parametrize("capacity", [None, LOW_BYTES])
+@virtual
+async def test_leader_that_owes_its_quorum_to_a_full_disk_is_replaced(capacity: int | None):
+    cluster = await Cluster("abcde").start()
+    await cluster.propose(b"one")
+    old = cluster.leader
+    full, bridge, *others = cluster.followers()
+    full.disk.capacity = 0
+    bridge.disk.capacity = capacity
+    await asyncio.sleep(1.5)
+    cluster.wire.cut |= {(other.name, old.name) for other in others}
+    old.consensus.append(b"two")
+    await asyncio.sleep(0.1)
+    cluster.wire.cut |= {(old.name, other.name) for other in others}
+    await cluster.wait(lambda: b"two" in bridge.machine.entries(), limit_s=6)
+
+
+# A stall that safety needs.
+
+
+@virtual
+async def test_emptied_disk_and_a_dead_node_elect_no_leader_and_the_nodes_say_why():
+    cluster = await Cluster().start()
+    await cluster.propose(b"one")
+    leader = cluster.leader
+    emptied, behind = cluster.followers()
+    cluster.kill(behind.name)
+    await cluster.propose(b"two")
+    cluster.kill(emptied.name)
+    cluster.kill(leader.name)
+    emptied.disk.wipe()
+    await cluster.start(emptied.name, behind.name)
+    await asyncio.sleep(5)
+    assert cluster.leader is None
+    for member in (emptied, behind):
+        assert f"new data directory ({emptied.name}) cannot vote" in member.consensus.obstacle
+        assert f"reconnect these nodes: {leader.name} " in member.consensus.obstacle
+    await cluster.start(leader.name)
+    await cluster.settled()
+    assert behind.machine.entries() == [b"one", b"two"]
+    assert behind.consensus.obstacle is None
