@@ -276,6 +276,7 @@ format: $(TOOLS) $(NODE_TOOLS)
 
 simulate: $(TOOLS) $(FAST_CORE)
 	$(SCRIPT) tests/simulation/simulate.py --seeds $(SEEDS) --first $(FIRST)
+	$(SCRIPT) tests/simulation/simulate.py --seeds $(SEEDS) --first $(FIRST) --liveness
 
 # A cluster under load and faults for MINUTES; SEED repeats a schedule of faults.
 MINUTES ?= 3

@@ -58,7 +58,7 @@ VOTES = (
         ["test_vote_in_a_term_that_began_with_a_refusal_is_granted_and_durable"],
     ),
     Mutant(
-        "vote-is-not-stored",
+        "term-is-stored-without-its-vote",
         "A vote is stored with its term (F8).",
         f"{ENGINE}::Engine.save_term",
         "self.storage.save_vote(term, vote)",
