@@ -63,6 +63,7 @@ from timeball.client.messages import Event as Event
 from timeball.client.messages import EventType as EventType
 from timeball.client.messages import Every as Every
 from timeball.client.messages import EveryRule as EveryRule
+from timeball.client.messages import ExecutionCancelResult as ExecutionCancelResult
 from timeball.client.messages import ExecutionView as ExecutionView
 from timeball.client.messages import Failure as Failure
 from timeball.client.messages import FateView as FateView

@@ -65,10 +65,10 @@ def filter_fields(keywords: BulkFilterKeywords) -> dict[str, Any]:
 class BulkCalls(ExecutionCalls):
     """The bulk-action methods of `Client`."""
 
-    async def _fields(self, filters: BulkFilterKeywords) -> dict[str, Any]:
+    async def _fields(self, action: BulkKind, filters: BulkFilterKeywords) -> dict[str, Any]:
         fields = filter_fields(filters)
         if "job" in fields:
-            fields["job"] = await self._job_id_to_change(fields["job"])
+            fields["job"] = await self._job_id_to_change(fields["job"], action)
         return fields
 
     @facts.reads()
@@ -81,7 +81,7 @@ class BulkCalls(ExecutionCalls):
         **filters: Unpack[BulkFilterKeywords],
     ) -> BulkPreview:
         """Count what `start_bulk` with the same arguments would change and leave alone."""
-        selection = _selection(action, await self._fields(filters), to_queue, force)
+        selection = _selection(action, await self._fields(action, filters), to_queue, force)
 
         def count(cursor: str | None) -> Awaitable[BulkPreview]:
             body = encode_request({**selection, "cursor": cursor})
@@ -121,7 +121,7 @@ class BulkCalls(ExecutionCalls):
             InvalidRequest: The filter is empty, or does not suit the action.
             Overloaded: Too many bulk actions are running.
         """
-        selection = _selection(action, await self._fields(filters), to_queue, force)
+        selection = _selection(action, await self._fields(action, filters), to_queue, force)
         body = encode_request({**selection, "expected": expected})
         return await self._call(
             HttpCall("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)
@@ -184,4 +184,5 @@ def _sum(total: BulkPreview, part: BulkPreview) -> BulkPreview:
         changed=total.changed + part.changed,
         asked_to_stop=total.asked_to_stop + part.asked_to_stop,
         left_alone=[left[reason] for reason in sorted(left)],
+        warnings=part.warnings,
     )

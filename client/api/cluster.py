@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
@@ -18,13 +17,13 @@ from timeball.client.definitions.times import duration_ms
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import OLDEST, Consistency
 from timeball.client.messages.cluster import NO_LEADER_TITLE
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request, pausing, target
 from timeball.client.transport.injected import raise_if_injected
 from timeball.client.transport.sse import follow_events
 
 T = TypeVar("T")
 
-_POLL_S = 0.25
+_POLL_MS = 250
 _OTHER_NODE_MS = 3_000
 """How long each other node gets. It may wait 2 s for a peer's status itself."""
 
@@ -68,13 +67,13 @@ class ClusterCalls(BaseClient):
         """
         if isinstance(after, int) and after < 0:
             raise InvalidRequest.at("after", f"expected an event id, a log index or {OLDEST!r}")
-        query = {
+        query: dict[str, str | bool | None] = {
             "after": "" if after is None else str(after),
             "queue": queue,
             "job": job and job_id_of(job),
             "type": ",".join(types),
             "state": ",".join(states),
-            "follow": "" if follow else "false",
+            "follow": None if follow else False,
             "task": task,
         }
         if self.read_your_writes and self.seen_index and (after is None or not follow):
@@ -92,7 +91,7 @@ class ClusterCalls(BaseClient):
 
         If that node has no leader, the client's other nodes are asked, in case it is cut off.
         """
-        query = {"digest": "true" if digest else None, **self._freshness(consistency, min_index)}
+        query = {"digest": bool(digest) or None, **self._freshness(consistency, min_index)}
         return await self._status(read_call("/v1/cluster", messages.ClusterView, query), _is_led)
 
     @facts.reads()
@@ -179,7 +178,7 @@ class ClusterCalls(BaseClient):
             NotFound: No member has ever had that name.
             Conflict: The other nodes would have no quorum, or history would be lost.
         """
-        path = f"members/{segment(name)}{'?lose_history=true' if lose_history else ''}"
+        path = target(f"members/{segment(name)}", {"lose_history": True} if lose_history else {})
         return await self._change_members("DELETE", path, None)
 
     @facts.changes()
@@ -226,17 +225,16 @@ class ClusterCalls(BaseClient):
     async def _wait_for_running_jobs(
         self, pause: messages.ClusterPause | None, limit_s: float
     ) -> messages.ClusterPause:
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + limit_s
+        deadline_ms = self._policy.now_ms() + 1_000 * limit_s
         while pause is not None:
             if pause.running == 0:
                 return pause
-            if loop.time() >= deadline_s:
+            if self._policy.now_ms() >= deadline_ms:
                 raise TimeoutError(
                     f"the cluster is paused, but {pause.running} of its jobs are still running;"
                     " `timeball workers running` lists them"
                 )
-            await asyncio.sleep(_POLL_S)
+            await self._transport.drive(pausing(_POLL_MS))
             pause = (await self.cluster(consistency="strong")).pause
         raise Conflict("the cluster was resumed while this call waited for its running jobs")
 
@@ -266,7 +264,7 @@ class ClusterCalls(BaseClient):
 
         Waits up to `wait_ms` for the connected nodes. The result names those that are not done.
         """
-        deadline_s = asyncio.get_running_loop().time() + duration_ms(wait_ms, "wait_ms") / 1_000
+        deadline_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
         path, kind = "/v1/cluster/compact", messages.Compaction
         begun = await self._call(
             HttpCall("POST", path, kind, writes=True, repeat=Repeat.ALWAYS_SAFE)
@@ -274,10 +272,10 @@ class ClusterCalls(BaseClient):
         while True:
             nodes = (await self.cluster()).nodes
             pending = [node for node in nodes if node.compacted_index < begun.index]
-            is_late = asyncio.get_running_loop().time() >= deadline_s
+            is_late = self._policy.now_ms() >= deadline_ms
             if is_late or not any(node.connected for node in pending):
                 return kind(index=begun.index, pending=[node.name for node in pending])
-            await asyncio.sleep(_POLL_S)
+            await self._transport.drive(pausing(_POLL_MS))
 
     @facts.changes()
     async def take_snapshot(self) -> messages.SnapshotBegun:

@@ -13,11 +13,17 @@ from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Time, instant
-from timeball.client.errors import NotFound, TimeballError
+from timeball.client.errors import Conflict, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request, in_batches
 
 R = TypeVar("R", messages.Replayed, messages.Purged)
+
+_STAYS_DEAD = {
+    "expired": "it has expired",
+    "key_taken": "another job now holds its idempotency key",
+    "not_dead": "its job was cancelled",
+}
 
 
 class DeadFilters(TypedDict, total=False):
@@ -37,6 +43,27 @@ def _given(filters: DeadFilters) -> dict[str, Any]:
     if unknown := filters.keys() - DeadFilters.__annotations__.keys():
         raise TypeError(f"unknown dead-letter filter {min(unknown)!r}")
     return {name: value for name, value in filters.items() if value is not None}
+
+
+def _why_not_retried(result: messages.Replayed, execution: messages.ExecutionView) -> str:
+    if execution.state in ("scheduled", "retry"):
+        sooner = f"`timeball job run-now {execution.execution_id}` or run_now()"
+        advice = f". To end its wait, use {sooner}"
+        if execution.due or execution.paused or execution.waiting_for:
+            advice = f". `timeball execution get {execution.execution_id}` shows what it waits for"
+        return f"it is not dead, but waits{advice}"
+    if execution.state not in messages.ENDED:
+        return "it is still running"
+    if execution.workflow_id:
+        retry = f"`timeball workflow retry {execution.workflow_id}` or `Client.retry_workflow`"
+        return f"it is part of a workflow. If that has failed, use {retry}"
+    if execution.state != "dead":
+        why = f"it is not dead, but has ended ({execution.state})"
+    elif result.status == "unknown":
+        return "it has a named limit that this API key was not given"
+    else:
+        why = _STAYS_DEAD[result.status]
+    return f"{why}. To run a copy, use `timeball job rerun {execution.job_id}` or `Client.rerun`"
 
 
 class DeadLetterCalls(ExecutionCalls):
@@ -95,14 +122,23 @@ class DeadLetterCalls(ExecutionCalls):
 
     @facts.changes()
     async def replay(
-        self, execution_ids: Sequence[str], *, from_checkpoint: str | None = None
+        self,
+        execution_ids: Sequence[str],
+        *,
+        from_checkpoint: str | None = None,
+        drop_messages: bool = False,
     ) -> list[messages.Replayed]:
         """Run dead executions again with a new attempt budget. Returns one result per id.
 
         A durable task resumes after its last checkpoint. `from_checkpoint` discards the checkpoint
-        with that name and all later ones, so that they run again.
+        with that name and all later ones, so that they run again. The messages that they have
+        received come again, unless `drop_messages` is set.
         """
-        options = {} if from_checkpoint is None else {"from_checkpoint": from_checkpoint}
+        options: dict[str, object] = {}
+        if from_checkpoint is not None:
+            options["from_checkpoint"] = from_checkpoint
+        if drop_messages:
+            options["drop_messages"] = True
 
         async def send(batch: object) -> list[messages.Replayed]:
             body = encode_request({"execution_ids": batch, **options})
@@ -113,6 +149,20 @@ class DeadLetterCalls(ExecutionCalls):
             return response.results
 
         return await self._for_letters(execution_ids, send)
+
+    @facts.changes(of_handle=True)
+    async def retry_execution(self, execution_id: str) -> messages.Replayed:
+        """Retry one dead letter as `replay` does, or raise an error that says what to do instead.
+
+        Raises:
+            NotFound: There is no such execution.
+            Conflict: It is not dead, is part of a workflow, or cannot run again.
+        """
+        [result] = await self.replay([execution_id])
+        if result.status == "replayed":
+            return result
+        execution = await self.execution(execution_id, consistency="strong")
+        raise Conflict(f"cannot retry {execution_id}: {_why_not_retried(result, execution)}")
 
     @facts.changes()
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
@@ -189,7 +239,7 @@ class DeadLetterCalls(ExecutionCalls):
         for name in filters.keys() & {"died_after", "died_before"}:
             filters[name] = instant(filters[name], name)
         if isinstance(job := filters.get("job"), str):
-            filters["job"] = await self._job_id_to_change(job)
+            filters["job"] = await self._job_id_to_change(job, verb)
         newest = await self._newest(filters)
         if newest is None or (limit is not None and limit < 1):
             return 0

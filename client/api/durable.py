@@ -216,7 +216,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
                     raise
                 recipient = error.replaced_by  # it was rescheduled
 
-    @facts.changes()
+    @facts.changes(of_handle=True)
     async def end_sleep(self, execution_id: str, name: str | None = None) -> messages.SleepEnded:
         """End an execution's sleep now: the one with this name, or else all, or its snooze.
 
@@ -238,6 +238,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         execution_id: str,
         *,
         from_checkpoint: str | None = None,
+        drop_messages: bool = False,
         version: str | None = None,
         request_id: str | None = None,
     ) -> messages.JobCreated:
@@ -250,6 +251,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
             execution_id: The original.
             from_checkpoint: Leave out this checkpoint and all later ones, so that their steps run
                 again. It may be the name of a `run.timeout`. Default: go on from the end.
+            drop_messages: Also leave out the messages that those checkpoints have received.
             version: For a pinned task, the version that runs the new job. Default: the original's.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.
 
@@ -259,7 +261,9 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         """
         execution_id = await self._execution_id(execution_id)
         body = encode_request(
-            messages.ContinueRequest(from_checkpoint=from_checkpoint, version=version)
+            messages.ContinueRequest(
+                from_checkpoint=from_checkpoint, drop_messages=drop_messages, version=version
+            )
         )
         with needing_durable_tasks("continuing an execution"):
             created = await self._following(
@@ -342,7 +346,11 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         if waits:
             guards.before_wait()
         execution_id = await self._execution_id(execution_id)
-        query = {"after": after or "", "follow": str(waits).lower(), "encoding": "msgpack"}
+        query: dict[str, str | bool] = {
+            "after": after or "",
+            "follow": waits,
+            "encoding": "msgpack",
+        }
         if self.read_your_writes and self.seen_index:
             query["min_index"] = str(self.seen_index)
         while True:

@@ -15,7 +15,7 @@ from timeball.client.messages import EndedStateName, ErasePage, Erasure, NotEras
 from timeball.client.store import copies
 from timeball.client.store.access import GiveUpPolicy, StoreHealth
 from timeball.client.store.objects import HOW_TO_SET
-from timeball.client.transport.flow import HttpCall, encode_request
+from timeball.client.transport.flow import HttpCall, encode_request, target
 
 _PAGE_MS = 60_000
 """The cluster may need this long to find the relatives of a page's matches."""
@@ -50,6 +50,7 @@ class ErasureCalls(StoreCalls):
 
         Raises:
             InvalidRequest: Both ids and filters are given, or neither.
+            Conflict: The filter `job` has the id of one run of a schedule.
         """
         if bool(ids) is bool(filters):
             raise errors.InvalidRequest("pass either ids or filters, such as args={'customer': 7}")
@@ -131,7 +132,8 @@ class ErasureCalls(StoreCalls):
                 one[:digits] for one in hashes[start : start + messages.MAX_STORED_PREFIXES]
             ]
             body = encode_request({"prefixes": prefixes})
-            call = HttpCall("POST", f"/v1/store/unused?{mode}=true", messages.UnusedValues, body)
+            path = target("/v1/store/unused", {mode: True})
+            call = HttpCall("POST", path, messages.UnusedValues, body)
             found = await self._call(call._replace(writes=False, wait_ms=wait_ms))
             unused.update(found.prefixes)
         return [one for one in hashes if one[:digits] in unused]

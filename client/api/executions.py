@@ -23,6 +23,7 @@ from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Duration, Time, duration_ms
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
+from timeball.client.messages.run_advice import refusal_for_run
 from timeball.client.transport import guards
 from timeball.client.transport.flow import HttpCall, Lane, encode_request
 from timeball.client.transport.freezes import WaitLimit, frozen_ms
@@ -175,11 +176,33 @@ class ExecutionCalls(StoreCalls):
         job = await self._get_job(f"/v1/jobs/{job_id}", show_sensitive=False, consistency="strong")
         if job.timetable is not None:
             raise NotFound(
-                f"job {job_id} recurs: pass the id of one of its executions", job_id=job_id
+                f"job {job_id} recurs: pass the id of one of its executions, which `timeball "
+                f"execution list --job {job_id}` shows. To add one, use "
+                f"`timeball schedule trigger {job_id}`",
+                job_id=job_id,
             )
         async for execution in self.executions(job=job_id):
             return execution.execution_id
         raise NotFound(f"the execution of job {job_id} is no longer retained")
+
+    @facts.changes()
+    async def cancel_execution(
+        self, execution_id: str, *, force: bool = False
+    ) -> messages.ExecutionCancelResult:
+        """Cancel one run of a schedule, or a one-time job. A schedule and its other runs go on.
+
+        If it is running, its worker is asked to stop. `force` skips or ends the clean-up of a
+        durable task and of its children.
+
+        Raises:
+            NotFound: There is no such execution.
+            Conflict: It has ended, it is a run that is not due yet, or the id is a schedule's.
+        """
+        # Not `_following`: in place of a withdrawn run, that would cancel another one.
+        path = f"/v1/executions/{segment(execution_id)}/cancel"
+        body = encode_request(messages.ExecutionCancel(force))
+        with needing_durable_tasks("cancelling one execution"):
+            return await self._call(HttpCall("POST", path, messages.ExecutionCancelResult, body))
 
     @facts.changes(of_handle=True)
     async def pause_execution(
@@ -215,14 +238,11 @@ class ExecutionCalls(StoreCalls):
         is_job_id = isinstance(given, str) and JOB_ID.fullmatch(given)
         return (await self.execution(given)).execution_id if is_job_id else given
 
-    async def _job_id_to_change(self, given: str) -> str:
+    async def _job_id_to_change(self, given: str, action: str) -> str:
         """Like `job_id_of`, but refuse a run of a schedule: the others would be affected too."""
         job_id = job_id_of(given)
         if job_id != given and (await self.execution(given, consistency="strong")).origin:
-            raise Conflict(
-                f"{given} is one run of a recurring job, and this would affect all of them: if "
-                f"you mean that, pass the job's id, {job_id}"
-            )
+            raise Conflict(refusal_for_run(action, given))
         return job_id
 
     async def _long_poll(

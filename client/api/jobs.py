@@ -122,7 +122,7 @@ class JobCalls(ExecutionCalls, QueueWarnings):
 
         If the first response was lost, the retry may return "finished" for a job that it cancelled.
         """
-        path = f"/v1/jobs/{segment(await self._job_id_to_change(job_id))}/cancel"
+        path = f"/v1/jobs/{segment(await self._job_id_to_change(job_id, 'cancel'))}/cancel"
         request = messages.JobCancel(force, children, caller)
         body = encode_request(request) if force or children or caller else None
         return await self._call(HttpCall("POST", path, messages.JobCancelled, body))

@@ -63,7 +63,7 @@ class LimitCalls(BaseClient):
         With `overridden`, iterate instead over all keys that are paused or have their own values.
         """
         path = f"{_path(name_and_key(limit)[0])}/keys"
-        query: dict[str, Any] = {"limit": page_size, "overridden": "true" if overridden else None}
+        query: dict[str, Any] = {"limit": page_size, "overridden": bool(overridden) or None}
         async for page in self._pages(path, LimitList, query, consistency, min_index):
             for each in page.limits:
                 yield each

@@ -10,13 +10,17 @@ from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 
 from timeball.client.api import facts
+from timeball.client.api.base import segment
 from timeball.client.api.bulk import BulkCalls
 from timeball.client.api.timetables import TimetableCalls
+from timeball.client.compatibility.older_servers import is_too_old
 from timeball.client.definitions.times import instant
 from timeball.client.errors import Conflict, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
-from timeball.client.messages import After, At, ExecutionView
+from timeball.client.messages import After, At, ExecutionDue, ExecutionView
 from timeball.client.messages.durations import either
+from timeball.client.transport.flow import HttpCall
 
+_WAITING = ("scheduled", "retry")
 _NOW = timedelta(0)
 _MILLISECOND = timedelta(milliseconds=1)
 
@@ -46,16 +50,22 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
             raise TypeError("pass delay=timedelta(...), or run_at= a datetime with a time zone")
         if run_at is not None:
             instant(run_at, "run_at")  # refuses a naive one
-        if (waiting := await self._waiting(job_id)) is None:
+        waiting = await self.execution(job_id, consistency="strong")
+        if waiting.origin:
+            raise Conflict(
+                f"{job_id} is one run of a recurring job, so it cannot be rescheduled: change its "
+                f"schedule, or add a run with trigger_job({waiting.job_id!r})"
+            )
+        if waiting.state not in _WAITING:
             return False
         # One that waits for the earlier job of its key has its expiry only after that.
         if waiting.expires_at or (waiting.waiting_for and not waiting.attempts):
             when = await self._before_expiry(waiting, when)
         if await self._set_time(waiting, when):
             return True
-        if (waiting := await self._waiting(job_id)) is None:
+        if (started := await self._waiting(job_id)) is None:
             return False
-        sooner = "run_now() after a snooze, or end_sleep()" if waiting.waiting_for else "run_now()"
+        sooner = "run_now() after a snooze, or end_sleep()" if started.waiting_for else "run_now()"
         raise Conflict(
             f"job {job_id} has already started, so it cannot get a new time. To run it sooner, "
             f"call {sooner}. To run it later, call pause() and then resume(), or cancel() it and "
@@ -69,26 +79,41 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
         Limits and concurrency keys still apply. A job that is already due keeps its place.
 
         Raises:
-            Conflict: It is paused, recurs, or waits for a sleep, a message or a child.
+            Conflict: It is paused, waits for a sleep, a message or a child, or is a run of a
+                schedule that has yet to come.
             PermissionDenied: It has started before, and the API key lacks the role `operate`.
         """
         if (waiting := await self._waiting(job_id)) is None:
             return False
-        if waiting.paused:
-            raise Conflict(f"job {job_id} is paused: call resume() first")
-        if waiting.due or (not waiting.attempts and await self._set_time(waiting, _NOW)):
+        if waiting.due and not waiting.paused:
             return True
-        return await self._waiting(job_id) is not None and await self._end_backoff(waiting.job_id)
+        if not (waiting.attempts or waiting.origin or waiting.paused):
+            with suppress(PermissionDenied):  # an update needs `submit`, which an operator may lack
+                if await self._set_time(waiting, _NOW):
+                    return True
+        try:
+            return await self._make_due(job_id)
+        except PermissionDenied as error:
+            if waiting.attempts:
+                error.add_note(f"Job {job_id} has already started, so run_now needs that role.")
+            raise
+
+    async def _make_due(self, job_id: str) -> bool:
+        path = f"/v1/executions/{segment(job_id)}/run-now"
+        try:
+            await self._call(HttpCall("POST", path, ExecutionDue))
+        except (Conflict, NotFound) as error:
+            if (waiting := await self._waiting(job_id)) is None:
+                return False
+            if not is_too_old(error):
+                raise
+            return await self._make_due_in_bulk(waiting)
+        return True
 
     async def _waiting(self, job_id: str) -> ExecutionView | None:
-        """Return a one-time job's execution, unless it is running or has ended."""
+        """Return an execution, unless it is running or has ended."""
         execution = await self.execution(job_id, consistency="strong")
-        if execution.origin:
-            raise Conflict(
-                f"{job_id} is one run of a recurring job: change its schedule, or add a run with "
-                f"trigger_job({execution.job_id!r})"
-            )
-        return execution if execution.state in ("scheduled", "retry") else None
+        return execution if execution.state in _WAITING else None
 
     async def _before_expiry(
         self, waiting: ExecutionView, when: datetime | timedelta
@@ -121,13 +146,14 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
                 await self.update_job(job_id, schedule=schedule)
         return True
 
-    async def _end_backoff(self, job_id: str) -> bool:
-        """Make a job due that has started before. Only a bulk action can do that."""
-        try:
-            started = await self.start_bulk("run_now", job=job_id)
-        except PermissionDenied as error:
-            error.add_note(f"Job {job_id} has already started, so run_now needs that role.")
-            raise
+    async def _make_due_in_bulk(self, execution: ExecutionView) -> bool:
+        """Below feature level 21, only a bulk action makes a job due that has started before."""
+        job_id = execution.job_id
+        if execution.paused:
+            raise Conflict(f"job {job_id} is paused: call resume() first")
+        if execution.origin:
+            raise Conflict("this cluster is too old for run_now on a schedule's run: upgrade it")
+        started = await self.start_bulk("run_now", job=job_id)
         with _after_a_change(job_id):
             action = await self.wait_for_bulk(started.bulk_id)
         if action.changed:

@@ -2,7 +2,7 @@
 
 No method is written twice. A `Client` method awaits only its transport, and the synchronous
 transport never suspends, so one step runs the coroutine to completion. `blocking` wraps a method
-like that, and keeps its signature and docstring. A test checks that no method is missing.
+like that, and keeps its signature and docstring. A test calls every method.
 """
 
 from __future__ import annotations
@@ -342,6 +342,8 @@ class SyncClient:
     suspend = blocking(Client.suspend)
 
     wait_reason = blocking(Client.wait_reason)
+    cancel_execution = blocking(Client.cancel_execution)
+    retry_execution = blocking(Client.retry_execution)
     pause_execution = blocking(Client.pause_execution)
     reschedule = blocking(Client.reschedule)
     run_now = blocking(Client.run_now)

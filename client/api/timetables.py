@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import date, timedelta
 from typing import Any, Unpack
 
@@ -11,7 +12,7 @@ from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
 from timeball.client.api import facts
-from timeball.client.api.base import job_segment, log_warnings, segment
+from timeball.client.api.base import job_id_of, job_segment, log_warnings, segment
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
 from timeball.client.api.queues import QueueWarnings
@@ -19,6 +20,7 @@ from timeball.client.compatibility import older_servers
 from timeball.client.definitions.times import Duration, Time, duration_ms, instant
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
+from timeball.client.messages.run_advice import warning_for_run
 from timeball.client.messages.warnings import warnings_for
 from timeball.client.runtime.mistakes import report_to_test
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
@@ -100,7 +102,9 @@ class TimetableCalls(JobCalls, QueueWarnings):
             expires_after_ms=expires_after_ms,
             deadline_ms=deadline_ms,
         )
-        return await self._change("PATCH", job_segment(job_id), update, if_version)
+        changed = await self._change("PATCH", job_segment(job_id), update, if_version)
+        await self._warn_if_run(job_id, "update")
+        return changed
 
     @shows_keywords(JobKeywords)
     @facts.changes()
@@ -187,7 +191,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
             request = messages.PauseRequest(reason, for_ms=duration_ms(until, "until"))
         else:
             raise InvalidRequest.at("until", "must be in the future")
-        return await self._change("POST", f"{job_segment(job_id)}/pause", request)
+        return await self._steer(job_id, "pause", request)
 
     @facts.changes()
     async def skip(self, job_id: str, at: Time) -> messages.JobChanged:
@@ -201,7 +205,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
                 "it is paused, or once it has no run left"
             )
         request = messages.SkipRequest(instant(at, "at"))
-        return await self._change("POST", f"{job_segment(job_id)}/skip", request)
+        return await self._steer(job_id, "skip", request)
 
     @facts.changes()
     async def unskip(self, job_id: str) -> messages.JobChanged:
@@ -210,7 +214,9 @@ class TimetableCalls(JobCalls, QueueWarnings):
         Raises `NotFound`, or `Conflict` if the job is one-time or has ended.
         """
         path = f"/v1/jobs/{job_segment(job_id)}/unskip"
-        return await self._call(HttpCall("POST", path, messages.JobChanged))
+        changed = await self._call(HttpCall("POST", path, messages.JobChanged))
+        await self._warn_if_run(job_id, "unskip")
+        return changed
 
     @facts.changes()
     async def skip_next(self, job_id: str) -> messages.JobChanged:
@@ -219,7 +225,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
         A skipped time does not count towards `max_runs`. Raises `NotFound`, or `Conflict` if the
         job is one-time or paused, or has no run left.
         """
-        return await self._change("POST", f"{job_segment(job_id)}/skip", messages.SkipRequest())
+        return await self._steer(job_id, "skip", messages.SkipRequest())
 
     @facts.changes()
     async def resume_job(
@@ -231,7 +237,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
         schedule's catch-up policy. Raises `NotFound`, or `Conflict` if the job has ended.
         """
         request = messages.ResumeRequest(missed)
-        return await self._change("POST", f"{job_segment(job_id)}/resume", request)
+        return await self._steer(job_id, "resume", request)
 
     @facts.changes()
     async def trigger_job(
@@ -430,6 +436,23 @@ class TimetableCalls(JobCalls, QueueWarnings):
         path, body = "/v1/schedules/declare", encode_request(declaration)
         call = HttpCall("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
         return (await self._call(call)).results
+
+    async def _steer(
+        self, job_id: str, action: str, request: messages.Request
+    ) -> messages.JobChanged:
+        changed = await self._change("POST", f"{job_segment(job_id)}/{action}", request)
+        await self._warn_if_run(job_id, action)
+        return changed
+
+    async def _warn_if_run(self, given: str, action: str) -> None:
+        """The node cannot warn of a run's id: it gets the job's, which older releases need."""
+        if job_id_of(given) == given:
+            return
+        with suppress(TimeballError):  # the change has been made
+            path = f"/v1/jobs/{job_segment(given)}"
+            job = await self._get_job(path, show_sensitive=False, consistency="strong")
+            if job.timetable is not None:
+                log_warnings([warning_for_run(action, given, job.timetable.name)])
 
     async def _change(
         self, method: str, target: str, request: messages.Request, if_version: int | None = None

@@ -177,7 +177,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
         path = f"{_path(workflow_id)}/cancel"
         return await self._call(HttpCall("POST", path, messages.WorkflowChanged, body))
 
-    @facts.changes()
+    @facts.changes(of_handle=True)
     async def retry_workflow(self, workflow_id: str) -> messages.WorkflowChanged:
         """Run the failed steps of an ended workflow again, and the steps that follow them.
 

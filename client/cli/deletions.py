@@ -42,21 +42,31 @@ async def warn_of_limit(client: Client, name: str) -> None:
             )
 
 
-def select_job_to_cancel(cli: CliContext, job_id: str | None, job_name: str | None) -> str:
-    """Like `select_job`. It also says what becomes of a schedule that code or a file declares."""
+def select_job_to_cancel(
+    cli: CliContext, job_id: str | None, job_name: str | None
+) -> tuple[str, str]:
+    """Return the id as `select_job` does, and the name of the schedule that will end, or "".
+
+    It also says what becomes of a schedule that code or a file declares.
+    """
+    job: JobView | None = None
     if job_id is None and job_name is not None:
-        _warn_of_schedule(job := job_named(cli, job_name))
-        return job.job_id
-    given = select_job(cli, job_id, job_name)
-    with suppress(click.ClickException):
-        _warn_of_schedule(cli.brief.call(lambda client: client.job(given, show_sensitive=False)))
-    return given
+        job = job_named(cli, job_name)
+        given = job.job_id
+    else:
+        given = select_job(cli, job_id, job_name)
+        with suppress(click.ClickException):
+            job = cli.brief.call(lambda client: client.job(given, show_sensitive=False))
+    # The id of one run ends no schedule.
+    if job is None or job.job_id != given or job.timetable is None or job.state != "active":
+        return given, ""
+    name = printable(job.timetable.name or given)
+    if owner := owner_of(job.tags):
+        _warn_of_schedule(name, owner)
+    return given, name
 
 
-def _warn_of_schedule(job: JobView) -> None:
-    if job.timetable is None or job.state != "active" or not (owner := owner_of(job.tags)):
-        return
-    name = printable(job.timetable.name or job.job_id)
+def _warn_of_schedule(name: str, owner: str) -> None:
     if owner == CODE_OWNER:
         output.warn(f"code declares schedule {name}, so it starts again when that code changes")
     elif not owner.startswith(TASK_OWNER_PREFIX):

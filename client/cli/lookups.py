@@ -18,6 +18,8 @@ from timeball.client.messages import MAX_BATCH, JobView, LimitView, QueueDetails
 from timeball.client.messages.validation import suggestion
 from timeball.client.runtime.logs import printable
 
+_FindSimilar = Callable[[Client, str], Awaitable[Sequence[str]]]
+
 _SIMILAR = 50
 TAKES_GIVEN_NAMES = "timeball.takes_given_names"
 """Set in click's `meta` by a command that also takes the name that `put_schedule` gave."""
@@ -60,6 +62,8 @@ def job_named(cli: CliContext, name: str, /, **parameters: Any) -> JobView:
         except (NotFound, InvalidRequest):
             if takes_given_names and (job := await _job_put_as(client, name)):
                 return job
+            if meant := await _full_names(client, name, _similar_schedules):
+                raise click.ClickException(f"no schedule is named {name!r}. Use {meant}") from None
             raise
 
     return cli.call(find)
@@ -93,32 +97,35 @@ def warn_of_short_tasks(cli: CliContext, tasks: Sequence[str | None]) -> None:
 
 def warn_of_short_schedules(cli: CliContext, schedules: Sequence[str]) -> None:
     """Do the same for schedules, which are named after their queue and task."""
+    _warn_of_short_names(cli, "schedule", schedules, _similar_schedules)
 
-    async def similar(client: Client, name: str) -> Sequence[str]:
-        found: list[str] = []
-        async for each in client.schedules(search=name, outcomes=0, page_size=_SIMILAR):
-            found.append(each.name or "")
-            if len(found) == _SIMILAR:
-                break
-        return found
 
-    _warn_of_short_names(cli, "schedule", schedules, similar)
+async def _similar_schedules(client: Client, name: str) -> Sequence[str]:
+    found: list[str] = []
+    async for each in client.schedules(search=name, outcomes=0, page_size=_SIMILAR):
+        found.append(each.name or "")
+        if len(found) == _SIMILAR:
+            break
+    return found
+
+
+async def _full_names(client: Client, name: str, similar: _FindSimilar) -> str:
+    """Return the names whose last part is an unknown name, for a message; "" if there are none."""
+    with suppress(TimeballError):  # an older cluster, or a key that may not read
+        known = await similar(client, name)
+        if name not in known:
+            full = [each for each in known if each.endswith(f".{name}")]
+            return printable(" or ".join(full[:3]))
+    return ""
 
 
 def _warn_of_short_names(
-    cli: CliContext,
-    kind: str,
-    names: Sequence[str | None],
-    similar: Callable[[Client, str], Awaitable[Sequence[str]]],
+    cli: CliContext, kind: str, names: Sequence[str | None], similar: _FindSimilar
 ) -> None:
     async def warn(client: Client) -> None:
         for name in filter(None, names):
-            with suppress(TimeballError):  # an older cluster, or a key that may not read
-                known = await similar(client, name)
-                full = [each for each in known if each.endswith(f".{name}")]
-                if full and name not in known:
-                    meant = printable(" or ".join(full[:3]))
-                    output.warn(f"no {kind} is named {name!r}. Use {meant}")
+            if meant := await _full_names(client, name, similar):
+                output.warn(f"no {kind} is named {name!r}. Use {meant}")
 
     if any(names):
         cli.call(warn)

@@ -44,6 +44,7 @@ _HABITS = {
     "dead": ("dlq", "failed", "dead-letters"),
     "execution": ("runs", "history"),
     "schedule": ("cron", "crontab", "periodic", "beat"),
+    "schedule trigger": ("schedule run-now",),
     "apikey": ("key", "keys", "token"),
     "queue empty": ("purge",),
     "dead purge": ("purge",),

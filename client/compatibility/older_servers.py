@@ -88,6 +88,11 @@ def lacks_route(error: TimeballError) -> bool:
     return error.http_status in (404, 405)
 
 
+def is_too_old(error: TimeballError) -> bool:
+    """Whether the cluster lacks a request's route, or the feature level that it needs."""
+    return error.detail.startswith("no route") or "needs feature level" in error.detail
+
+
 @contextmanager
 def needing_durable_tasks(what: str = "durable tasks") -> Iterator[None]:
     """Replace the error for an unknown route or field, which would look like a mistake."""
@@ -96,6 +101,8 @@ def needing_durable_tasks(what: str = "durable tasks") -> Iterator[None]:
     except (NotFound, MethodNotAllowed, InvalidRequest) as error:
         no_route = isinstance(error, MethodNotAllowed) or error.detail.startswith("no route")
         unknown = {x.field.rpartition(".")[2] for x in error.errors if x.detail == "unknown field"}
+        if "drop_messages" in unknown:
+            raise Conflict("this cluster is too old for drop_messages: upgrade it") from error
         if no_route or unknown & {"from_checkpoint", "job", "aliases"}:
             raise Conflict(f"this cluster is too old for {what}: upgrade it") from error
         if any(x.field.endswith("].drop") and x.detail == "unknown field" for x in error.errors):

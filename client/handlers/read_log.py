@@ -81,6 +81,7 @@ _NEED_LIVE_JOB = (
     "send_request",
     "update_job",
     "end_sleep",
+    "cancel_execution",
     "pause_job",
     "resume_job",
     "skip",

@@ -84,6 +84,8 @@ class BulkCounts(Answer, frozen=True, kw_only=True):
     changed: int
     asked_to_stop: int
     left_alone: list[LeftAlone]
+    warnings: tuple[str, ...] = ()
+    """In the response to a preview or a start: the filter selects more than it seems to."""
 
 
 class BulkPreview(BulkCounts, frozen=True, kw_only=True):

@@ -30,6 +30,8 @@ class Replay(Request, frozen=True, omit_defaults=True):
 
     execution_ids: DeadIds
     from_checkpoint: CheckpointName | None = None
+    drop_messages: bool = False
+    """With `from_checkpoint`: the messages that those checkpoints received do not come again."""
 
 
 class Replayed(Answer, frozen=True, omit_defaults=True):
@@ -50,7 +52,7 @@ class ReplayAnswers(Answer, frozen=True, omit_defaults=True):
 
     results: list[Replayed]
     warnings: list[str] = msgspec.field(default_factory=list)
-    """Names the dead children that are no longer stored, and so start from the top."""
+    """Names the dead children that start from the top, and counts the messages that come again."""
 
 
 class Purge(Request, frozen=True):

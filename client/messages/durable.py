@@ -225,7 +225,7 @@ class CheckpointResult(Answer, frozen=True, omit_defaults=True):
     idle: bool = False
     """For a `watch`: the lease has no place in the concurrency limits, so its task must wait."""
     paused: bool = False
-    """The execution is paused, so suspend instead of creating a checkpoint of any kind."""
+    """Suspend instead of creating any checkpoint: it is paused, or sleeps in a paused cluster."""
     overdue: bool = False
     """With `cancel_requested`: the job has missed its deadline."""
 
@@ -324,6 +324,8 @@ class ContinueRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
     """Leave out this checkpoint and all later ones, so that their steps run again."""
     version: Annotated[str, Meta(min_length=1, max_length=MAX_TAG)] | None = None
     """For a pinned task, the version of its app that runs the new job. Default: the original's."""
+    drop_messages: bool = False
+    """With `from_checkpoint`: the messages that those checkpoints received do not come again."""
 
 
 class CheckpointView(Answer, frozen=True, kw_only=True):

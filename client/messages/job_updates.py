@@ -145,6 +145,30 @@ class PauseChanged(Answer, frozen=True):
     status: Literal["changed", "unchanged", "finished"]
 
 
+class ExecutionCancel(Request, frozen=True, omit_defaults=True):
+    """The optional body of a request to cancel one execution."""
+
+    force: bool = False
+    """Skip or end the clean-ups of the execution and its children."""
+
+
+class ExecutionCancelResult(Answer, frozen=True):
+    """The result of cancelling one execution. "requested": it is running, or cleans up."""
+
+    execution_id: str
+    status: Literal["cancelled", "requested"]
+    cleans_up: bool = False
+    """With "requested": it may clean up before it ends."""
+
+
+class ExecutionDue(Answer, frozen=True):
+    """The result of making one execution due. "unchanged": it was due already."""
+
+    execution_id: str
+    """A delayed job's execution has a new id now."""
+    status: Literal["changed", "unchanged"]
+
+
 class TriggerRequest(Request, frozen=True):
     """The optional body of a trigger request. It has no fields."""
 

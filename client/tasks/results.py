@@ -36,7 +36,9 @@ from timeball.client.messages import (
     JobCreated,
     MessageSent,
     PauseChanged,
+    Replayed,
     ResultTypes,
+    SleepEnded,
     clip,
 )
 from timeball.client.messages.durations import either
@@ -288,7 +290,9 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
         except RowRefused:
             return False
 
-    async def _continue(self, **options: str | None) -> Self:
+    async def _continue(self, drop_messages: bool, **options: object) -> Self:
+        if drop_messages:  # a replay recognises a stored call by its keywords, so add no default
+            options["drop_messages"] = True
         client, execution_id = await self._locate()
         created = await invoke(client, "continue_execution", execution_id, **options)
         return self.of(created, vars(self)["read"], client)
@@ -396,7 +400,7 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
             force: Skip or end the clean-up of a durable task.
 
         Raises:
-            Conflict: It is one run of a schedule.
+            Conflict: It is one run of a schedule. `Client.cancel_execution` cancels that.
             TimeoutError: It is in an outbox, and no worker has relayed it within 10 s.
         """
         return run_sync(self._cancel(force))
@@ -415,12 +419,32 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
         """
         return run_sync(self._move("run_now"))
 
-    def continue_from(self, checkpoint: str | None = None, *, version: str | None = None) -> Self:
+    def retry(self) -> Replayed:
+        """Give this dead job a fresh set of attempts. An API key needs the role `operate`.
+
+        Raises `Conflict` if it is not dead; see `Client.retry_execution`.
+        """
+        return cast("Replayed", run_sync(self._call("retry_execution")))
+
+    def end_sleep(self, name: str | None = None) -> SleepEnded:
+        """End the sleep with this name, or else all. An API key needs the role `operate`.
+
+        Raises `Conflict` if the job has no such sleep.
+        """
+        return cast("SleepEnded", run_sync(self._call("end_sleep", name=name)))
+
+    def continue_from(
+        self,
+        checkpoint: str | None = None,
+        *,
+        version: str | None = None,
+        drop_messages: bool = False,
+    ) -> Self:
         """Continue this ended job as a new one, from its end or from a checkpoint that runs again.
 
         Return the handle of the new job; see `Client.continue_execution`.
         """
-        return run_sync(self._continue(from_checkpoint=checkpoint, version=version))
+        return run_sync(self._continue(drop_messages, from_checkpoint=checkpoint, version=version))
 
     def pause(self, *, reason: str = "") -> bool:
         """Hold the job until `resume`. Return False if it has ended or is cancelled.
@@ -518,11 +542,23 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         """Like `SyncTaskJob.run_now`."""
         return await self._move("run_now")
 
+    async def retry(self) -> Replayed:
+        """Like `SyncTaskJob.retry`."""
+        return cast("Replayed", await self._call("retry_execution"))
+
+    async def end_sleep(self, name: str | None = None) -> SleepEnded:
+        """Like `SyncTaskJob.end_sleep`."""
+        return cast("SleepEnded", await self._call("end_sleep", name=name))
+
     async def continue_from(
-        self, checkpoint: str | None = None, *, version: str | None = None
+        self,
+        checkpoint: str | None = None,
+        *,
+        version: str | None = None,
+        drop_messages: bool = False,
     ) -> Self:
         """Like `SyncTaskJob.continue_from`."""
-        return await self._continue(from_checkpoint=checkpoint, version=version)
+        return await self._continue(drop_messages, from_checkpoint=checkpoint, version=version)
 
     async def pause(self, *, reason: str = "") -> bool:
         """Like `SyncTaskJob.pause`."""

@@ -679,8 +679,9 @@ def _decode(reply: Reply, kind: type[T], url: str) -> T:
 
 def target(path: str, query: Mapping[str, str | int]) -> str:
     """Join a path and a query; raises `InvalidRequest` for a value that is not valid Unicode."""
+    flags = {name: str(value).lower() for name, value in query.items() if isinstance(value, bool)}
     try:
-        return f"{path}?{urlencode(query)}" if query else path
+        return f"{path}?{urlencode({**query, **flags})}" if query else path
     except UnicodeEncodeError as error:
         raise errors.InvalidRequest(
             f"{clip(repr(error.object), 80)} is not valid Unicode"

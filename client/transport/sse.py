@@ -105,7 +105,7 @@ class FrameParser:
 
 
 async def follow_events(
-    transport: StreamTransport, policy: Policy, query: dict[str, str | None], timeout_ms: int
+    transport: StreamTransport, policy: Policy, query: dict[str, str | bool | None], timeout_ms: int
 ) -> AsyncGenerator[Event, None]:
     """Yield a query's events across reconnects. `timeout_ms` limits each search for a node."""
     empty_streams = 0
@@ -119,7 +119,7 @@ async def follow_events(
         url, frames = policy.nodes.preferred, FrameParser()
         try:
             while not isinstance(part := await opened.read(), NoReply):
-                if not part and query["follow"] == "false" and not frames.is_partial:
+                if not part and query["follow"] is False and not frames.is_partial:
                     return
                 if not part:
                     break
@@ -138,7 +138,7 @@ async def follow_stream(
     transport: StreamTransport,
     policy: Policy,
     path: str,
-    query: dict[str, str],
+    query: dict[str, str | bool],
     timeout_ms: int,
     deadline_ms: int | None = None,
 ) -> AsyncGenerator[StreamEntry | StreamEnd, None]:
@@ -186,7 +186,7 @@ async def follow_stream(
                     if entry is not None:
                         query["after"], empty_streams = entry.position, 0
                         yield entry
-            if part == b"" and query["follow"] == "false" and not frames.is_partial:
+            if part == b"" and query["follow"] is False and not frames.is_partial:
                 return
         finally:
             await opened.close()
@@ -222,14 +222,14 @@ async def _open_fresh(
     transport: StreamTransport,
     policy: Policy,
     path: str,
-    query: Mapping[str, str | None],
+    query: Mapping[str, str | bool | None],
     timeout_ms: int,
     *,
     direct: bool = False,
     left_ms: int = 0,
 ) -> ResponseStream:
     """Open an event stream. A strong read stands in for a `min_index` that a node cannot reach."""
-    given = {name: value for name, value in query.items() if value}
+    given = {name: value for name, value in query.items() if value is not None and value != ""}
     request = stream_request("GET", target(path, given), EVENT_STREAM)._replace(left_ms=left_ms)
     request.headers["Prefer"] = PREFER_INDEX
     has_minimum = given.pop("min_index", None) is not None

@@ -24,6 +24,7 @@ from timeball.client.messages import (
     NewStep,
     StepView,
     WaitReason,
+    WorkflowChanged,
     WorkflowCreated,
     WorkflowState,
     WorkflowSummary,
@@ -112,6 +113,12 @@ class _Run:
                 raise
             return False
 
+    async def _retry(self) -> WorkflowChanged:
+        changed: WorkflowChanged = await self._call("retry_workflow")
+        if changed.status != "changed":
+            raise Conflict(f"cannot retry workflow {self.id}: none of its steps has failed")
+        return changed
+
     async def _send(self, step: str, **message: Any) -> MessageSent:
         send = partial(invoke, self._client, "send_message", **message)
         find = partial(self._execution_of, step)
@@ -147,6 +154,13 @@ class SyncWorkflowRun(_Run, Generic[T_co]):
     def cancel(self, *, force: bool = False) -> bool:
         """Cancel it as `Client.cancel_workflow` does. Return False if that changed nothing."""
         return run_sync(self._cancel(force))
+
+    def retry(self) -> WorkflowChanged:
+        """Run its failed steps again, as `Client.retry_workflow` does.
+
+        Raises `Conflict` if it is still running, or has succeeded.
+        """
+        return run_sync(self._retry())
 
     def send_message(
         self,
@@ -185,6 +199,10 @@ class WorkflowRun(_Run, Generic[T_co]):
     async def cancel(self, *, force: bool = False) -> bool:
         """Like `SyncWorkflowRun.cancel`."""
         return await self._cancel(force)
+
+    async def retry(self) -> WorkflowChanged:
+        """Like `SyncWorkflowRun.retry`."""
+        return await self._retry()
 
     async def send_message(
         self,

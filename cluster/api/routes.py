@@ -15,6 +15,7 @@ from timeball.cluster.api.calls.spec import Endpoint
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.handler_results import Handler
 from timeball.cluster.api.endpoints import (
+    actions,
     api_keys,
     attention,
     audit,
@@ -74,6 +75,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *task_schedules.endpoints,
     *declarations.endpoints,
     *executions.endpoints,
+    *actions.endpoints,
     *waits.endpoints,
     *history.endpoints,
     *statistics.endpoints,

@@ -304,6 +304,8 @@ class Scheduler(SchedulerHooks):
         """
         if execution.job.options is NO_OPTIONS and execution.table is None:
             return False
+        if self._state.holds_cleanup(execution):
+            return True
         blocker = self._state.debounce_blocker(execution)
         if blocker is not None or self.expirer.watch(execution, now_ms):
             return True

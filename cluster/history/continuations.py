@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from timeball.client.errors import Conflict, PermissionDenied, Unavailable
 from timeball.client.messages import CLEANUP_CHECKPOINT, CONTINUED_CHECKPOINT
 from timeball.cluster.history.letter_records import find_related, read_archived
+from timeball.cluster.history.rewinds import Rewind, repeat_warning
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.apply.durable import overdue
 from timeball.cluster.state.apply.durable.endings import ending_of, with_ending
@@ -44,7 +45,7 @@ _NAMES_SHOWN: Final = 5
 
 
 async def continued_table(
-    call: ScopedCall, ended: Execution, from_checkpoint: str, *, keeps_version: bool
+    call: ScopedCall, ended: Execution, rewind: Rewind, *, keeps_version: bool
 ) -> tuple[TableRecord, list[Related]]:
     """Return the new job's table and the descendants that resume. Set the warnings of `call`.
 
@@ -55,9 +56,11 @@ async def continued_table(
     record = replace(record, checkpoints=[waiting_instead(old, x) for x in record.checkpoints])
     table = ExecutionTable.from_record(record)
     cut = list(
-        dropwhile(lambda x: x not in (from_checkpoint, CLEANUP_CHECKPOINT), table.checkpoints)
+        dropwhile(lambda x: x not in (rewind.checkpoint, CLEANUP_CHECKPOINT), table.checkpoints)
     )
-    _warn_of_cleanup(call, table, from_checkpoint)
+    _warn_of_cleanup(call, table, rewind.checkpoint)
+    if count := rewind.repeated_messages(ended):
+        call.warnings += (repeat_warning(_id_of(ended), count),)
     failures = () if ended.state is ExecutionState.SUCCEEDED else record.recent_failures
     dropped, retried = set(cut), set(failures)
     if erased := [
@@ -81,7 +84,7 @@ async def continued_table(
         and _resumes(call, ended, table.checkpoints[name], child)
     }
     dropped |= _reopen(call, table, unfinished, children, set(resumed))
-    table.drop(dropped | {CONTINUED_CHECKPOINT})
+    table.drop(dropped | {CONTINUED_CHECKPOINT}, rewind.drop_messages)
     streams = None if table.streams is None else _kept_items(table.streams, dropped).stored()
     origin = _origin(call, ended, old, keeps_keys=not cut)
     has_room = len(table.checkpoints) < MAX_CHECKPOINTS
@@ -89,7 +92,7 @@ async def continued_table(
     continued = TableRecord(
         checkpoints=[*([origin] if fits else []), *table.checkpoints.values()],
         messages=table.messages,
-        past_message_ids=record.past_message_ids,
+        past_message_ids=table.stored().past_message_ids,
         streams=streams,
         requests=record.requests,
     )

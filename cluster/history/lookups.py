@@ -18,6 +18,7 @@ from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.wire.ids import job_id_in
 
 T = TypeVar("T")
 
@@ -88,6 +89,16 @@ async def find_job(call: ScopedCall, job_id: int) -> Job | None:
         archived = await required(call.services.archive.job(job_id))
         job = state.job(job_id) or archived
     return job if job is not None and call.may_see(job) else None
+
+
+async def find_schedule(call: ScopedCall, given: str) -> Job | None:
+    """Return the recurring job with this id, or the job of the run with it; else None."""
+    try:
+        job_id = job_id_in(given)
+    except ValueError:
+        return None
+    job = await find_job(call, job_id)
+    return None if job is None or job.timetable is None else job
 
 
 async def with_archived(

@@ -65,6 +65,7 @@ from timeball.cluster.state.features import (
     task_schedules,
     workers,
 )
+from timeball.cluster.state.features.bulk import single as single_actions
 from timeball.cluster.state.features.bulk import steps as bulk_steps
 from timeball.cluster.state.hooks import Feature, Rule
 from timeball.cluster.state.indexes.durable import Need
@@ -99,6 +100,7 @@ FEATURES: Final[Sequence[Feature]] = (
     audit.FEATURE,
     backups.FEATURE,
     bulk_steps.FEATURE,
+    single_actions.FEATURE,
     cluster_pause.FEATURE,
     compaction.FEATURE,
     declarations.FEATURE,

@@ -201,6 +201,10 @@ class StateReader:
         """The log time since which the cluster is paused; 0 if it is not."""
         return self._store.cluster_paused_ms
 
+    def holds_cleanup(self, execution: Execution) -> bool:
+        """See `Store.holds_cleanup`."""
+        return self._store.holds_cleanup(execution)
+
     def is_paused(self, queue: str) -> bool:
         """Return whether a pause stops a queue's deliveries: its own, or that of the cluster."""
         if self._store.cluster_paused_ms:

@@ -61,6 +61,7 @@ from timeball.cluster.state.model.start_window import WINDOW_BYTES
 from timeball.cluster.state.model.task_schedules import is_paused_by_hand
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -505,6 +506,14 @@ class Store:
         if self.dump is not None and execution is not None:
             self.dump.keep_execution(execution)
         return execution
+
+    def is_still(self) -> bool:
+        """Return whether the cluster's pause holds its idle leases and its clean-ups."""
+        return self.cluster_paused_ms > 0 and self.level >= feature_levels.STILL_PAUSE
+
+    def holds_cleanup(self, execution: Execution) -> bool:
+        """Return whether the time for a waiting execution's clean-up stands still."""
+        return self.is_still() and execution in self.durable.cleaning_up
 
     def will_change(self, execution: Execution) -> None:
         """Call this before changing an execution that was not looked up for a change."""

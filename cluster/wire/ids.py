@@ -90,6 +90,11 @@ def decode_workflow_id(text: str) -> int:
 
 def id_hint(text: str, otherwise: str) -> str:
     """Return what to do about an id that matches nothing."""
+    if decode_workflow_id(text) >= 0:
+        return (
+            f"that is the id of a workflow: use `timeball workflow get {text}`, or `workflow`"
+            " with `cancel`, `retry` or `wait`"
+        )
     return _ROW_ID if text.startswith("outbox:") else otherwise
 
 

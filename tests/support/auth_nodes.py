@@ -160,6 +160,8 @@ def sample(endpoint, ids):
     path = path.replace("{version}", "shop@1")
     if endpoint.id == "continueExecution":
         ids = ids | {"execution_id": ids["dead"]}
+    if endpoint.id == "runExecutionNow":
+        ids = ids | {"execution_id": ids.get("delayed", ids["execution_id"])}
     path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), path)
     query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
     query = "?follow=false" if endpoint.id == "readStream" else query

@@ -53,6 +53,10 @@ _RUN_FLAGS = (
 _run_options = option_group("flags", _RUN_FLAGS, set)
 bulk_options = combined(option_group("filters", _FILTERS), _run_options)
 """Passes a command the `filters` and `flags` for `run_bulk`."""
+retry_options = combined(
+    option_group("filters", (*_FILTERS, *execution_filters.finished("died"))), _run_options
+)
+"""The same, for dead letters."""
 
 
 def run_bulk(
@@ -71,6 +75,8 @@ def run_bulk(
     preview = cli.call(
         lambda client: client.preview_bulk(action, to_queue=to_queue, force=force, **filters)
     )
+    for warning in preview.warnings:
+        output.warn(warning)
     if not preview.matched:
         warn_of_short_tasks(cli, [filters.get("task")])
     verb, done = _VERBS[action]
@@ -145,23 +151,6 @@ def _details(action: BulkAction) -> str:
         ("finished", action.finished_at),
     )
     return f"{head}\n{_outcome(action)}"
-
-
-@click.command(name="run-now")
-@bulk_options
-@with_client
-def run_now(cli: CliContext, /, filters: dict[str, Any], flags: set[str]) -> None:
-    """Make the matching delayed jobs, and those that wait for a retry, due now."""
-    run_bulk(cli, "run_now", filters, flags)
-
-
-@click.command()
-@option_group("filters", (*_FILTERS, *execution_filters.finished("died")))
-@_run_options
-@with_client
-def retry(cli: CliContext, /, filters: dict[str, Any], flags: set[str]) -> None:
-    """Run the matching dead letters again, with a fresh set of attempts."""
-    run_bulk(cli, "retry", filters, flags)
 
 
 @click.command()

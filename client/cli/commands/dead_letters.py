@@ -120,19 +120,29 @@ def _groups_table(response: DeadGroups) -> str:
     "--from-checkpoint NAME",
     "With EXECUTION_IDS: discard this checkpoint and all later ones, so that they run again.",
 )
+@flag("--drop-messages", "With --from-checkpoint: do not deliver their messages again.")
 @with_client
 def replay(
-    cli: CliContext, /, execution_ids: tuple[str, ...], from_checkpoint: str | None, **options: Any
+    cli: CliContext,
+    /,
+    execution_ids: tuple[str, ...],
+    from_checkpoint: str | None,
+    drop_messages: bool,
+    **options: Any,
 ) -> None:
     """Run dead letters again, with a fresh set of attempts.
 
     Select them by EXECUTION_IDS, by filter options, or with --all. Exits with 1 if a given
     execution is not a dead letter. A durable task resumes after its last checkpoint.
     """
+    if drop_messages and from_checkpoint is None:
+        raise click.UsageError("--drop-messages needs --from-checkpoint")
     if execution_ids:
         _reject_filters(**options)
         results = cli.call(
-            lambda client: client.replay(execution_ids, from_checkpoint=from_checkpoint)
+            lambda client: client.replay(
+                execution_ids, from_checkpoint=from_checkpoint, drop_messages=drop_messages
+            )
         )
         _show_results(cli, results, "replayed")
         return

@@ -10,9 +10,9 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.api.wait_reasons import known_reason
 from timeball.client.cli import output
-from timeball.client.cli.commands import checkpoints, pauses
+from timeball.client.cli.commands import actions, checkpoints, pauses
 from timeball.client.cli.commands.history import export, search
-from timeball.client.cli.context import CliContext, limit_option, with_reading_client
+from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.execution_views import (
     attempt_number,
     attempts_begun,
@@ -23,10 +23,10 @@ from timeball.client.cli.execution_views import (
     running_progress,
     show_sensitive_option,
 )
-from timeball.client.cli.options import option
-from timeball.client.cli.options.types import TIMESTAMP
+from timeball.client.cli.options import duration_option, option
+from timeball.client.cli.options.types import FORMS, LIST_TIME
 from timeball.client.definitions.sensitive import masked_payload
-from timeball.client.messages import AttemptView, ExecutionView, WaitReason
+from timeball.client.messages import ENDED, MAX_DELAY_MS, AttemptView, ExecutionView, WaitReason
 from timeball.client.runtime.logs import printable
 
 
@@ -41,6 +41,7 @@ execution.add_command(checkpoints.send)
 execution.add_command(checkpoints.ask)
 execution.add_command(checkpoints.end_sleep)
 execution.add_command(checkpoints.continue_execution)
+execution.add_command(actions.cancel)
 execution.add_command(pauses.pause)
 execution.add_command(pauses.resume)
 execution.add_command(checkpoints.stream)
@@ -71,6 +72,21 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
             [_format_details(view, payload, reason), *checkpoints.format_stored(stored)]
         ),
     )
+
+
+@execution.command()
+@click.argument("execution_id")
+@duration_option("--timeout", "Give up after this long. Default: never.", to="wait_ms")
+@with_client
+def wait(cli: CliContext, /, execution_id: str, wait_ms: int | None) -> None:
+    """Wait for an execution to end, and show it. Exits with 1 unless it succeeded."""
+    limit_ms = MAX_DELAY_MS if wait_ms is None else wait_ms
+    view = cli.call(lambda client: client.wait(execution_id, wait_ms=limit_ms))
+    cli.show(view, lambda _: _format_details(view, None))
+    if view.state not in ENDED:
+        raise click.ClickException(f"the execution has not ended: its state is {_state(view)}")
+    if view.state != "succeeded":
+        raise click.ClickException(f"the execution is {view.state}")
 
 
 @execution.command()
@@ -107,10 +123,8 @@ def _format_output(attempt: AttemptView) -> str:
 @option("--state", "Only executions in this state, such as scheduled, suspended, running or dead.")
 @option("--tag", "Only executions of jobs with this tag.")
 @option("--task", "Only executions of this task.")
-@option(
-    "--due-after", "Only executions due at or after this time (ISO 8601 or epoch ms).", TIMESTAMP
-)
-@option("--due-before", "Only executions due before this time (ISO 8601 or epoch ms).", TIMESTAMP)
+@option("--due-after", f"Only executions due at or after this time: {FORMS}.", LIST_TIME)
+@option("--due-before", "Only executions due before this time.", LIST_TIME)
 @limit_option()
 @with_reading_client
 def list_executions(cli: CliContext, /, limit: int, **filters: Any) -> None:

@@ -10,7 +10,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import deletions, output
-from timeball.client.cli.commands import bulk
+from timeball.client.cli.commands import actions, bulk
 from timeball.client.cli.commands.erase import erase
 from timeball.client.cli.commands.timetables import (
     backfill,
@@ -53,7 +53,7 @@ from timeball.client.cli.options.schedule import (
     schedule_edit_options,
     schedule_options,
 )
-from timeball.client.cli.options.types import TIMESTAMP
+from timeball.client.cli.options.types import FORMS, LIST_TIME
 from timeball.client.messages import (
     CancelStatusName,
     Debounce,
@@ -272,10 +272,8 @@ def rerun(
 @option("--state", "Only jobs in this state: active, completed or cancelled.")
 @option("--tag", "Only jobs with this tag.")
 @option("--task", "Only jobs of this task.")
-@option(
-    "--created-after", "Only jobs created at or after this time (ISO 8601 or epoch ms).", TIMESTAMP
-)
-@option("--created-before", "Only jobs created before this time (ISO 8601 or epoch ms).", TIMESTAMP)
+@option("--created-after", f"Only jobs created at or after this time: {FORMS}.", LIST_TIME)
+@option("--created-before", "Only jobs created before this time.", LIST_TIME)
 @limit_option()
 @with_reading_client
 def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
@@ -303,9 +301,14 @@ def cancel(
 
     No further attempt starts, and workers that are running them are notified. A schedule ends only
     if it is selected by JOB_ID or --name. Exits with 1 if the job has ended and its children go on.
+
+    To cancel one run of a schedule, use `timeball execution cancel`.
     """
     if not filters and "dry_run" not in flags:
-        _cancel_one(cli, deletions.select_job_to_cancel(cli, **job), force, children)
+        job_id, schedule = deletions.select_job_to_cancel(cli, **job)
+        _cancel_one(cli, job_id, force, children)
+        if schedule:
+            output.note(f"Schedule {schedule} has ended, and gets no further runs.")
     elif children:
         raise click.UsageError("--children cannot be combined with filters or --dry-run")
     elif any(value is not None for value in job.values()):
@@ -409,6 +412,6 @@ def _jobs_table(view: JobView) -> output.Row:
     }
 
 
-_BULK = (bulk.run_now, bulk.retry, bulk.move, erase)
+_BULK = (actions.run_now, actions.retry, bulk.move, erase)
 for _command in (pause, resume, skip, unskip, trigger, backfill, explain, *_BULK):
     job.add_command(_command)

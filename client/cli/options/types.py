@@ -141,6 +141,11 @@ def _parse_past_time(text: str) -> str | int:
     return max(time.time_ns() // 1_000_000 - ago_ms, 0)
 
 
+def _parse_list_time(text: str) -> str | int:
+    """Like a past time, but every bare number is epoch milliseconds, so 0 does not mean now."""
+    return _parse_timestamp(text) if text.strip().isdecimal() else _parse_past_time(text)
+
+
 def _local_midnight_ms(text: str) -> int:
     today = date(*time.localtime(time.time_ns() // 10**9)[:3])
     named = {"today": today, "yesterday": today - timedelta(days=1)}
@@ -178,3 +183,4 @@ DURATION = Parsed("duration", parse_duration, takes_int=True)
 SIZE = Parsed("size", _parse_size, takes_int=True)
 TIMESTAMP = Parsed("time", _parse_timestamp)
 PAST_TIME = Parsed("time", _parse_past_time)
+LIST_TIME = Parsed("time", _parse_list_time)

@@ -217,7 +217,7 @@ class ReceiveOrder:
         if change.lost and change.gained:
             how = f"followed {change.lost!r}, but now follows {change.gained!r}"
             if change.is_other_item or last != call.scoped_name:
-                self._differences.refuse(_describe(call.name, how), _REMEDY)
+                self._differences.refuse(_describe(call.name, how), _REMEDY, change.lost)
             self._doubt(call.name, how)
         if change.lost:
             self._with_lost_step.add(call.name)

@@ -24,6 +24,7 @@ their calls store one.
 from __future__ import annotations
 
 import itertools
+import shlex
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import NoReturn
 
@@ -99,12 +100,28 @@ class Differences:
             self.refuse(what, remedy)
         self.warn(what, remedy)
 
-    def refuse(self, what: str, remedy: str = "") -> NoReturn:
-        """Fail the attempt, also if the task or a framework catches the error."""
+    def refuse(self, what: str, remedy: str = "", lost_step: str = "") -> NoReturn:
+        """Fail the attempt, also if the task or a framework catches the error.
+
+        `lost_step` is the stored step that has asked for a message, if the replay lacks it.
+        """
         if self._has_recorded and self.has_other_code:  # another branch has made the last call
             self._keep_old_code(REFUSED_CODE)
         advice = _READ_IN_CHECKPOINT if self.has_same_code else _ROLL_BACK
-        self._decision.fail(CheckpointMismatch(". ".join(filter(None, (what, advice, remedy)))))
+        sentences = (what, advice, remedy, self._rescue(lost_step))
+        self._decision.fail(CheckpointMismatch(". ".join(filter(None, sentences))))
+
+    def _rescue(self, lost_step: str) -> str:
+        """Say how a run starts over without giving its old answers to new questions."""
+        receives = (x for x in self._table.delivered.values() if x.kind == "receive")
+        if not any(x.status == "done" and not is_internal(x.name) for x in receives):
+            return ""
+        step = shlex.quote(lost_step) if lost_step else "FIRST_STEP_THAT_DIFFERS"
+        return (
+            "To repeat the steps from there and get new answers, run this once the job is dead: "
+            f"`timeball dead replay {self._context.execution_id} --from-checkpoint {step} "
+            "--drop-messages`"
+        )
 
     def warn(self, what: str, remedy: str) -> None:
         """Warn of a difference. Unless the task is strict, this stands for all later ones."""

@@ -114,8 +114,12 @@ class Idleness:
             self._due_s = time.monotonic() + self._interval_s
             self._end_request()
 
-    async def end(self, blocking: bool, within_s: float) -> None:
-        """Return once the run has a slot and a place in its queue's limits, or else in time."""
+    async def end(self, blocking: bool, within_s: float, *, for_outcome: bool) -> None:
+        """Return once the run has a slot and a place in its queue's limits, or else in time.
+
+        A paused cluster keeps the run idle. It still sees the outcome of a wait in time, so that
+        a message is not lost to a time limit, but its next call waits here until the pause ends.
+        """
         by_s = self._writer.clock() + within_s - 2 * _MAX_S
         self._returning.append(None)
         try:
@@ -129,6 +133,8 @@ class Idleness:
                         await self._ask("active" if is_late else "returning", blocking)
                     finally:
                         self._end_request()
+                    if is_late and for_outcome:
+                        return
                 elif not blocking:
                     await self._until_request_ends(pause_s)
                     continue

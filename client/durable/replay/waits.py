@@ -210,15 +210,15 @@ class Waits:
                 poll_ms = min(2 * poll_ms, _MAX_POLL_MS)
                 for call in calls:
                     await self.poll(call, blocking)
-            await self._go_on(names[0], blocking)
+            await self._go_on(names[0], blocking, for_outcome=True)
 
-    async def _go_on(self, name: str, blocking: bool) -> None:
+    async def _go_on(self, name: str, blocking: bool, *, for_outcome: bool = False) -> None:
         """End the run's idleness. No time limit may expire only because a slot was not free."""
         if self._idleness.is_idle:
             task = None if blocking else asyncio.current_task()
             timers = [] if task is None else self._interruptions.timers_around(name, task)
             within_s = min(map(self._interruptions.time_left_s, timers), default=math.inf)
-            await self._idleness.end(blocking, within_s)
+            await self._idleness.end(blocking, within_s, for_outcome=for_outcome)
         self._idleness.has_worked = True
 
     def _time_left_ms(self, names: Sequence[str]) -> float:
@@ -358,6 +358,8 @@ class Waits:
     def may_stay(self, call: DurableCall, stored: Checkpoint) -> bool:
         """Whether a new async call is a sleep that keeps its slot."""
         if call.kind != "sleep" or stored.status != "pending":
+            return False
+        if self._writer.handover_of(self._context.token) == "paused":
             return False
         is_short = 0 < call.poll().get("delay_ms", 0) <= MAX_STAY_MS
         return is_short and self._writer.may_stay(self._context)

@@ -11,12 +11,13 @@ from typing import Any, Final, cast, get_args
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, NotFound, Overloaded, QueueDraining
+from timeball.client.errors import InvalidRequest, NotFound, Overloaded, QueueDraining, Unavailable
+from timeball.client.messages.run_advice import warning_for_run
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.encoding.handler_results import HandlerResult
-from timeball.cluster.api.parsing.bulk_filters import parse_conditions
+from timeball.cluster.api.parsing.bulk_filters import parse_conditions, run_given_as_job
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.background.selection import Selection
 from timeball.cluster.services.scope import NO_JOB
@@ -43,7 +44,7 @@ _HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
 _UNKNOWN_REASON: Final = "A later release gave this reason. Upgrade this node to see what it means."
 _EXPLANATIONS: Final = {
     obstacles.RUNNING: "A worker has them. Cancelling them asks it to stop.",
-    obstacles.SCHEDULE: "They are runs of a schedule. Pause, trigger or cancel the schedule.",
+    obstacles.SCHEDULE: "They are runs of a schedule. Skip one, or trigger or cancel the schedule.",
     obstacles.WORKFLOW_STEP: "They are steps of workflows. Retry or cancel the workflow.",
     obstacles.ALREADY_DONE: "They are already due, in that queue, or asked to stop.",
     obstacles.STATE_CHANGED: "They ended or changed before their turn.",
@@ -54,7 +55,7 @@ _EXPLANATIONS: Final = {
     obstacles.NO_ROOM: "The queue or the cluster could take no more. Repeat the action later.",
     obstacles.CLEANING_UP: "They are cancelled, and clean up. A forced cancel ends them now.",
     obstacles.FOREIGN_LIMIT: "They have a named limit that the caller was not given.",
-    obstacles.HANDLED: "Their parents have handled their failure. Replay one by its id if need be.",
+    obstacles.HANDLED: "Their parents have handled their failure. Retry one by its id if need be.",
     obstacles.REACTION: "They react to the ends of other jobs. To cancel them, name their task.",
     obstacles.PAUSED: "They are paused. Resume them.",
     obstacles.SUSPENDED: (
@@ -118,7 +119,15 @@ async def preview_bulk(call: ApiCall) -> messages.BulkPreview:
         asked_to_stop=running,
         left_alone=_left_alone(request.kind, sorted(reasons.items())),
         cursor=None if position is None else encode_cursor(_CURSOR, (before, *position)),
+        warnings=await _warnings(call, body),
     )
+
+
+async def _warnings(call: ApiCall, body: messages.BulkSelection) -> tuple[str, ...]:
+    with suppress(Unavailable):  # the action itself may not need the archive
+        if run := await run_given_as_job(call, body.filter):
+            return (warning_for_run(body.action, run, None),)
+    return ()
 
 
 def _parse_cursor(call: ApiCall, text: str | None, kind: str) -> PagePosition:
@@ -187,7 +196,10 @@ async def start_bulk(call: ApiCall) -> HandlerResult:
             f"the running bulk actions take their 1/{BULK_PART} of the memory budget: wait for one "
             "to end, or stop one"
         )
-    return HandlerResult(_view(_find(call, action_id)), status=202)
+    view = msgspec.structs.replace(
+        _view(_find(call, action_id)), warnings=await _warnings(call, body)
+    )
+    return HandlerResult(view, status=202)
 
 
 @endpoints.get(

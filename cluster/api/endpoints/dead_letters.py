@@ -30,6 +30,7 @@ from timeball.cluster.history.dead_pages import (
 from timeball.cluster.history.lookups import history_status
 from timeball.cluster.history.memory import in_chunks
 from timeball.cluster.history.replays import Action
+from timeball.cluster.history.rewinds import NO_REWIND, Rewind, parse_rewind
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema import feature_levels
@@ -154,7 +155,8 @@ async def list_dead(call: ApiCall) -> messages.ExecutionList:
 
     A durable task keeps its checkpoints and resumes. Only the calls that failed and the receives
     that timed out after its last new checkpoint are tried again. `from_checkpoint` also returns the
-    messages that the discarded checkpoints had received, and increases the generation.
+    messages that the discarded checkpoints had received, unless `drop_messages` is set, and
+    increases the generation.
 
     A dead child is retried with its parent, also from the archive, up to 16 MiB in all (409 beyond
     that). One that has succeeded since gives its result. One that is no longer stored is created
@@ -172,9 +174,12 @@ async def list_dead(call: ApiCall) -> messages.ExecutionList:
 )
 async def replay_dead(call: ApiCall) -> messages.ReplayAnswers:
     body: messages.Replay = call.body()
-    if checkpoint := body.from_checkpoint or "":
+    rewind = parse_rewind(body)
+    if rewind.checkpoint:
         require_durable_tasks(call.services)
-    verdicts = await _act_on_ids(call, Replay, body.execution_ids, checkpoint)
+    if rewind.drop_messages:
+        call.services.require_level(feature_levels.DROPPED_MESSAGES, "`drop_messages`")
+    verdicts = await _act_on_ids(call, Replay, body.execution_ids, rewind)
     results = [messages.Replayed(one, *_REPLAYED.get(why, ("not_dead",))) for one, why in verdicts]
     return messages.ReplayAnswers(results, list(call.warnings))
 
@@ -240,13 +245,13 @@ async def purge_matching_dead(call: ApiCall) -> messages.DeadMoved:
 
 
 async def _act_on_ids(
-    call: ApiCall, action: Action, ids: Sequence[str], from_checkpoint: str = ""
+    call: ApiCall, action: Action, ids: Sequence[str], rewind: Rewind = NO_REWIND
 ) -> list[tuple[str, ItemResult]]:
     named: dict[int, tuple[int, int]] = {}
     for place, text in enumerate(ids):
         with suppress(ValueError):  # a malformed id stays unknown
             named[place] = decode_execution_id(text)
-    results = await move_by_id(call, action, list(named.values()), from_checkpoint)
+    results = await move_by_id(call, action, list(named.values()), rewind)
     found = dict(zip(named, results, strict=True))
     return [(text[:MAX_ID_SHOWN], found.get(at, ItemResult.UNKNOWN)) for at, text in enumerate(ids)]
 

@@ -18,6 +18,7 @@ from timeball.client.errors import (
     QueueDraining,
     Unavailable,
 )
+from timeball.client.messages.run_advice import refusal_for_run, warning_for_run
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall, parse_job_id
@@ -323,7 +324,8 @@ def _parse_change(
     - `finished`: the job had already ended.
 
     The children of a durable task that has succeeded or died go on, and the response counts them in
-    `children`. A cancel with the id of one run of a recurring job gets 409.
+    `children`. A cancel with the id of one run of a recurring job gets 409:
+    `POST /v1/executions/{execution_id}/cancel` cancels that.
     """,
     permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
@@ -370,10 +372,7 @@ async def _job_to_cancel(call: ApiCall) -> int:
             raise
         execution = await require_execution(call, error.replaced_by)
     if execution.job.timetable is not None:
-        raise Conflict(
-            f"{given} is one run of a recurring job, and this would cancel all of them: if you"
-            f" mean that, pass the job's id, {job_id}"
-        )
+        raise Conflict(refusal_for_run("cancel", given))
     return job_id
 
 
@@ -655,6 +654,16 @@ async def _set_paused(call: ApiCall, paused: bool, reason: str) -> messages.Paus
     return messages.PauseChanged(given, "finished")
 
 
+def _run_warnings(call: ApiCall, job: Job | None) -> list[str]:
+    """Say so if the id of one run has changed its whole schedule."""
+    request = call.request
+    given = request.parameters.get("job_id", "")
+    if job is None or job.recurrence is None or "-" not in given:
+        return []
+    action = "update" if request.method == "PATCH" else request.path.rpartition("/")[2]
+    return [warning_for_run(action, given, job.recurrence.name)]
+
+
 def _render_change(
     call: ApiCall,
     changed: Changed,
@@ -674,7 +683,7 @@ def _render_change(
     fires = []
     if job is not None:
         fires = render_next_fires(job, services.state.executions_of(job), services.now_ms())
-    warnings = list(dict.fromkeys([*warnings_for(body), *more_warnings]))
+    warnings = list(dict.fromkeys([*warnings_for(body), *more_warnings, *_run_warnings(call, job)]))
     lacks: tuple[str, ...] = ()
     if named and job is not None and job.options.workflow is None:  # steps have their own queues
         lacks = queue_lacks(services, job)

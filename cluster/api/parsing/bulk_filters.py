@@ -7,6 +7,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import epoch_seconds_hint
+from timeball.cluster.history.lookups import find_schedule
 from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
@@ -33,6 +34,13 @@ def parse_conditions(
         if not conditions.get(name, "absent").strip():  # ignoring it would widen the action
             raise InvalidRequest.at(f"filter.{name}", "empty: give a value, or leave it out")
     return conditions, queue
+
+
+async def run_given_as_job(call: ScopedCall, wanted: messages.BulkFilter) -> str:
+    """Return a valid filter's `job` if that is the id of one run, and so selects all; else ""."""
+    parameters, _ = parse_search(_conditions(wanted))
+    given = parameters.get("job", "")
+    return given if "-" in given and await find_schedule(call, given) else ""
 
 
 def _conditions(wanted: messages.BulkFilter) -> dict[str, str]:

@@ -29,6 +29,7 @@ from timeball.cluster.history.replays import (
     with_records,
     without_refused_runs,
 )
+from timeball.cluster.history.rewinds import NO_REWIND, Rewind, repeat_warning
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import PARTLY_APPLIED
 from timeball.cluster.services.scope import NO_JOB
@@ -45,7 +46,7 @@ _READS: Final = 5
 """How often a request reads again after its operation was out of date."""
 _LEFT_ALONE: Final = (
     "children whose parents have handled their failure were left alone (handled_by_parent): to run"
-    " one all the same, replay it by its id"
+    " one all the same, retry it by its id"
 )
 _REFUSED: Final = {
     ItemResult.EXPIRED: "dead letters that have expired were left alone (expired): to run one all "
@@ -61,7 +62,7 @@ _Propose = Callable[[bool], Awaitable[LettersMoved]]
 
 
 async def move_by_id(
-    call: ApiCall, action: Action, named: Sequence[tuple[int, int]], from_checkpoint: str = ""
+    call: ApiCall, action: Action, named: Sequence[tuple[int, int]], rewind: Rewind = NO_REWIND
 ) -> list[ItemResult]:
     """Act on executions given as (job id, nominal time), and return a result for each.
 
@@ -72,7 +73,7 @@ async def move_by_id(
     while len(verdicts) < len(named):
         try:
             start = len(verdicts)
-            verdicts += await _move_some(call, action, named[start:], start, from_checkpoint)
+            verdicts += await _move_some(call, action, named[start:], start, rewind)
         except (TimeballError, ConsensusError) as error:
             if verdicts:
                 raise OutcomeUnknown(f"{PARTLY_APPLIED} ({error})") from error
@@ -103,16 +104,27 @@ async def _move_some(
     action: Action,
     named: Sequence[tuple[int, int]],
     start: int,
-    from_checkpoint: str,
+    rewind: Rewind,
 ) -> list[ItemResult]:
     services = call.services
     write: Write[LettersMoved] = Write(call, cast("Any", LettersMoved), start)
     read: list[Target] = []
 
-    def submit(operation: AdminOperation) -> Awaitable[LettersMoved]:
-        if from_checkpoint:
-            operation = replace(operation, from_checkpoint=from_checkpoint)
+    def submit(operation: AdminOperation, targets: Sequence[Target]) -> Awaitable[LettersMoved]:
+        if rewind.checkpoint:
+            operation = replace(
+                operation, from_checkpoint=rewind.checkpoint, drop_messages=rewind.drop_messages
+            )
+            # In the receipt, so that a repeat of the request warns too.
+            write.context = " ".join(str(rewind.repeated_messages(one.dead)) for one in targets)
         return write.propose(operation)
+
+    def warn_of_messages(verdicts: list[ItemResult]) -> list[ItemResult]:
+        counts = map(int, write.context.split())
+        for (job, at_ms), verdict, count in zip(named, verdicts, counts, strict=False):
+            if count and verdict is ItemResult.ACCEPTED:
+                add_warning(call, repeat_warning(encode_execution_id(str(job), at_ms), count))
+        return verdicts
 
     if _only_memory(call):
         targets = [
@@ -123,7 +135,7 @@ async def _move_some(
         targets = await without_refused_runs(call, action, targets)
         await _warn_of_lost_children(call, action, targets)
         operation = action([(one.job_id, one.nominal_ms, 0) for one in targets])
-        return _verdicts(call, await submit(operation), targets)
+        return warn_of_messages(_verdicts(call, await submit(operation, targets), targets))
 
     async def propose(again: bool) -> LettersMoved:
         await services.confirm_current()
@@ -131,9 +143,9 @@ async def _move_some(
         read[:] = await _look_up(call, named, again)
         await _warn_of_handled(call, action, read)
         operation, _ = await operation_for(call, action, moved, read)
-        return await submit(operation)
+        return await submit(operation, read)
 
-    return await _until_current(call, write, propose, read)
+    return warn_of_messages(await _until_current(call, write, propose, read))
 
 
 async def move_matching(

@@ -63,12 +63,14 @@ def _skip_cleanups(store: Store, execution: Execution) -> None:
         table.warn(_SKIPPED)
         store.recharge(execution)
     table.cleanup = None
+    store.durable.cleaning_up.pop(execution, None)
     endings.skip_cleanups_of_children(store, table)
 
 
 def _allow_cleanup(store: Store, execution: Execution, timeout_ms: int, why: str) -> None:
     table = tables.table_of(store, execution)
     table.cleanup = Cleanup(store.log_time_ms, timeout_ms, execution.token)
+    store.durable.cleaning_up[execution] = None
     table.scope = store.scope
     execution.cancel_requested = True
     store.events.of_cancel_request(execution, why)

@@ -31,29 +31,29 @@ def replay(store: Store, operation: Replay) -> list[ItemResult]:
     letters = operation.executions
     results = [ItemResult.UNKNOWN] * len(letters)
     for place in replays.children_first([store.execution(one[0], one[1]) for one in letters]):
-        job_id, nominal_ms, token = letters[place]
-        results[place] = _replay(store, job_id, nominal_ms, token, operation.from_checkpoint)
+        results[place] = _replay(store, letters[place], operation)
     return results
 
 
-def _replay(
-    store: Store, job_id: int, nominal_ms: int, token: int, from_checkpoint: str
-) -> ItemResult:
+def _replay(store: Store, letter: tuple[int, int, int], operation: Replay) -> ItemResult:
+    job_id, nominal_ms, token = letter
     execution = _dead(store, job_id, nominal_ms, token)
     if not isinstance(execution, Execution):
         return execution
     if job_id in store.workflows.steps_by_job:
         return ItemResult.IN_WORKFLOW
-    return replay_dead(store, execution, from_checkpoint)
+    return replay_dead(store, execution, operation.from_checkpoint, operation.drop_messages)
 
 
-def replay_dead(store: Store, execution: Execution, from_checkpoint: str = "") -> ItemResult:
+def replay_dead(
+    store: Store, execution: Execution, from_checkpoint: str = "", drop_messages: bool = False
+) -> ItemResult:
     """Replay a dead execution that was looked up for a change."""
     if not replays.has_checkpoint(store, execution, from_checkpoint):
         return ItemResult.UNKNOWN_CHECKPOINT
     result = _reopen(store, execution)
     if result is ItemResult.ACCEPTED and execution.table is not None:
-        replays.prepare(store, execution, from_checkpoint, _reopen)
+        replays.prepare(store, execution, from_checkpoint, _reopen, drop_messages=drop_messages)
     return result
 
 

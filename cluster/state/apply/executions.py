@@ -470,5 +470,7 @@ def _skip_if_expired(store: Store, job_id: int, nominal_ms: int) -> ItemResult:
         execution, store.log_time_ms
     ):
         return ItemResult.STALE
+    if store.holds_cleanup(execution):
+        return ItemResult.STALE
     skip_as_expired(store, execution, TransitionEvent.SKIP)
     return ItemResult.ACCEPTED

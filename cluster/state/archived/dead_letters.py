@@ -313,7 +313,9 @@ def _replay_all(
         if refusal is None:
             if letter is not None and letter.execution.table is not None:
                 _accept_results(store, related)
-            replay = Replay([operation.executions[place][:3]], from_checkpoint)
+            replay = Replay(
+                [operation.executions[place][:3]], from_checkpoint, operation.drop_messages
+            )
             results[place] = dead_letters.replay(store, replay)[0]
         else:
             results[place] = refusal

@@ -1,12 +1,16 @@
 """The pause of the whole cluster, for maintenance.
 
 While it lasts, `leases.claim` grants nothing and no idle lease becomes active (`durable.idle`), so
-the number of running jobs can only fall. All else goes on as if the workers were away.
+the number of running jobs can only fall. The time for a clean-up that waits stands still, because
+nothing could make up for it later. All else goes on as if the workers were away.
 """
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from timeball.cluster.state.hooks import Feature, Section
+from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import SetClusterPaused
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -17,8 +21,22 @@ def set_cluster_paused(store: Store, operation: SetClusterPaused) -> ChangeStatu
     """Pause or resume the cluster. A repeated pause keeps the time of the first."""
     if operation.paused == bool(store.cluster_paused_ms):
         return ChangeStatus.UNCHANGED
+    if store.is_still():
+        _postpone_cleanups(store)
     store.cluster_paused_ms = max(store.log_time_ms, 1) if operation.paused else 0
     return ChangeStatus.CHANGED
+
+
+def _postpone_cleanups(store: Store) -> None:
+    """Give each clean-up that waits the time back that the pause has taken from it."""
+    # Sorted, because a node that has loaded a snapshot has them in another order.
+    for execution in sorted(store.durable.cleaning_up, key=lambda x: (x.job.id, x.nominal_ms)):
+        table = execution.table
+        if execution.state is ExecutionState.SCHEDULED and table and table.cleanup:
+            store.will_change(execution)
+            used_ms = max(store.cluster_paused_ms - table.cleanup.cancelled_ms, 0)
+            table.cleanup = replace(table.cleanup, cancelled_ms=store.log_time_ms - used_ms)
+            store.touched.append(execution)
 
 
 def _records(store: Store) -> list[int]:

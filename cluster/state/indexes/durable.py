@@ -59,6 +59,8 @@ class DurableIndex:
         self.keys = KeyHolders()
         self.returning: dict[Execution, None] = {}
         """The leased executions whose activity is `RETURNING`."""
+        self.cleaning_up: dict[Execution, None] = {}
+        """The executions whose tables have a `cleanup`."""
         self.pinned: dict[str, dict[str, dict[Execution, None]]] = {}
         """The pinned executions by version and queue. No value is empty."""
         self.paused: dict[str, dict[Execution, None]] = {}
@@ -96,6 +98,8 @@ class DurableIndex:
             heappush(self.abandoned, execution.job.id)
         if table.overdraws:
             self.holders[execution] = None
+        if table.cleanup is not None:
+            self.cleaning_up[execution] = None
         self.add_paused(execution)
         if table.holds_key:
             self.keys.add(execution)

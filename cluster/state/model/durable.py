@@ -426,8 +426,16 @@ class ExecutionTable:
         if not of_name:
             del self._mailbox[name]
 
-    def drop(self, names: set[str]) -> None:
-        """Remove checkpoints. The messages that they received return to the mailbox's front."""
+    def count_received(self, names: set[str]) -> int:
+        """Count the messages that these checkpoints received."""
+        named = [one for one in self.checkpoints.values() if one.name in names]
+        return len([one for one in named if one.message_id])
+
+    def drop(self, names: set[str], drop_messages: bool = False) -> None:
+        """Remove checkpoints. The messages that they received return to the mailbox's front.
+
+        With `drop_messages`, only their ids stay, so that a sender's repeat is still recognised.
+        """
         dropped = [self.checkpoints[name] for name in names if name in self.checkpoints]
         if any(one.message_id or _is_indexed_once(one) for one in dropped):
             returned = [
@@ -436,7 +444,11 @@ class ExecutionTable:
                 if one.message_id and one.name in names
             ]
             kept = [one for one in self.checkpoints.values() if one.name not in names]
-            self._fill(kept, returned + self.messages, self._past_message_ids)
+            past_ids = self._past_message_ids
+            if drop_messages:
+                past_ids = (*past_ids, *[one.id for one in returned])[-PAST_MESSAGE_IDS:]
+                returned = []
+            self._fill(kept, returned + self.messages, past_ids)
         else:  # the common case does not depend on the size of the table
             for one in dropped:
                 self._unindex(self.checkpoints.pop(one.name))

@@ -322,16 +322,19 @@ class Replay(AdminOperation, frozen=True, tag=10):
 
     Each is given as (job, nominal_ms, token). A non-zero token must be that of the last attempt, so
     an execution that was replayed and has died again is not affected. `from_checkpoint` (level 7)
-    drops that checkpoint and all later ones.
+    drops that checkpoint and all later ones, and `drop_messages` (level 21) what they received.
     """
 
     ITEMS = "executions"
 
     executions: Sequence[tuple[int, int, int]]
     from_checkpoint: str = ""
+    drop_messages: bool = False
 
     def required_level(self) -> int:
-        """Return the level of durable tasks, if a checkpoint is named."""
+        """Return the level of the options that are set."""
+        if self.drop_messages:
+            return feature_levels.DROPPED_MESSAGES
         return feature_levels.DURABLE_TASKS if self.from_checkpoint else self.LEVEL
 
 
@@ -683,9 +686,12 @@ class ReplayArchived(AdminOperation, frozen=True, tag=30):
     moved: int
     executions: Sequence[tuple[int, int, int, bytes]]
     from_checkpoint: str = ""
+    drop_messages: bool = False
 
     def required_level(self) -> int:
-        """Return the level of durable tasks, if a checkpoint is named."""
+        """Return the level of the options that are set."""
+        if self.drop_messages:
+            return feature_levels.DROPPED_MESSAGES
         return feature_levels.DURABLE_TASKS if self.from_checkpoint else self.LEVEL
 
 
@@ -1438,6 +1444,19 @@ class SetClusterPaused(AdminOperation, frozen=True, tag=222):
     LEVEL = feature_levels.CLUSTER_PAUSE
 
     paused: bool
+
+
+class ActOnExecution(AdminOperation, frozen=True, tag=230):
+    """Do to one execution what a bulk action of this `kind` would. Result: `Acted`.
+
+    The kind is `cancel`, `force_cancel` or `run_now`.
+    """
+
+    LEVEL = feature_levels.SINGLE_ACTIONS
+
+    job: int
+    nominal_ms: int
+    kind: str
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

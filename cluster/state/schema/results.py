@@ -146,6 +146,13 @@ class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int = 0
 
 
+class Acted(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Result of `ActOnExecution`. If it is `UNCHANGED`, `obstacle` is a bulk action's reason."""
+
+    status: ChangeStatus
+    obstacle: str = ""
+
+
 class QueueConfigured(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Result of `ConfigureQueue`: the status, and the current version and settings."""
 

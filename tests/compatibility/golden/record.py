@@ -405,6 +405,15 @@ class Recorder:
         for operation in (use, key, use, confirm, use, confirm):
             self.apply(self.entries[-1][0] + 1, [operation])
 
+    def record_single_actions(self) -> None:
+        """Append entries that make a delayed job due, and cancel it twice."""
+        jobs = CreateJobs("", [NewJob("single", b"", delay_ms=3_600_000)])
+        self.apply(self.entries[-1][0] + 1, [SetBudget(Budget()), jobs])
+        for kind in ("run_now", "cancel", "force_cancel"):
+            [one] = self.machine.list_executions(queue="single", limit=1).items
+            action = operations.ActOnExecution(one.job.id, one.nominal_ms, kind)
+            self.apply(self.entries[-1][0] + 1, [action])
+
     def record_cluster_pause(self) -> None:
         """Append claims during a pause and after it. It comes last, since it ends paused."""
         pause, resume = operations.SetClusterPaused(True), operations.SetClusterPaused(False)
@@ -1360,6 +1369,7 @@ def main() -> None:
     recorder.record_erasures()
     recorder.record_compaction()
     recorder.record_backups()
+    recorder.record_single_actions()
     recorder.record_cluster_pause()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")

@@ -73,7 +73,15 @@ def _derived(machine):
     store = machine._store
     by_queue = {name: (x.suspended, x.idle, x.leased_by_key) for name, x in machine.queues.items()}
     returning = set(map(identity, store.durable.returning))
-    return by_queue, returning, store.durable.suspended, store.dead_bytes, store.finished_bytes
+    cleaning_up = set(map(identity, store.durable.cleaning_up))
+    return (
+        by_queue,
+        returning,
+        cleaning_up,
+        store.durable.suspended,
+        store.dead_bytes,
+        store.finished_bytes,
+    )
 
 
 def _deadlines(machine):

@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -22,7 +23,7 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.testing import VirtualCluster
+from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.backup.restore import fence_old_cluster, load_backup
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import Activity
@@ -279,3 +280,105 @@ async def test_cluster_with_an_older_node_refuses_the_pause(monkeypatch):
     reply = await nodes.ask(ADMIN, "POST", PAUSE)
     assert reply.status == 409
     assert "pausing the cluster needs feature level" in reply.body["detail"]
+
+
+def test_sync_client_waits_for_a_running_job():
+    with SyncVirtualCluster() as cluster:
+        client = cluster.client()
+        client.create()
+        client.claim(worker="w", lease_ms=MINUTE)
+        with pytest.raises(TimeoutError, match="still running"):
+            client.pause_cluster(wait=SECOND)
+        assert client.pause_cluster(wait=True).pause.running == 0
+
+
+async def start(site, function, **options):
+    """Run a function as a task for a second, and return its job."""
+    declared = task(name="subject", **options)(function)
+    await site.enter_async_context(Worker(site.client, tasks=[declared]))
+    job = await declared.submit(site.client)
+    await site.cluster.advance(SECOND)
+    return job
+
+
+@pytest.mark.parametrize("branches", [1, 2])
+async def test_loop_with_short_sleeps_suspends_only_in_a_pause(site, branches):
+    steps, calls = [], []
+
+    async def poll(run, branch):
+        for number in range(30):
+            await run.checkpoint(f"poll {branch} {number}", steps.append, (branch, number))
+            await run.sleep(f"rest {branch} {number}", (2 + branch / 3) * SECOND)
+
+    async def polls():
+        calls.append(None)
+        await asyncio.gather(*(poll(current_execution(), branch) for branch in range(branches)))
+
+    job = await start(site, polls)
+    await site.cluster.advance(10 * SECOND)
+    assert len(calls) == 1
+    await site.client.pause_cluster(wait=3 * SECOND)
+    before = len(steps)
+    await site.cluster.advance(MINUTE)
+    assert len(steps) == before
+    await site.client.resume_cluster()
+    await job.result(wait=2 * MINUTE)
+    assert (len(steps), len(calls)) == (30 * branches, 2)
+
+
+@pytest.mark.parametrize("answer", [None, "yes"])
+async def test_time_limit_of_an_idle_run_starts_no_step_and_loses_no_message(site, answer):
+    steps = []
+
+    async def waits():
+        run, got = current_execution(), None
+        other_work = asyncio.create_task(asyncio.sleep(3_600))  # so it cannot suspend
+        with suppress(TimeoutError):
+            async with asyncio.timeout(20):
+                got = await run.receive("answer")
+        await asyncio.sleep(5)
+        await run.checkpoint("act", steps.append, got)
+        other_work.cancel()
+
+    job = await start(site, waits)
+    await site.client.pause_cluster(wait=5 * SECOND)
+    if answer:
+        await job.send_message("answer", answer)
+    await site.cluster.advance(MINUTE)
+    assert (steps, (await site.client.cluster()).pause.running) == ([], 0)
+    await site.client.resume_cluster()
+    await job.result(wait=MINUTE)
+    assert steps == [answer]
+
+
+@pytest.mark.parametrize("cancel_first", [False, True])
+@pytest.mark.parametrize("has_worker", [True, False])
+async def test_time_for_a_clean_up_stands_still_in_a_pause(site, has_worker, cancel_first):
+    undone = []
+
+    @task(cleanup_timeout=MINUTE)
+    async def books():
+        run = current_execution()
+        try:
+            await run.sleep("wait", DAY)
+        except asyncio.CancelledError:
+            await run.checkpoint("undo", undone.append, True)
+            raise
+
+    async with Worker(site.client, tasks=[books]):
+        job = await books.submit(site.client)
+        await site.cluster.advance(SECOND)
+    steps = [site.client.pause_cluster, job.cancel]
+    for step in reversed(steps) if cancel_first else steps:
+        await step()
+        await site.cluster.advance(20 * SECOND)
+    await site.cluster.advance(10 * MINUTE)
+    await site.client.resume_cluster()
+    await site.cluster.advance((39 if cancel_first else 59) * SECOND)
+    assert await job.state() != "cancelled"
+    if has_worker:
+        await site.enter_async_context(Worker(site.client, tasks=[books]))
+    await site.cluster.advance(2 * SECOND)
+    ended = await site.client.execution(job.id)
+    expected = ("", [True]) if has_worker else ("cleanup_timed_out", [])
+    assert (ended.state, ended.reason, undone) == ("cancelled", *expected)

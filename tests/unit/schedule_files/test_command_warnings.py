@@ -71,7 +71,8 @@ def test_cancelling_the_schedule_of_a_user_does_not_claim_that_a_deploy_restores
     remind = App("shop").task(name="remind")(lambda: None)
     with use_client(cluster.client()):
         job_id = remind.put_schedule("ann", Every(3_600_000)).job_id
-    assert run(f"job cancel {job_id}") == f"job {job_id} is cancelled"
+    ended = "Schedule default.ann has ended, and gets no further runs."
+    assert run(f"job cancel {job_id}") == f"job {job_id} is cancelled {ended}"
 
 
 def test_only_a_bulk_move_says_how_a_schedule_moves(cluster):

@@ -22,6 +22,7 @@ from timeball.client.errors import (
     TimeballError,
     TooLarge,
 )
+from timeball.client.messages.internal_records import is_internal
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply, prefer
@@ -386,7 +387,15 @@ def _render_write(
     result = messages.CheckpointResult(
         shown_id, verdict, status, checkpoint, None, outcome.suspend, outcome.renewed
     )
-    return _with_interruption(result, call.services.state.leased.get(item.token))
+    state = call.services.state
+    leased = state.leased.get(item.token)
+    result = _with_interruption(result, leased)
+    if state.cluster_paused_ms and stored.kind is CheckpointKind.SLEEP:
+        # Otherwise a loop with short sleeps would keep its lease for ever.
+        goes_on = leased is not None and not (leased.is_idle or result.cancel_requested)
+        if goes_on and not is_internal(stored.name):
+            return replace(result, suspend=True, paused=True)
+    return result
 
 
 def _with_interruption(

@@ -20,6 +20,7 @@ from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.continuations import continued_table
 from timeball.cluster.history.letter_records import exclusive_letters, staged
+from timeball.cluster.history.rewinds import parse_rewind
 from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.model.records import (
     Execution,
@@ -52,7 +53,8 @@ _MAX_READS: Final = 3
     summary="Submit a new job that has the checkpoints of an ended execution",
     description="""
     The new job is a copy of the execution's job, with its checkpoints, streams and unread messages.
-    `from_checkpoint` leaves out that checkpoint and all later ones.
+    `from_checkpoint` leaves out that checkpoint and all later ones. The messages that they received
+    come again, unless `drop_messages` is set.
     docs/reference/edge-cases/history.md says what becomes of waits and children.
 
     The request gets 409 if the execution has not ended, has no such checkpoint, runs a workflow or
@@ -94,7 +96,8 @@ async def _propose(
 ) -> Continued:
     services = call.services
     ended = await _find_original(call)
-    first_dropped = _checkpoint_named(call, ended, body.from_checkpoint or "")
+    rewind = parse_rewind(body)
+    rewind = rewind._replace(checkpoint=_checkpoint_named(call, ended, rewind.checkpoint))
     job, options = ended.job, options_of(ended)
     call.require_limits_of(job, options)
     payload = edited_payload(job, payload_of(ended), messages.RerunRequest())
@@ -102,7 +105,7 @@ async def _propose(
     new = JobParser(call).build(copy, "", app=options.app).job
     await services.time_slice.wait_for_time()
     moved, keeps_version = letters_moved(services.state.counters), body.version is None
-    record, related = await continued_table(call, ended, first_dropped, keeps_version=keeps_version)
+    record, related = await continued_table(call, ended, rewind, keeps_version=keeps_version)
     table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))
     if _may_have_other_arguments(ended) and not all(
         is_internal(x.name) for x in record.checkpoints

@@ -140,6 +140,9 @@ class Moves:
                     job = self._call.named_job(known.name) or self._call.ended_schedule(known.name)
                     if job is not None and owner_of(job) == messages.CODE_OWNER:
                         left.setdefault(job.options.task, []).append((known, job))
+            for candidates in left.values():
+                # A queue that the program vouches for comes first: the others may be regions.
+                candidates.sort(key=lambda each: each[0].queue not in self._queues)
         return self._left[module]
 
     def _has_left(self, declared: messages.DeclaredJob, known: Declaration, job: Job) -> bool:

@@ -44,6 +44,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
     assert table is not None
     store.durable.clear_debt(execution)
     store.durable.discard_pinned(execution)
+    store.durable.cleaning_up.pop(execution, None)
     for key in table.requests:
         store.durable.discard_asker(execution, key)
     table.abandoned = table.failure_reported = False

@@ -22,6 +22,8 @@ def change(store: Store, execution: Execution, wanted: Activity) -> Activity:
     """Apply a worker's request, and return the activity of its lease."""
     if execution.table is None:
         return Activity.ACTIVE
+    if wanted is Activity.ACTIVE and store.is_still():
+        wanted = Activity.RETURNING  # a worker may pass the limits, but not the pause
     if wanted is Activity.RETURNING:
         if execution.table.activity is Activity.ACTIVE:  # a repeat
             return Activity.ACTIVE

@@ -71,10 +71,17 @@ def children_first(executions: list[Execution | None]) -> list[int]:
     return sorted(range(len(executions)), key=key)
 
 
-def prepare(store: Store, execution: Execution, from_checkpoint: str, reopen: Reopen) -> None:
+def prepare(
+    store: Store,
+    execution: Execution,
+    from_checkpoint: str,
+    reopen: Reopen,
+    *,
+    drop_messages: bool = False,
+) -> None:
     """Update the tables of a replayed execution and of the dead children that it needs."""
     if from_checkpoint:
-        _drop_from(store, execution, from_checkpoint)
+        _drop_from(store, execution, from_checkpoint, drop_messages)
     replayed = [execution]
     while replayed:
         parent = replayed.pop()
@@ -104,14 +111,14 @@ def accept_result(store: Store, call: Parent, child_id: int, result: bytes) -> N
         store.recharge(parent)
 
 
-def _drop_from(store: Store, execution: Execution, name: str) -> None:
+def _drop_from(store: Store, execution: Execution, name: str, drop_messages: bool) -> None:
     table = table_of(store, execution)
     dropped = set(dropwhile(lambda other: other != name, table.checkpoints))
     unwanted = [job_id for call, job_id in table.children.items() if call in dropped]
     abandon(store, unwanted, store.scope)
     if table.streams is not None:
         table.streams.discard(lambda source: source.removeprefix(OWN_PREFIX) in dropped)
-    table.drop(dropped)
+    table.drop(dropped, drop_messages)
     table.generation += 1
 
 

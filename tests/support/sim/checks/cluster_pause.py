@@ -11,15 +11,20 @@ from support.sim.checks.entries import unwrapped
 from support.sim.clients.base import Client, Environment
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
+    ActOnExecution,
+    CancelJobs,
     Claim,
     EarlyClaim,
     SetClusterPaused,
+    SkipExpired,
     WriteCheckpoints,
     decode_entry,
 )
+from timeball.cluster.state.schema.results import ItemResult
 
 
 class Maintainer(Client):
@@ -38,7 +43,9 @@ class Maintainer(Client):
             if around.true_ms() >= around.ends_ms:
                 break
             is_paused = await self._switch("pause")
+            around.cluster_paused.set()
             await asyncio.sleep(rng.choice([0, 0.02, 0.3, 1.5, 4]))
+            around.cluster_paused.clear()
             view = await self.insist("GET", "/v1/cluster?consistency=strong", messages.ClusterView)
             # After a lost request, an old resume may take effect late.
             if is_paused and view.pause is None and not self.doubts:
@@ -64,6 +71,7 @@ class PauseChecker:
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
         self._index = 0
+        self._level = 0
         self._before: dict[int, bool] | None = None
         """If the cluster was paused after the previous entry: whether each lease was idle."""
 
@@ -73,6 +81,8 @@ class PauseChecker:
         """Return the violations of the entry at `index`."""
         before = self._before if applied.previous == self._index else None  # or it was installed
         self._index, self._before = index, None
+        is_still = self._level >= feature_levels.STILL_PAUSE
+        self._level = state.level
         if state.cluster_paused_ms:
             leased = state.leased.items()
             self._before = {token: x.is_idle for token, x in leased if not x.job.options.workflow}
@@ -91,7 +101,20 @@ class PauseChecker:
                 if any(token // NUMBERED_PER_ENTRY == index for token in tokens):
                     yield "cluster pause: a claim is granted"
         if before is not None and not switches:
-            yield from self._compare(before, _reported_active(operations))
+            if is_still:
+                yield from self._check_cleanups(state, operations, applied)
+            yield from self._compare(before, set() if is_still else _reported_active(operations))
+
+    def _check_cleanups(self, state: StateMachine, operations, applied) -> Iterator[str]:
+        for operation, result in zip(operations, applied.results, strict=True):
+            is_single = isinstance(operation, ActOnExecution) and operation.kind != "run_now"
+            if is_single or isinstance(operation, CancelJobs):
+                self._counts["cancellations in a cluster pause"] += 1
+            elif isinstance(operation, SkipExpired):
+                for name, verdict in zip(operation.executions, result, strict=True):
+                    ended = state.execution(*name) if verdict is ItemResult.ACCEPTED else None
+                    if ended is not None and ended.cancel_requested:
+                        yield f"cluster pause: the clean-up of {name} has expired"
 
     def _compare(self, before: dict[int, bool], active: set[int]) -> Iterator[str]:
         """Find what any operation has started."""

@@ -123,6 +123,8 @@ class Environment(msgspec.Struct, eq=False):
     demands: OptionsChecker = msgspec.field(default_factory=OptionsChecker)
     batch_rng: random.Random | None = None
     """Set while jobs of all kinds may have a `batch`."""
+    cluster_paused: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+    """Set while the `Maintainer` keeps the cluster paused."""
 
     def batch(self) -> messages.Batch | None:
         """Return the `batch` for a new job, if any."""

@@ -173,6 +173,27 @@ class Operator:
         job_id = self._unfinished().job_id
         await self._client.cancel(job_id, force=self._sometimes(), children=self._sometimes())
 
+    async def act_cancel_execution(self) -> None:
+        await self._client.cancel_execution(self._unfinished().id, force=self._sometimes())
+
+    async def act_cancel_run(self) -> None:
+        run = self._choose(lambda one: one.job.recurrence is not None and not one.finished_ms)
+        await self._client.cancel_execution(run.id)
+
+    async def act_cancel_in_cluster_pause(self) -> None:
+        """Wait a little for a pause, and cancel a job that will clean up."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._workload.around.cluster_paused.wait(), 3)
+        run = self._choose(lambda one: one.job.options.cleanup_timeout_ms and not one.finished_ms)
+        await self._client.cancel_execution(run.id)
+
+    async def act_run_now(self) -> None:
+        run = self._choose(lambda one: one.state is ExecutionState.SCHEDULED)
+        await self._client.run_now(run.id)
+
+    async def act_retry(self) -> None:
+        await self._client.retry_execution(self._dead().id)
+
     async def act_pause(self) -> None:
         await self._client.pause_execution(execution_id := self._unfinished().id)
         await self._later()
@@ -205,7 +226,9 @@ class Operator:
     async def act_replay_from(self) -> None:
         run = self._dead()
         self._checker.runs[run.current_id].is_rewound = True
-        await self._client.replay([run.id], from_checkpoint=self._checkpoint_of(run))
+        name = self._checkpoint_of(run)
+        drops = name is not None and self._sometimes()
+        await self._client.replay([run.id], from_checkpoint=name, drop_messages=drops)
 
     async def act_purge(self) -> None:
         await self._client.purge([self._dead().id])
@@ -216,7 +239,10 @@ class Operator:
     async def act_continue(self) -> None:
         run = self._ended()
         name = self._checkpoint_of(run) if self._sometimes() else None
-        created = await self._client.continue_execution(run.id, from_checkpoint=name)
+        drops = name is not None and self._sometimes()
+        created = await self._client.continue_execution(
+            run.id, from_checkpoint=name, drop_messages=drops
+        )
         self._checker.acknowledged(created)
 
     async def act_move_run(self) -> None:

@@ -28,6 +28,7 @@ UNCHECKED = {
     "replay",
     "replay_matching",
     "reschedule",
+    "retry_execution",
     "run_now",
 }
 """These begin with a file, the object store or a lookup, and not with their own endpoint."""

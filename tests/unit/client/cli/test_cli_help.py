@@ -33,7 +33,7 @@ def test_no_summary_is_cut_off():
     [
         ("job logs 7", "execution logs"),
         ("job log 7", "execution logs"),
-        ("execution cancel 7-1", "job cancel"),
+        ("schedule run-now x", "schedule trigger"),
         ("schedule backfill nightly", "job backfill"),
         ("schedule delete nightly", "job cancel"),
         ("dead get 7", "execution get"),

@@ -226,3 +226,14 @@ async def test_waiting_run_keeps_its_pause_or_its_message_in_the_old_queue(shop,
     await shop.api.resume_execution(run)
     await shop.work(old, 0.1)
     assert shop.ran == [("a", 1, None)]
+
+
+@pytest.mark.parametrize(("named", "other"), [("us", "eu"), ("eu", "us")])
+async def test_prune_moves_the_schedule_of_the_named_queue_and_keeps_the_other(shop, named, other):
+    for queue in ("eu", "us"):
+        await shop.work(shop.release(queue, Every(HOUR)), 0.01)
+    await shop.api.pause_job((await shop.schedules())[named].job_id)
+    for _ in range(2):
+        await shop.prune(shop.release("asia", Every(HOUR)), named)
+        states = {queue: one.state for queue, one in (await shop.schedules()).items()}
+        assert states == {"asia": "paused", other: "active"}

@@ -27,7 +27,7 @@ GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "holdLimit|declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job|skipNext"
-    "|(pause|resume|continue)Execution|unskip"
+    "|(pause|resume|continue)Execution|unskip|cancelExecution|runExecutionNow"
     "|sendRequest|getReply"
     "|listTasks|(enqueue|preview)Task|findTaskSchedules"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
@@ -53,7 +53,7 @@ GRANTED = {
 GRANTED["operate"] = GRANTED["read"] + (
     "|replay(Matching)?Dead|(start|stop)Bulk|endSleep|(pause|drain|resume)Queue|skipNext"
     "|(cancel|delete|pause|resume)Job|(pause|resume|continue)Execution|(cancel|retry)Workflow"
-    "|unskip"
+    "|unskip|cancelExecution|runExecutionNow"
 )
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
@@ -98,7 +98,10 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     task = {"name": "bill", "queue": SECRET, "fingerprint": "1", "definition": {}}
     await nodes.admin("POST", "/v1/tasks", {"tasks": [task]})
     await nodes.admin("PATCH", f"/v1/limits/{SECRET}", {"max_concurrency": 1})
+    later = {"schedule": {"type": "after", "delay_ms": 600_000}}
+    delayed = await nodes.admin("POST", "/v1/jobs", job | later)
     return {
+        "delayed": delayed["execution_id"],
         "bulk_id": action["bulk_id"],
         "job_id": named["job_id"],
         "workflow_id": ended["workflow_id"],
@@ -173,7 +176,7 @@ async def test_api_key_for_another_queue_cannot_read_or_change_anything(endpoint
     # Anything else must look exactly like a request for objects that do not exist.
     missing = {"job_id": "999999", "worker": "nobody", "name": "nowhere", "request_id": "claim-9"}
     missing |= {"execution_id": "999998-1", "dead": "999997-1", "workflow_id": "wf-999996"}
-    missing |= {"task": "unheard", "bulk_id": "999995"}
+    missing |= {"task": "unheard", "bulk_id": "999995", "delayed": "999994-1"}
     assert sample(endpoint, ids | missing) != sample(endpoint, ids) or "Matching" in endpoint.id
     other = await nodes.ask(key, *sample(endpoint, ids | missing))
     expected = other.response.body.decode()

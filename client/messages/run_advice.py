@@ -1,0 +1,36 @@
+"""What clients and nodes say when the id of one run is given in place of its schedule's."""
+
+_FOR_ONE_RUN = {
+    "cancel": "use `timeball execution cancel {}` or `Client.cancel_execution`",
+    "pause": "use `timeball execution pause {}` or `Client.pause_execution`",
+    "resume": "use `timeball execution resume {}` or `Client.resume_execution`",
+    "run_now": "use `timeball job run-now {}` or `Client.run_now`",
+    "retry": "use `timeball job retry {}` or `Client.retry_execution`",
+    "replay": "use `timeball dead replay {}` or `Client.replay`",
+    "purge": "use `timeball dead purge {}` or `Client.purge`",
+    "erase": "use `timeball job erase {0}` or `Client.erase_jobs({0!r})`",
+}
+_WITHOUT_OWN_FORM = "there are `timeball execution cancel {}`, `execution pause` and `job run-now`"
+
+
+def refusal_for_run(action: str, run_id: str) -> str:
+    """Return the error of an action that does not go beyond the id that it was given."""
+    job_id = run_id.partition("-")[0]
+    verb = "hurry" if action == "run_now" else action
+    return (
+        f"{run_id} is one run of a recurring job, and this would {verb} all of them."
+        f" {_advice(action, run_id)}. For all runs, pass the job's id, {job_id}"
+    )
+
+
+def warning_for_run(action: str, run_id: str, schedule_name: str | None) -> str:
+    """Return the warning of an action that applies to the run's whole schedule."""
+    schedule = schedule_name or run_id.partition("-")[0]
+    return (
+        f"{run_id} is one run, but this {action} applies to its whole schedule, {schedule}."
+        f" {_advice(action, run_id)}"
+    )
+
+
+def _advice(action: str, run_id: str) -> str:
+    return f"For that run alone, {_FOR_ONE_RUN.get(action, _WITHOUT_OWN_FORM).format(run_id)}"

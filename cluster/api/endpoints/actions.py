@@ -1,0 +1,167 @@
+"""Endpoints that cancel one execution or make it due. They never change its schedule."""
+
+from __future__ import annotations
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, NotFound
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.views.durable import cleanup_deadline
+from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.history.lookups import find_schedule
+from timeball.cluster.state.features.bulk import obstacles
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import bulk, feature_levels
+from timeball.cluster.state.schema.durable import CheckpointKind
+from timeball.cluster.state.schema.operations import ActOnExecution
+from timeball.cluster.state.schema.results import Acted, ChangeStatus
+from timeball.cluster.wire.ids import encode_execution_id, execution_state, job_id_in
+
+endpoints = Endpoints("executions")
+
+_AS_WANTED = ("", obstacles.ALREADY_DONE, obstacles.CLEANING_UP)
+
+
+@endpoints.post(
+    "/v1/executions/{execution_id}/cancel",
+    summary="Cancel one execution",
+    description="""
+    Its schedule and the schedule's other runs go on. A one-time job is cancelled with its
+    execution, and may be named by its own id. The worker of a running execution is asked to stop.
+
+    The request gets 409 if the execution has ended, or is a run that is not due yet.
+    """,
+    permission=permissions.OPERATE_OR_SUBMIT,
+    idempotent=True,
+    body=messages.ExecutionCancel,
+    body_required=False,
+    replies={200: Reply(messages.ExecutionCancelResult, "It is cancelled, or asked to stop.")},
+    problems=(Conflict,),
+)
+async def cancel_execution(call: ApiCall) -> messages.ExecutionCancelResult:
+    body: messages.ExecutionCancel = call.body()
+    _, execution_id = await _act(call, bulk.FORCE_CANCEL if body.force else bulk.CANCEL)
+    execution = call.services.state.execution(*call.identity(execution_id))
+    if execution is None or execution.state is ExecutionState.CANCELLED:
+        return messages.ExecutionCancelResult(execution_id, "cancelled")
+    cleans_up = cleanup_deadline(execution) is not None
+    return messages.ExecutionCancelResult(execution_id, "requested", cleans_up)
+
+
+@endpoints.post(
+    "/v1/executions/{execution_id}/run-now",
+    summary="End an execution's delay, snooze or wait for a retry",
+    description="""
+    Limits and concurrency keys still apply. A one-time job may be named by its own id. An execution
+    that has started before needs the role `operate`.
+
+    The request gets 409 if the execution is running, is paused, has ended, waits for a sleep, a
+    message or a child, or is a run of a schedule that has yet to come.
+    """,
+    permission=permissions.OPERATE_OR_SUBMIT,
+    idempotent=True,
+    replies={200: Reply(messages.ExecutionDue, "The execution is due.")},
+    problems=(Conflict,),
+)
+async def run_execution_now(call: ApiCall) -> messages.ExecutionDue:
+    is_changed, execution_id = await _act(call, bulk.RUN_NOW)
+    job = call.job(job_id_in(execution_id))
+    if job is not None and job.recurrence is None:  # a new time has given it a new id
+        execution_id = encode_execution_id(str(job.id), job.planned_ms)
+    return messages.ExecutionDue(execution_id, "changed" if is_changed else "unchanged")
+
+
+async def _act(call: ApiCall, kind: str) -> tuple[bool, str]:
+    """Return whether the action has changed its execution, and the id that this had."""
+    write = Write(call, Acted)
+
+    async def attempt() -> Acted:
+        await call.services.confirm_current()
+        execution = await _find(call, kind)
+        write.context = _id_of(execution)
+        if kind == bulk.RUN_NOW:
+            call.require_limits_of(execution.job)
+            if execution.is_paused:  # whatever the caller's role, as it may resume
+                raise _refusal(call, kind, _explain(kind, obstacles.PAUSED, execution))
+            if execution.token:
+                call.require(permissions.OPERATE)
+        _require_level(call, kind, execution)
+        return await write.propose(ActOnExecution(execution.job.id, execution.nominal_ms, kind))
+
+    acted = await write.run(attempt)
+    if acted.obstacle not in _AS_WANTED:
+        raise _refusal(call, kind, _explain(kind, acted.obstacle, await _find(call, kind)))
+    return acted.status is ChangeStatus.CHANGED, write.context
+
+
+def _require_level(call: ApiCall, kind: str, execution: Execution) -> None:
+    """Unlike `require_level`, this does not wait for an absent node: a bulk action works now."""
+    if call.services.state.level < feature_levels.SINGLE_ACTIONS:
+        command = "run-now" if kind == bulk.RUN_NOW else "cancel"
+        why = (
+            f"that needs feature level {feature_levels.SINGLE_ACTIONS}. Until all nodes are"
+            f" upgraded, use `timeball job {command} --query id:{_id_of(execution)}`"
+        )
+        raise _refusal(call, kind, why)
+
+
+async def _find(call: ApiCall, kind: str) -> Execution:
+    """Every id of a one-time job stands for its execution, but a run has only its own."""
+    given = call.request.parameters["execution_id"]
+    try:
+        return await require_execution(call, given)
+    except NotFound as error:
+        schedule = await find_schedule(call, given)
+        if schedule is None and error.replaced_by:
+            return await require_execution(call, error.replaced_by)
+        if schedule is None or given != str(schedule.id):
+            raise
+    why = f"it is a schedule. `timeball execution list --job {given}` shows the ids of its runs"
+    if kind == bulk.RUN_NOW:
+        why = f"it is a schedule. To add a run, use `timeball schedule trigger {given}`"
+    raise _refusal(call, kind, why)
+
+
+def _refusal(call: ApiCall, kind: str, why: str) -> Conflict:
+    given = call.request.parameters["execution_id"]
+    asked = f"run {given} now" if kind == bulk.RUN_NOW else f"cancel {given}"
+    return Conflict(f"cannot {asked}: {why}")
+
+
+def _explain(kind: str, obstacle: str, execution: Execution) -> str:
+    own, job = _id_of(execution), execution.job.id
+    match obstacle:
+        case obstacles.RUNNING:
+            return "it is already running"
+        case obstacles.PAUSED:
+            return f"it is paused: call resume() first, or use `timeball execution resume {own}`"
+        case obstacles.SUSPENDED if _sleeps(execution):
+            return f"it sleeps: call end_sleep(), or use `timeball execution end-sleep {own}`"
+        case obstacles.SUSPENDED:
+            return f"it is suspended, and `timeball execution get {own}` shows what it waits for"
+        case obstacles.SCHEDULE:
+            advice = f"To leave it out, use `timeball schedule skip {job}` or `Client.skip_next`"
+            if kind == bulk.RUN_NOW:
+                advice = (
+                    f"To add one, use `timeball schedule trigger {job}` or `Client.trigger_job`"
+                )
+            return f"it is one run of a recurring job, and has yet to come. {advice}"
+    if execution.state is ExecutionState.DEAD and kind == bulk.RUN_NOW:
+        return f"it has ended (dead). To retry it, use `timeball job retry {own}`"
+    if execution.state in TERMINAL:
+        return f"it has ended ({execution_state(execution)})"
+    return "it has just changed. Try again"
+
+
+def _sleeps(execution: Execution) -> bool:
+    table = execution.table
+    if table is None:
+        return False
+    return any(table.checkpoints[x].kind is CheckpointKind.SLEEP for x in table.waiting_for)
+
+
+def _id_of(execution: Execution) -> str:
+    return encode_execution_id(str(execution.job.id), execution.nominal_ms)
