@@ -21,6 +21,7 @@ PACKAGES = {
     "bindfs": ["bindfs", "fuse3"],
     "ip": ["iproute2"],
     "curl": ["curl"],
+    "jq": ["jq"],
     "openssl": ["openssl"],
     "valgrind": ["valgrind"],
 }

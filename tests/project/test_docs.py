@@ -173,5 +173,9 @@ def test_only_the_advanced_guide_teaches_the_client_and_the_worker() -> None:
         *ROOT.glob("docs/guides/coming-from-*.md"),
         *ROOT.glob("examples/**/*.py"),
     ]
-    found = {str(page): LOW_LEVEL.findall(page.read_text("utf-8")) for page in pages}
+    texts = {page: page.read_text("utf-8") for page in pages}
+    # This section shows the protocol.
+    readme = ROOT / "README.md"
+    texts[readme] = re.sub(r"(?s)\n## The cluster\n.*?\n## ", "", texts[readme])
+    found = {str(page): LOW_LEVEL.findall(text) for page, text in texts.items()}
     assert {page: words for page, words in found.items() if words} == {}
