@@ -67,7 +67,8 @@ class RecordingCluster:
         start: The initial time. Default: the real time, or the time that the test sets with
             freezegun or time-machine.
         queues: The only queues that the cluster serves. Default: any queue.
-        seed: Seeds the cluster's randomness.
+        seed: Seeds the cluster's randomness. The jitter of retries also depends on the time, so
+            repeatable retries need `start`.
         check_replays: Replay each durable task once more when it returns, and fail the test with
             `ReplayDiffers` if the replay makes other calls or passes other values.
         on_startup: Hooks to call when the cluster opens, such as a lifespan; see `run_worker`.
