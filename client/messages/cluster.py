@@ -298,6 +298,8 @@ class Finding(Answer, frozen=True):
     """The name of the queue or limit, the job id of the schedule, or the id of the execution."""
     cause: str = ""
     """For jobs that wait: that of their `WaitReason`."""
+    stuck_in: tuple[str, ...] = ()
+    """The queues of stuck jobs, or of schedules whose runs are being held up."""
 
 
 class FindingList(Answer, frozen=True):

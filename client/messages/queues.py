@@ -213,6 +213,10 @@ class JobsLeft(Answer, frozen=True):
     later: int
     """Jobs that are due later, such as retries, and paused ones."""
     due: int
+    planned: int = 0
+    """If `is_empty`: the part of `later` that is the next runs of schedules."""
+    wait_reason: WaitReason | None = None
+    """If `is_empty`: the most serious reason why the `due` jobs wait."""
 
 
 class QueueSlots(Answer, frozen=True):

@@ -51,6 +51,10 @@ _LOST_RUNS = {
     "expired": "Its last run expired before a worker started it",
     "queue_full": "Its last run was skipped because the queue was full",
 }
+_HOLDS_UP = "ago, and holds up later ones"
+_HAS_WAITED = "A run has waited for"
+_CUT_SHORT = "Its last run was cancelled: a run must end before the next one is due"
+_BUFFER_FULL = f"Its buffer of {MAX_BUFFERED:,} waiting runs is full, so it skips further times"
 
 
 class Health(NamedTuple):
@@ -77,10 +81,9 @@ class ScheduleJudge:
         status, cause = self._judge(job, recurrence, succeeded_ms)
         last = _last_outcome(job, recurrence) if len(recurrence.live) > MAX_BUFFERED // 2 else None
         if last is not None and last.reason == BUFFER_FULL and not recurrence.paused_ms:
-            full = f"Its buffer of {MAX_BUFFERED:,} waiting runs is full, so it skips further times"
             status, cause = (
                 status if status in UNHEALTHY else "late",
-                f"{full}. {cause}".strip(". "),
+                f"{_BUFFER_FULL}. {cause}".strip(". "),
             )
         return Health(status, cause, succeeded_ms)
 
@@ -100,6 +103,8 @@ class ScheduleJudge:
             found += self._of_next_run(job, has_lost_run=bool(lost))
         found = found or list(self._of_first_in_line(job, recurrence))
         if failure:
+            if self._has_long_attempt(recurrence) and (held_up := self._held_up(job, recurrence)):
+                failure = f"{failure}. {held_up}"  # an earlier failure must not hide a hanging run
             found.append(("failing", failure))
         if found:
             return min(found, key=lambda one: _WORST_FIRST.index(one[0]))
@@ -107,6 +112,11 @@ class ScheduleJudge:
             lost or self._held_up(job, recurrence) or self._cut_short(job, recurrence, succeeded_ms)
         )
         return ("late", late) if late else ("healthy", "")
+
+    def _has_long_attempt(self, recurrence: Recurrence) -> bool:
+        live = islice(recurrence.live.values(), _EXAMINED)
+        leased = (run for run in live if run.token in self._state.leased)
+        return any(self._now_ms - run.latest.claimed_ms >= LATE_MS for run in leased)
 
     def _overdue(self, recurrence: Recurrence) -> Iterator[Execution]:
         """Yield the runs, and the steps of workflow runs, that should have started by now."""
@@ -138,7 +148,7 @@ class ScheduleJudge:
         if delay is not None and not delay.is_backlog:
             return _of_delay(delay, run.job.queue)
         why = "" if delay is None else f" in queue {run.job.queue}. {delay.describe()}"
-        return "late", f"A run has waited for {format_duration(self._now_ms - run.due_ms)}{why}"
+        return "late", f"{_HAS_WAITED} {format_duration(self._now_ms - run.due_ms)}{why}"
 
     def _of_next_run(self, job: Job, *, has_lost_run: bool) -> Iterator[tuple[HealthStatus, str]]:
         """Judge a run as if it were overdue."""
@@ -170,7 +180,7 @@ class ScheduleJudge:
         skips = last is not None and last.reason == OVERLAP and last.last_ms > running.nominal_ms
         delayed = (each for each in live if each.due_ms <= self._now_ms - LATE_MS)
         if skips or any(each is not running and waits(each, self._state.level) for each in delayed):
-            return f"A run began {format_duration(took_ms)} ago, and holds up later ones"
+            return f"A run began {format_duration(took_ms)} {_HOLDS_UP}"
         return ""
 
     def _cut_short(self, job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
@@ -180,8 +190,17 @@ class ScheduleJudge:
         last = _last_outcome(job, recurrence)
         is_replaced = last is not None and last.reason in ("cancelled", SUPERSEDED)
         if is_replaced and self._now_ms - (succeeded_ms or job.created_ms) >= LATE_MS:
-            return "Its last run was cancelled: a run must end before the next one is due"
+            return _CUT_SHORT
         return ""
+
+
+def remedy_if_held_up(status: str, cause: str) -> str:
+    """Return what to do if a schedule's own runs or a backlog hold it up now; or else ""."""
+    if cause.endswith(_HOLDS_UP):
+        return 'If it hangs, give its task `soft_timeout`, or `timeout` with `run_in="process"`'
+    if status == "late" and cause.startswith((_HAS_WAITED, _CUT_SHORT, _BUFFER_FULL)):
+        return "Make its runs shorter or rarer, or let more jobs of its queue run at a time"
+    return ""
 
 
 def _of_delay(delay: Delay, queue: str) -> tuple[HealthStatus, str]:

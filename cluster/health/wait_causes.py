@@ -63,7 +63,8 @@ class Cause(enum.Enum):
     )
     UNKNOWN_TASK = (
         "No worker has the task {subject}",
-        "Start a worker that has the task in this queue, or cancel the jobs",
+        "Start a worker that has the task in this queue, or cancel the jobs. If the task or its "
+        "module was renamed, give the task its old name in `aliases=`",
         "critical",
     )
     MISSING_APP = (

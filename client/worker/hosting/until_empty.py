@@ -75,9 +75,10 @@ async def _left_if_empty(session: Session, client: Client, worker: str) -> list[
         if (left := slots.left) is not None:
             kinds = {
                 "waiting": left.waiting,
-                "due later": left.later,
+                "due later": left.later - left.planned,
                 "due but held back": left.due,
             }
             if counts := [f"{count:,} {kind}" for kind, count in kinds.items() if count]:
-                texts.append(f"queue {queue!r} has {', '.join(counts)}")
+                why = f" ({left.wait_reason.advice})" if left.wait_reason else ""
+                texts.append(f"queue {queue!r} has {', '.join(counts)}{why}")
     return texts

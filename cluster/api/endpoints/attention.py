@@ -32,6 +32,7 @@ from timeball.cluster.health.diagnosis import (
     Diagnosis,
     of_cluster_pause,
 )
+from timeball.cluster.health.schedule_health import remedy_if_held_up
 from timeball.cluster.health.unhealthy_schedules import Group
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.health.waiting_runs import filling_memory, filling_queues
@@ -199,7 +200,14 @@ def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:
     detail = f"{delay.describe(call.may_use_limit)}. {extent_and_remedy(delay)}"
     shows_limit = delay.limit and call.may_use_limit(delay.limit)
     subject = ("limits", delay.limit) if shows_limit else ("queues", queue)
-    return Finding(delay.severity, f"Queue {queue} {state}", detail, *subject, delay.cause.label)
+    return Finding(
+        delay.severity,
+        f"Queue {queue} {state}",
+        detail,
+        *subject,
+        cause=delay.cause.label,
+        stuck_in=(queue,) if delay.is_stuck else (),
+    )
 
 
 async def _check_schedules(call: ApiCall) -> list[Finding]:
@@ -208,18 +216,24 @@ async def _check_schedules(call: ApiCall) -> list[Finding]:
     survey = await services.unhealthy_schedules.read(
         services.state, services.schedule_health, is_leader=services.serving()
     )
+    queues_of: dict[tuple[str, str], set[str]] = {}
     for (queues, status), causes in survey.groups.items():
         for cause, group in causes.items() if all(map(call.may_use, queues)) else ():
             if cause == Cause.CLUSTER_PAUSED.text:
                 continue
             first, size = groups.get((status, cause), (group.first, 0))
             groups[status, cause] = Group(first, size + group.size)
+            queues_of.setdefault((status, cause), set()).update(queues)
     found = []
     for (status, cause), (first, size) in groups.items():
         more = f"and {size - 1:,} more are" if size > 1 else "is"
         title = f"Schedule {shown_name(first) or first.id} {more} {status}"
         severity: Severity = "warning" if status == "late" else "critical"
-        found.append(Finding(severity, title, f"{cause.rstrip('.')}.", "schedules", str(first.id)))
+        finding = Finding(severity, title, f"{cause.rstrip('.')}.", "schedules", str(first.id))
+        if remedy := remedy_if_held_up(status, cause):
+            stuck_in = tuple(sorted(queues_of[status, cause]))
+            finding = replace(finding, detail=f"{finding.detail} {remedy}.", stuck_in=stuck_in)
+        found.append(finding)
     if not survey.is_complete:
         detail = "The next request continues the check."
         found.append(Finding("info", "Not all schedules were checked", detail, "schedules"))

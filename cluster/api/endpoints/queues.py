@@ -23,8 +23,12 @@ from timeball.cluster.api.parsing.preconditions import (
     with_etag,
 )
 from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.health.schedule_scan import ScheduleScan
+from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.services.queues import queue_rate, queue_view, queue_views, settings_of
+from timeball.cluster.services.wait_reasons import reason_view
 from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.state.queries import StateReader
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
@@ -137,7 +141,8 @@ async def get_queue(call: ApiCall) -> HandlerResult:
       takes waits only for a claim, a rate limit or its batch. For a worker of a draining version,
       it ignores what other versions run.
     - `left`, with `worker`, counts the executions that are `waiting` (suspended or idle), due
-      `later` or paused, and `due`.
+      `later` or paused, and `due`. If `is_empty`, it also has the `wait_reason` of the due ones,
+      and as `planned` how many of the later ones are the next runs of schedules.
 
     A due execution counts if a current worker can take it. While the queue has no active worker, it
     counts if the last one could, unless it needs a particular version. If none counts, the
@@ -175,14 +180,37 @@ async def get_queue_slots(call: ApiCall) -> messages.QueueSlots:
     own = dispatcher.count_slots(
         name, next((x for x in versions if x in state.draining_versions), "")
     )
-    counts, due = state.queues.get(name) or QueueCounts(name), dispatcher.ready_depth(name)
+    is_empty = not (own.running() or own.awaits(worker))
+    usable = running + count.startable()
+    return messages.QueueSlots(usable, running, is_empty, await _jobs_left(call, name, is_empty))
+
+
+async def _jobs_left(call: ApiCall, queue: str, is_empty: bool) -> messages.JobsLeft:
+    services = call.services
+    counts = services.state.queues.get(queue) or QueueCounts(queue)
+    waiting = counts.suspended + counts.idle
+    due = services.dispatcher.ready_depth(queue)
     later = max(counts.scheduled - counts.suspended - due, 0)
-    return messages.QueueSlots(
-        running + count.startable(),
-        running,
-        is_empty=not (own.running() or own.awaits(worker)),
-        left=messages.JobsLeft(counts.suspended + counts.idle, later, due),
-    )
+    reason = None
+    if is_empty and due and (diagnosis := services.diagnosis()):
+        not_due = (Cause.JOB_PAUSED, Cause.SCHEDULE_PAUSED)
+        delays = [each for each in diagnosis.of_queue(queue) if each.cause not in not_due]
+        reason = reason_view(call, delays[0]) if delays else None
+    planned = 0
+    if is_empty and later and queue in services.state.recurring.per_queue:
+        planned = min(await _count_planned(services.state, queue, services.now_ms()), later)
+    return messages.JobsLeft(waiting, later, due, planned=planned, wait_reason=reason)
+
+
+async def _count_planned(state: StateReader, queue: str, now_ms: int) -> int:
+    """Not every schedule has a next run: one may be paused, or wait for the end of a retry."""
+    count = 0
+    async for job in ScheduleScan(state):
+        if job.queue == queue and job.recurrence is not None:
+            run = job.recurrence.live.get(job.planned_ms)
+            if run is not None and not run.token and run.due_ms > now_ms:
+                count += 1
+    return count
 
 
 @endpoints.put(
