@@ -43,7 +43,7 @@ def check_wait(
     if limit_ms <= 0:
         return
     if here not in (refused_in, WORKER_LOOP.get()):
-        if EXECUTION.get(None) is None and _is_in_coroutine() and not has_ended():
+        if EXECUTION.get(None) is None and is_in_coroutine() and not has_ended():
             warn_of_mistake(
                 "this wait blocks the event loop, and every request that it serves. Get the job "
                 "with `await task.aenqueue(...)` or `await task.ajob(id)` and await its methods, "
@@ -65,9 +65,10 @@ def check_wait(
     )
 
 
-def _is_in_coroutine() -> bool:
-    """A loop also counts as running while another greenlet runs it, as under Playwright.
+def is_in_coroutine() -> bool:
+    """Whether an async function of the user has made this call.
 
+    A loop also counts as running while another greenlet runs it, as under Playwright.
     The search ends at top-level code, because a notebook runs its cells from a coroutine.
     """
     frames = traceback.walk_stack(sys._getframe(caller_level() - 1))

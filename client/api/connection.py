@@ -170,12 +170,20 @@ def named_urls() -> list[str]:
 
 def fallback_urls() -> list[str]:
     """Return the address that applies without the variable `TIMEBALL_URLS`, or []."""
-    of_django = django_project.setting(URLS_VARIABLE)
-    if isinstance(of_django, str):  # often a copy of the variable
-        of_django = split_variable(of_django)
+    of_django = _setting_of_django()
     if of_django:
         return _parse_setting(of_django, f"{URLS_VARIABLE} in Django's settings")
     return list(_default_urls)
+
+
+def _setting_of_django() -> Address | None:
+    """The setting is often a copy of the variable, which gives "" or [""] if that is not set."""
+    given: Address | None = django_project.setting(URLS_VARIABLE)
+    if isinstance(given, str):
+        return split_variable(given)
+    if isinstance(given, list | tuple):
+        return [each for each in given if each and str(each).strip()]
+    return given
 
 
 def set_default_urls(urls: Sequence[str]) -> None:
@@ -193,7 +201,7 @@ def hides_variable(urls: Sequence[str]) -> bool:
     """Return whether `urls` is a directory, while `TIMEBALL_URLS` names another address."""
     if not is_directory(urls[0]) or is_dev_worker():  # `timeball dev` has set the variable
         return False
-    named = os.environ.get(URLS_VARIABLE, "").strip() or django_project.setting(URLS_VARIABLE)
+    named = os.environ.get(URLS_VARIABLE, "").strip() or _setting_of_django() or ""
     try:
         return bool(named) and parse_urls(named) != list(urls)
     except (TypeError, ValueError):

@@ -6,6 +6,9 @@
 4. the client of a `Worker` that runs in this process, for the threads that its tasks start
 5. the client that is given no arguments; see `connection.named_urls`
 
+A worker that takes its address from the program counts only for the threads of its tasks. So other
+code has the same client with or without that worker, and its handles outlive the worker.
+
 Nothing here takes a lock, which another thread might hold at the moment of a fork. Two threads may
 both create a client; one of them is then dropped.
 """
@@ -39,6 +42,7 @@ from timeball.client.definitions.times import Duration
 from timeball.client.messages.durations import either
 from timeball.client.runtime.django_project import backend_options
 from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.runtime.running import is_in_thread_of_task
 from timeball.client.transport.scopes import loop_and_thread
 
 _VARIABLES = (
@@ -59,6 +63,7 @@ class Configuration:
         self.where = where
         self.options = options
         self._cached: tuple[list[object], Pair] | None = None
+        self._worker_loop: object = None
 
     def connection(self) -> ConnectionSettings:
         """Return the cluster's address and credentials. Raises ValueError."""
@@ -76,7 +81,14 @@ class Configuration:
             wait_ms = configured_failover_wait(self.options.get("failover_wait_ms"))
             options = self.options | {"failover_wait_ms": wait_ms}
             cached = self._cached = inputs, shared_pair(self.connection(), **options)
+            self.refuse_waits_in(self._worker_loop)
         return cached[1]
+
+    def refuse_waits_in(self, worker_loop: object) -> None:
+        """Set the `loop_and_thread` in which the blocking client must not wait for a job."""
+        self._worker_loop = worker_loop
+        if self._cached is not None:
+            self._cached[1].sync_client._worker_loop = worker_loop
 
 
 _in_task: ContextVar[Pair | None] = ContextVar("timeball_client", default=None)
@@ -216,10 +228,24 @@ def is_in_worker() -> bool:
 
 
 @contextmanager
-def working_with(client: Client, *, owns_process: bool = False) -> Iterator[None]:
+def working_with(
+    client: Client, *, owns_process: bool = False, only_for_tasks: bool = False
+) -> Iterator[None]:
     """Offer a worker's client to threads, which do not inherit the context of their task."""
-    with _listed(_overrides if owns_process else _workers, LoopPair(client, is_worker=True)):
-        yield
+    pair = LoopPair(client, is_worker=True)
+    pair.is_only_for_tasks = only_for_tasks
+    try:
+        with _listed(_overrides if owns_process else _workers, pair):
+            _guard_worker_loop()
+            yield
+    finally:
+        _guard_worker_loop()
+
+
+def _guard_worker_loop() -> None:
+    """Have the default client refuse a blocking wait in a worker's loop, as that worker's does."""
+    loops = [each.sync_client._worker_loop for each in _workers.copy() if each.is_only_for_tasks]
+    _of_environment.refuse_waits_in(loops[-1] if loops else None)
 
 
 def configured_connection(given: ConnectionSettings) -> ConnectionSettings | None:
@@ -273,15 +299,19 @@ def _listed(pairs: list[Any], pair: Pair) -> Iterator[None]:
 def _current() -> Pair:
     if (pair := _in_task.get()) is not None:
         return pair
-    latest = _overrides[-1:]  # a copy, because another thread may empty the list at any moment
-    if latest:
-        return latest[0]
+    for override in _overrides[::-1]:  # a copy, because another thread may empty the list
+        if _serves_caller(override):
+            return override
     if (configured := _configuration()) is not None:
         return configured.pair()
     for worker in _workers[::-1]:
-        if worker.is_running:
+        if worker.is_running and _serves_caller(worker):
             return worker
     return _of_environment.pair()
+
+
+def _serves_caller(pair: Pair) -> bool:
+    return not pair.is_only_for_tasks or is_in_thread_of_task()
 
 
 def _configuration() -> Configuration | None:

@@ -25,6 +25,9 @@ _SETTINGS = (
 class Pair:
     """A `SyncClient` and a `Client` of one cluster. Without a `Client`, threads stand in for it."""
 
+    is_only_for_tasks = False
+    """Whether it is current only in the threads of tasks."""
+
     def __init__(self, sync_client: SyncClient, client: Client | None = None) -> None:
         self.sync_client = sync_client
         self._client = client or _ThreadedClient(sync_client, sync_client.stepped)

@@ -23,6 +23,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.facts import LOGGED, items_through_log, through_log
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.runtime.running import WATCH, calling_execution, result_of, watching
+from timeball.client.transport.http1 import ClientClosed
 from timeball.client.transport.scopes import can_wait_for, current_loop
 
 _METHODS = [
@@ -77,7 +78,7 @@ class ProxyTarget:
     def start(self, request: Request) -> Future[Any]:
         """Start a request; from any thread."""
         if not can_wait_for(self.loop):
-            raise RuntimeError("the worker has stopped, so its client cannot be used")
+            raise ClientClosed("the worker has stopped, so its client cannot be used")
         return self.client.surroundings.start_from_thread(self._perform(request), self.loop)
 
     def perform(self, request: Request) -> Any:

@@ -175,7 +175,7 @@ class WorkerAccess(NamedTuple):
     name: str
     sync_client: SyncClient
     target: ProxyTarget | None
-    is_caused_by_signal: Callable[[BaseException], bool] = lambda _: False
+    is_caused_by_exit: Callable[[BaseException], bool] = lambda _: False
     """Whether the worker releases an attempt that ends with this error, because it is stopping."""
     durable: Callable[[ExecutionContext], Durable] | None = None
     """Creates the durable state of a lease."""

@@ -28,3 +28,8 @@ def is_cancellation(error: BaseException) -> bool:
 def unwrap_snooze(error: BaseException) -> BaseException:
     """Return the first `Snooze` in a group, or else the error itself."""
     return next((leaf for leaf in leaves(error) if isinstance(leaf, Snooze)), error)
+
+
+def with_causes(error: BaseException) -> list[BaseException | None]:
+    """List the `leaves`, and the errors that each was raised from."""
+    return [x for leaf in leaves(error) for x in (leaf, leaf.__cause__, leaf.__context__)]

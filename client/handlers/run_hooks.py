@@ -293,7 +293,7 @@ def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
     if context.cleaning_up and is_cancellation(error):
         return False
     access = context.worker_access
-    return access is None or not access.is_caused_by_signal(error)
+    return access is None or not access.is_caused_by_exit(error)
 
 
 class HookMethods:

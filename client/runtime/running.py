@@ -45,6 +45,11 @@ def calling_execution() -> Any:
     return EXECUTION.get(None) or (IN_POOL.work and IN_POOL.work.context)
 
 
+def is_in_thread_of_task() -> bool:
+    """Whether a task has started this thread, or has given it its current work."""
+    return calling_execution() is not None or threading.current_thread() in ON_CHANGE
+
+
 class Watch:
     """Ends one blocking call of a task that has been interrupted.
 

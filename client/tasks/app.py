@@ -10,9 +10,9 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta, tzinfo
 from functools import partial
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
+from weakref import WeakValueDictionary
 
 from timeball._allocator import gc_paused
 from timeball.client.api.job_keywords import job_fields
@@ -41,6 +41,7 @@ from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.runtime.running import calling_execution
 from timeball.client.store.objects import set_store
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.batch import BatchDecorator, BatchTask, checked_batch
@@ -56,7 +57,15 @@ from timeball.client.tasks.options import (
     given_options,
 )
 from timeball.client.tasks.queues import QueueMethods
-from timeball.client.tasks.running import DEFINED_IN_CELLS, SERVED_APPS, Running
+from timeball.client.tasks.running import (
+    DEFINED_IN_CELLS,
+    SERVED_APPS,
+    Running,
+    late_warning,
+    log_late_schedule,
+)
+from timeball.client.tasks.script import importable_name, share_if_script
+from timeball.client.tasks.stops import StopRequests
 from timeball.client.tasks.time_zones import checked_zone
 from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
@@ -64,9 +73,8 @@ from timeball.client.values.annotations import signature_of
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-SCRIPTS = ("__main__", "__mp_main__")
-
-
+APPS: WeakValueDictionary[int, App] = WeakValueDictionary()
+"""All apps of this process, by their `id`."""
 _CONNECTION = frozenset({"url", "urls", "api_key", "api_key_file", "ca_file"})
 
 
@@ -187,6 +195,9 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         self._tasks: dict[str, Task[..., Any]] = {}
         self._owners: dict[str, tuple[Task[..., Any], object]] = {}
         """For each name and alias, its task and the import that defined it."""
+        self._stop_requests = StopRequests()
+        APPS[id(self)] = self
+        share_if_script(self.module)
 
     def __repr__(self) -> str:
         return f"<app {self.name!r} of {len(self._tasks)} tasks>"
@@ -210,10 +221,10 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
     ) -> Running:
         """Run the app's jobs inside this program: ``with app.running():``.
 
-        `with` and `start()` run the worker in a thread, and `async with` in the running event
-        loop. It uses the same cluster as `enqueue`, also a test's. Like `timeball worker`, it
-        calls the hooks and declares the schedules. Unlike that, it handles no signals, and cannot
-        replace its process if a task is stuck.
+        `with` and `start()` run the worker in a thread. `async with` and `astart()` run it in the
+        running event loop. It uses the same cluster as `enqueue`, also a test's. Like
+        `timeball worker`, it calls the hooks and declares the schedules. Unlike that, it handles
+        no signals, and cannot replace its process if a task is stuck.
 
         Args:
             queues: Serve only these queues. Default: those of all tasks.
@@ -229,7 +240,8 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         Raises:
             TypeError: `queues` is no list, or a duration is no `timedelta`.
         """
-        return self._worker(
+        return _embedded_worker(
+            self,
             drain,
             lease,
             queues=queues,
@@ -252,8 +264,9 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         lease: timedelta = timedelta(seconds=10),
         name: str | None = None,
         tags: Sequence[str] = (),
+        tracebacks: bool = False,
     ) -> None:
-        """Run the app's jobs and schedules until Ctrl-C or SIGTERM, as `timeball worker` does.
+        """Run the app's jobs and schedules until Ctrl-C, SIGTERM or `stop`.
 
         It logs to standard error, unless the program has configured logging. After a signal it
         lets the running jobs finish, and returns. It never starts the program again, so it cannot
@@ -263,13 +276,15 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             until_empty: Also return once no job runs, and none that is due can start here. It
                 waits for rate limits, but not for jobs or retries that are due later.
             queues, concurrency, prune, schedules, drain, lease, name, tags: As for `running`.
+            tracebacks: Log the traceback of each failure, not only one line.
 
         Raises:
             TypeError: `queues` is no list, or a duration is no `timedelta`.
             WorkerStartError: A task or start-up hook is broken, or the directory cannot be used.
             TimeballError: The cluster has stopped the worker, as by refusing its API key.
         """
-        worker = self._worker(
+        worker = _embedded_worker(
+            self,
             drain,
             lease,
             until_empty=until_empty,
@@ -280,18 +295,26 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             name=name,
             tags=tags,
         )
-        worker._run()
+        worker._run(tracebacks=tracebacks)
 
-    def _worker(self, drain: timedelta, lease: timedelta, **settings: Any) -> Running:
-        # The only import against the layers: a worker needs `App`, and an app starts its worker.
-        # It is made here, so that a program that only enqueues never loads the worker.
-        with gc_paused():
-            from timeball.client.worker.hosting.embedded import EmbeddedWorker
+    def stop(self) -> None:
+        """Ask the app's workers in this process to drain, and return at once.
 
-        for what, given in (("drain", drain), ("lease", lease)):
-            if not isinstance(given, timedelta):
-                raise TypeError(f"{what} takes a timedelta, got {given!r}")
-        return EmbeddedWorker(self, duration_ms(drain, "drain"), lease_ms=lease, **settings)
+        Call it from a job, a thread or a signal handler. The running jobs finish, the shutdown
+        hooks run, and `run` returns. It does nothing to a worker that is started later.
+
+        Raises:
+            RuntimeError: The caller is a task with `run_in="process"`, which has no worker there.
+        """
+        if calling_execution() is not None:
+            from timeball.client.handlers.process_pool import is_handler_process  # slow to import
+
+            if is_handler_process():
+                raise RuntimeError(
+                    'app.stop() cannot reach the worker from a task with run_in="process": '
+                    "enqueue a plain or async task that calls it"
+                )
+        self._stop_requests.send()
 
     def codec(self, cls: type[T], encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
         """Teach Timeball a class: ``app.codec(Money, str, Money.parse)``.
@@ -458,18 +481,28 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
                     f"two tasks of app {self.name!r} have the name or alias {name!r}: "
                     f"{_describe(other)} and {_describe(task)}; rename one, or give it name=..."
                 )
-        # A cell that has defined other tasks again is about to replace the worker too.
-        is_rerun = is_in_cell and bool(DEFINED_IN_CELLS.get(self.name))
-        if self in SERVED_APPS and task.name not in self._tasks and not is_rerun:
-            warn_of_mistake(
-                f"task {task.name!r} is defined after app.running() has started, so that worker "
-                "neither runs nor schedules it; start the worker after the last task, or list the "
-                "task's module in App(..., include=[...])"
-            )
+        if self in SERVED_APPS and task.name not in self._tasks:
+            if not is_in_cell:
+                warn_of_mistake(late_warning(f"task {task.name!r}"))
+            elif "schedule" in task.options:  # of any other task, the first enqueue warns
+                log_late_schedule(self.name, f"task {task.name!r}", is_in_cell=True)
+        share_if_script(task.__module__)
         if is_in_cell:
             DEFINED_IN_CELLS.setdefault(self.name, set()).add(task.name)
         self._owners.update(dict.fromkeys(names, (task, origin)))
         self._tasks[task.name] = task
+
+
+def _embedded_worker(app: App, drain: timedelta, lease: timedelta, **settings: Any) -> Running:
+    # The only import against the layers: a worker needs `App`, and an app starts its worker.
+    # It is made here, so that a program that only enqueues never loads the worker.
+    with gc_paused():
+        from timeball.client.worker.hosting.embedded import EmbeddedWorker
+
+    for what, given in (("drain", drain), ("lease", lease)):
+        if not isinstance(given, timedelta):
+            raise TypeError(f"{what} takes a timedelta, got {given!r}")
+    return EmbeddedWorker(app, duration_ms(drain, "drain"), lease_ms=lease, **settings)
 
 
 def _without_none(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -520,24 +553,6 @@ def qualified_name(function: Callable[..., object], app: str) -> str:
         return name
     digest = hashlib.blake2b(name.encode(), digest_size=4).hexdigest()
     return f"{digest}-{name[len(digest) + 1 - MAX_TASK_NAME :]}"
-
-
-def importable_name(module: str) -> str | None:
-    """Return the name under which other programs import a module; None if it has no file."""
-    if module not in SCRIPTS:
-        return module
-    script = sys.modules.get(module)
-    spec = getattr(script, "__spec__", None)
-    if spec is not None and spec.name not in SCRIPTS:  # python -m
-        return str(spec.name)
-    file = getattr(script, "__file__", None)
-    if not file or file.startswith("<"):
-        return None
-    path = Path(file).absolute()
-    parts = [path.stem]
-    while ((path := path.parent) / "__init__.py").is_file() and path.name:
-        parts.insert(0, path.name)
-    return ".".join(parts)
 
 
 explain_attributes(App, "an app", APP_ATTRIBUTES)

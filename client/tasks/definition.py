@@ -80,6 +80,7 @@ from timeball.client.tasks.results import (
     warn_if_blocking,
 )
 from timeball.client.tasks.schedules import ScheduleMethods
+from timeball.client.tasks.script import imported_name
 from timeball.client.tasks.step_arguments import (
     decode_with_parents,
     describe_outputs,
@@ -618,7 +619,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         recurs = all(isinstance(o.get("schedule"), Recurring) for o in (given, self.options))
         if recurs and not call.args and given.keys() <= DECLARABLE:
             with suppress(InvalidRequest, TypeError, ValueError):  # the create reports it
-                module, names = owner_module(self, self.__module__), (self.name, *self.aliases)
+                module = owner_module(self, imported_name(self.__module__))
+                names = (self.name, *self.aliases)
                 options = with_call_limits(given, self._parameters)
                 return [declared_job(module, Envelope(name), options) for name in names]
         return []

@@ -16,7 +16,6 @@ from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import ANY_MODULE, app_module
-from timeball.client.tasks.app import importable_name
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     ScheduleSender,
@@ -32,6 +31,7 @@ from timeball.client.tasks.named_limits import with_call_limits
 from timeball.client.tasks.queues import declaring_versions
 from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.schedules import DeclaredSchedule
+from timeball.client.tasks.script import importable_name, imported_name
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
 
@@ -92,7 +92,7 @@ class PeriodicTasks:
         )
 
     def _module_name(self, module: str) -> str:
-        return (self._names_script and importable_name(module)) or module
+        return (self._names_script and importable_name(module)) or imported_name(module)
 
     def _own_modules(
         self, tasks: Sequence[Task[..., Any]], modules: Sequence[str]

@@ -20,10 +20,11 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.worker import MAX_WORKER_APPS
 from timeball.client.runtime.loaded_sources import record_new_modules
-from timeball.client.tasks.app import App, importable_name
+from timeball.client.tasks.app import APPS, App
 from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
+from timeball.client.tasks.script import file_of, importable_name
 
 
 class UnknownTask(Exception):
@@ -49,10 +50,42 @@ def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]
         apps.append(each)
         tasks += each.tasks.values()
     warn_of_plain_tasks(apps, tasks)
+    check_second_copies(apps, tasks)
     for app in apps:
         if not app.tasks:
             raise ValueError(f"app {app.name!r} has no tasks: list their modules in include=[...]")
     return tasks
+
+
+def check_second_copies(
+    apps: Iterable[App], served: Sequence[Task[..., Any]], queues: Sequence[str] = ()
+) -> None:
+    """Log the tasks that are not `served`, because their app's file was imported under two names.
+
+    Raises ValueError if the app includes their module, and so is meant to have them.
+    """
+    names = {task.name for task in served}
+    for app in apps:
+        for copy in _copies_of(app):
+            lost = [x for x in copy.tasks.values() if x.name not in names]
+            modules = {x.__module__ for x in lost if not queues or x.queue in queues}
+            modules.discard(copy.module)
+            text = (
+                f"the tasks of {', '.join(sorted(modules))} belong to a second copy of app "
+                f"{app.name!r}, because its file is loaded as both {app.module!r} and "
+                f"{copy.module!r}; start the worker with `timeball worker {copy.module}`, or "
+                "create the App in a module that all others import under one name"
+            )
+            if modules.intersection(app.include):
+                raise ValueError(text)
+            if modules:
+                logging.getLogger("timeball.worker").warning("%s", text)
+
+
+def _copies_of(app: App) -> list[App]:
+    file = file_of(sys.modules.get(app.module))
+    namesakes = [x for x in APPS.copy().values() if x.name == app.name and x.module != app.module]
+    return [x for x in namesakes if file and file_of(sys.modules.get(x.module)) == file]
 
 
 def warn_of_plain_tasks(apps: Iterable[App], served: Sequence[Task[..., Any]]) -> None:

@@ -46,6 +46,7 @@ from timeball.client.tasks import schedule_lookups as lookups
 from timeball.client.tasks.declared_job import DECLARABLE, undeclarable, without_pile_up
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.options import check_interval
+from timeball.client.tasks.running import SERVED_APPS, log_late_schedule
 from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedule
 from timeball.client.tasks.time_zones import in_zone_of, warn_of_machine_zone
 
@@ -97,7 +98,8 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
             RuntimeError: It was called in a task.
         """
         task: Any = self
-        module = sys._getframe(1).f_globals.get("__name__", task.__module__)
+        variables = sys._getframe(1).f_globals
+        module = variables.get("__name__", task.__module__)
         caller = sys._getframe(1).f_code
         is_in_function = caller.co_name != "<module>"
         if is_in_function and CURRENT.get(None) is not None:
@@ -118,6 +120,9 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         if any(each.name == new.name for each in self.declared_schedules):
             raise ValueError(f"{task.name}: two schedules are named {name!r}; rename one")
         self.declared_schedules.append(new)
+        if task.app in SERVED_APPS:
+            is_in_cell = module == "__main__" and caller.co_filename != variables.get("__file__")
+            log_late_schedule(task.app.name, f"schedule {name!r}", is_in_cell=is_in_cell)
 
     def put_schedule(
         self, name: str, schedule: Timetable | At, /, *args: P.args, **kwargs: P.kwargs

@@ -42,7 +42,7 @@ def pausing(loop: asyncio.AbstractEventLoop, may_wait: Callable[[], bool]) -> It
     try:
         yield
     finally:
-        del _MAY_WAIT[loop]
+        _MAY_WAIT.pop(loop, None)  # two workers may share a loop
 
 
 def can_wait_for(loop: asyncio.AbstractEventLoop) -> bool:

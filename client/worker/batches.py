@@ -23,7 +23,7 @@ from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import stored_size
 from timeball.client.store.references import places_in
 from timeball.client.worker.lease import NEVER_MS, BatchCall, Lease, Outcome
-from timeball.client.worker.signals import is_caused_by_signal
+from timeball.client.worker.signals import is_caused_by_exit
 from timeball.client.worker.slots import SlotEnvironment, Slots
 from timeball.client.worker.transfers import Transfers
 
@@ -131,7 +131,7 @@ class BatchCalls:
         """Stop or forfeit `jobs` with their call. A stop adds the jobs that await a later call."""
         context = call.context
         is_stopping = context.must_stop and bool(context.stopping)
-        if is_stopping or (isinstance(ended, BaseException) and is_caused_by_signal(ended)):
+        if is_stopping or (isinstance(ended, BaseException) and is_caused_by_exit(ended)):
             jobs += call.search.take_all()
             for job in jobs:
                 job.context.stop()

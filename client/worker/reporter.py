@@ -368,8 +368,7 @@ class Reporter:
 
     def fail(self, lease: Lease, error: BaseException) -> None:
         """Log and report a failed attempt."""
-        delivery = lease.delivery
-        failure = failed(error, lease.context)
+        failure = self.failure_of(lease, error)
         summary = f"{failure.error_type}: {failure.message}"
         planned = failure.retry_after_ms is not None  # `RetryLater` is not an error
         # Log handlers would render the exception itself, with any sensitive value in it.
@@ -385,15 +384,20 @@ class Reporter:
             extra=STORED,
         )
         self.notifier.notify(lease, error)
-        report = Failure(
-            delivery.execution_id,
-            delivery.token,
+        # With the line that was just logged, and what the notifier has added.
+        output = self.output(lease, has_failed=True)
+        self._failures.put(lease, replace(failure, output=output, **lease.context.annotations()))
+
+    def failure_of(self, lease: Lease, error: BaseException) -> Failure:
+        """Return the report of a failure, with all that its handler has added."""
+        return Failure(
+            lease.delivery.execution_id,
+            lease.delivery.token,
             started_ms=lease.started_wall_ms,
             output=self.output(lease, has_failed=True),
-            **failure._asdict(),
+            **failed(error, lease.context)._asdict(),
             **lease.context.annotations(),
         )
-        self._failures.put(lease, report)
 
     def release(self, lease: Lease) -> None:
         """Return an execution to its queue without using an attempt."""

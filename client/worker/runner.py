@@ -36,6 +36,7 @@ from timeball.client.handlers.process_pool import ProcessPool
 from timeball.client.middleware import HandlerMiddleware, call_through
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.batches import BatchCalls
+from timeball.client.worker.late_reports import note_late_report
 from timeball.client.worker.lease import BatchCall, Lease, Outcome, Route
 from timeball.client.worker.slots import SlotEnvironment, Slots, needs_committed_start
 from timeball.client.worker.transfers import Transfers
@@ -273,6 +274,8 @@ class HandlerRunner:
                 break
             self._mailbox.put(slots.leave, lease, outcome)
             lease = successor
+        if lease.context.must_stop and chosen.run_in == "thread":
+            note_late_report(lease, outcome, self._reporter)
         self._mailbox.put(self._return_slot, lease, outcome, successor)
         if has_raised:
             del outcome  # as in `_call_for_task`

@@ -17,7 +17,7 @@ from timeball.client.durable.record.batch_writer import CheckpointWriter
 from timeball.client.durable.record.writers import writer_of
 from timeball.client.durable.run import DurableRun
 from timeball.client.errors import ACCESS_ERRORS
-from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
+from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess, post
 from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.flask_context import has_flask_context, with_own_flask_context
 from timeball.client.handlers.log_capture import capture_log_records
@@ -33,8 +33,9 @@ from timeball.client.messages import (
 from timeball.client.messages.internal_records import CODE
 from timeball.client.runtime.logs import enable_own_loggers
 from timeball.client.runtime.python_version import warn_if_untested
+from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks import TaskRoute
-from timeball.client.transport.scopes import clock_of
+from timeball.client.transport.scopes import clock_of, current_loop
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher
@@ -46,7 +47,7 @@ from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner
 from timeball.client.worker.shared import QueueOptions, Shared, WorkerOptions
-from timeball.client.worker.signals import is_caused_by_signal
+from timeball.client.worker.signals import is_caused_by_exit
 from timeball.client.worker.slots import SlotEnvironment
 from timeball.client.worker.stopping_handlers import StoppingHandlers
 from timeball.client.worker.store_watch import StoreWatch
@@ -113,6 +114,9 @@ class Session:
         write = partial(transfers.write_checkpoint, self._checkpoints.write)
         self._idle = IdleLeases(keeper, transfers.slots, write)
         target = ProxyTarget(client, self._write_checkpoint, self._handover_of)
+        self._target = target
+        self._stopped_by: set[int] = set()
+        """The tokens of the jobs that have requested the stop."""
         writer = writer_of(target)._replace(
             may_stay=self._may_stay,
             task_of=self._task_of,
@@ -127,7 +131,7 @@ class Session:
             options.name,
             client_proxy(target.perform),
             target,
-            is_caused_by_signal,
+            is_caused_by_exit,
             durable,
             keeper.on_progress,
             keeper.importing,
@@ -151,6 +155,7 @@ class Session:
             access,
             stopping_handlers.ended,
             options.on_outcome,
+            self._leave_task,
         )
         self.fetchers: dict[str, Fetcher] = {}
         self._runners: list[HandlerRunner] = []
@@ -192,6 +197,21 @@ class Session:
             self._keeper.announce_stop()
         self._changed.set()
 
+    def stop_soon(self, grace_ms: int | None = None) -> None:
+        """Request the stop; from any thread, a job or a signal handler."""
+        if (context := calling_execution()) is not None:
+            self._stopped_by.add(context.token)
+        post(self.loop, lambda: self.request_stop(self.grace_ms if grace_ms is None else grace_ms))
+
+    def is_called_by_job(self) -> bool:
+        """Whether the caller is a job of this worker, and so must not wait for the drain."""
+        context = calling_execution()
+        if context is None or getattr(context.worker_access, "target", None) is not self._target:
+            return False
+        if current_loop() is self.loop:  # a task that a job has left behind may wait
+            return any(lease.task is asyncio.current_task() for lease in self.running())
+        return True
+
     def grace_left_ms(self) -> int:
         """Return how long the handlers of a stopping worker may still run; from any thread."""
         return self._stop_by_ms - self._keeper.now_ms()
@@ -229,6 +249,8 @@ class Session:
     def _handover_of(self, token: int) -> Handover:
         if (lease := self._keeper.leases.get(token)) is not None and lease.paused_ms is not None:
             return "paused"
+        if token in self._stopped_by:  # its replay would stop the next worker too
+            return ""
         return "stopping" if self._is_handing_over() else ""
 
     def _is_handing_over(self) -> bool:
@@ -261,6 +283,15 @@ class Session:
             lease = lease.call
         self.fetchers[lease.queue].slots.interrupt(lease)
         self.stopping_handlers.watch(lease)
+
+    def _leave_task(self, lease: Lease) -> None:
+        if self.fetchers[lease.queue].leave_task(lease.delivery.task):
+            log.warning(
+                "%s needs a pool, but Python closed all pools when the main thread ended, so the "
+                "jobs of its task are left to other workers; keep the main thread running, as "
+                "with thread.join()",
+                self._shared.describe(lease),
+            )
 
     def _warn_of_freeze(self, leases: list[Lease]) -> None:
         log.warning(

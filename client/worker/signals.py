@@ -16,8 +16,9 @@ from typing import Any
 from timeball._system import interrupts
 from timeball._system.signals import receive_stop_requests
 from timeball.client.handlers.context import NonRetryable, RetryLater, post
-from timeball.client.handlers.error_groups import is_only, leaves
+from timeball.client.handlers.error_groups import is_only, with_causes
 from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_handler
+from timeball.client.runtime.lasting_pool import is_of_closed_pool
 
 _KILLED = frozenset(code for number in STOP_SIGNALS for code in (-number, 128 + number))
 """The return codes of a process that one of them has ended, directly or under a shell."""
@@ -138,6 +139,16 @@ def release_stop_signals() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
 
 
+def is_caused_by_exit(error: BaseException) -> bool:
+    """Whether a handler has failed only because its program is ending, which uses no attempt."""
+    return is_caused_by_signal(error) or is_caused_by_closed_pool(error)
+
+
+def is_caused_by_closed_pool(error: BaseException) -> bool:
+    """Whether a handler has needed a pool after the end of the main thread."""
+    return any(map(is_of_closed_pool, with_causes(error)))
+
+
 def is_caused_by_signal(error: BaseException) -> bool:
     """Whether a handler has probably failed because its subprocess got the worker's signal.
 
@@ -147,8 +158,7 @@ def is_caused_by_signal(error: BaseException) -> bool:
         return False
     if time.monotonic() < _received_s.get(signal.SIGINT, -_CTRL_C_S) + _CTRL_C_S:
         return True
-    causes = (x for leaf in leaves(error) for x in (leaf, leaf.__cause__, leaf.__context__))
-    codes = (getattr(cause, "returncode", None) for cause in causes)
+    codes = (getattr(cause, "returncode", None) for cause in with_causes(error))
     return any(isinstance(code, int) and code in _KILLED for code in codes)
 
 

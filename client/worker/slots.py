@@ -33,7 +33,7 @@ from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import BatchCall, Lease, Outcome, Route
 from timeball.client.worker.prefetch import PrefetchEstimator
 from timeball.client.worker.reporter import Reporter
-from timeball.client.worker.signals import is_caused_by_signal
+from timeball.client.worker.signals import is_caused_by_closed_pool, is_caused_by_exit
 
 _ANNOUNCE_MS: Final = 25
 """The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are
@@ -50,7 +50,8 @@ class SlotEnvironment:
     """What the slots of a worker's queues share.
 
     `lost` gets a lost lease whose outcome is void, when its handler has ended. `on_outcome`
-    gets every outcome before it is reported.
+    gets every outcome before it is reported. `needs_pool` gets a lease that was released because
+    Python has closed the pools.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class SlotEnvironment:
         access: WorkerAccess,
         lost: Callable[[Lease], None],
         on_outcome: Callable[[Lease, Outcome], None] | None,
+        needs_pool: Callable[[Lease], None] | None = None,
     ) -> None:
         self.keeper: Final = keeper
         self.reporter: Final = reporter
@@ -68,6 +70,7 @@ class SlotEnvironment:
         self.access: Final = access
         self.lost: Final = lost
         self.on_outcome: Final = on_outcome
+        self.needs_pool: Final = needs_pool
 
 
 class Slots:
@@ -301,6 +304,8 @@ class Slots:
             env.reporter.suspend(lease)
         elif is_released(outcome, context) and not has_called_failure_hooks(context):
             env.reporter.release(lease)
+            if env.needs_pool is not None and is_caused_by_closed_pool(outcome):
+                env.needs_pool(lease)
         else:
             env.reporter.fail(lease, outcome)
 
@@ -316,7 +321,7 @@ class Slots:
 
 def is_released(error: BaseException, context: ExecutionContext) -> bool:
     """Whether a handler that raised this was only interrupted, so its attempt does not count."""
-    return is_caused_by_signal(error) or (context.must_stop and is_cancellation(error))
+    return is_caused_by_exit(error) or (context.must_stop and is_cancellation(error))
 
 
 def needs_committed_start(lease: Lease) -> bool:

@@ -31,6 +31,10 @@ from timeball.client.worker.shared import Shared
 
 log = logging.getLogger("timeball.worker")
 _REPLACING = "replacing this process, which ends the task once the process's other jobs have ended"
+_KEEPING = (
+    "it keeps its slot, and holds up its retry and its schedule. To end a plain task that hangs, "
+    'give it soft_timeout or run_in="process"'
+)
 
 KILL_GRACE_MS = 5_000
 """How long an interrupted handler may run on, by default."""
@@ -186,8 +190,7 @@ class StoppingHandlers:
                 "%s is stuck: it is still running %.0f s after it was interrupted; %s",
                 self._shared.describe(lease),
                 (self._keeper.now_ms() - entry.since_ms) / 1_000,
-                ("it keeps its slot" if self.on_stuck is None else _REPLACING)
-                + f"\n{stack}".rstrip(),
+                (_KEEPING if self.on_stuck is None else _REPLACING) + f"\n{stack}".rstrip(),
                 extra=OBSERVED if timed_out else None,
             )
         if not timed_out:  # without `on_stuck`, an overdue handler may yet succeed

@@ -45,6 +45,7 @@ from timeball.client.tasks import App, Task, TaskRoute
 from timeball.client.tasks.app_middleware import handler_middleware
 from timeball.client.tasks.other_queues import with_rest_of_apps
 from timeball.client.tasks.routing import tasks_in
+from timeball.client.tasks.stops import TICKS
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.lease import Route
 from timeball.client.worker.session import GRACE_MS, Session
@@ -127,6 +128,10 @@ class Worker:
         ca_file: FilePath | None = None,
     ) -> None:
         owns_client = client is None
+        self._has_programs_address = owns_client and not (
+            urls or api_key or api_key_file or ca_file
+        )
+        self._created_tick = next(TICKS)
         if client is None:
             settings = worker_connection(urls, api_key, api_key_file, ca_file)
             client = Client(
@@ -290,7 +295,7 @@ class Worker:
         """Stop claiming, let handlers finish for `grace_ms`, release the rest, and report all.
 
         It can be awaited in any event loop: ``asyncio.run(worker.stop())`` stops a worker that
-        runs in another thread.
+        runs in another thread. In one of the worker's own jobs, it returns at once.
         """
         grace_ms, session = duration_ms(grace_ms, "grace_ms"), self._session
         if session is None:
@@ -298,6 +303,8 @@ class Worker:
         elif session.task.done():
             if not session.task.cancelled():
                 session.task.result()
+        elif session.is_called_by_job():
+            session.stop_soon(grace_ms)
         elif session.loop is asyncio.get_running_loop():
             session.request_stop(grace_ms)
             await asyncio.shield(session.task)
@@ -328,7 +335,9 @@ class Worker:
             Session, self.client, self._options, self._queues, self._counts, self._declarer
         )
         offered = ExitStack()
-        offered.enter_context(working_with(self.client))
+        offered.enter_context(working_with(self.client, only_for_tasks=self._has_programs_address))
+        for app in dict.fromkeys(task.app for task in self._declarer.tasks if task.app):
+            offered.enter_context(app._stop_requests.calling(session.stop_soon, self._created_tick))
         if self._relays_outboxes:
             self._start_relays(offered)
         session.task.add_done_callback(lambda _: offered.close())

@@ -1,8 +1,8 @@
-"""Holds the leases of handlers that outlast a worker inside a program, and then releases them.
+"""Holds the leases of handlers that outlast a worker inside a program, and then reports them.
 
 Python cannot end a thread. Releasing its job at once would run that job twice at a time, and
-letting the lease expire would use an attempt. So the job is released when its handler has ended, or
-when the program does.
+letting the lease expire would use an attempt. So the outcome is reported when the handler has
+ended. The job is released if there is none to report, or if the program ends first.
 """
 
 from __future__ import annotations
@@ -18,8 +18,11 @@ from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.messages import Success
 from timeball.client.worker.hosting.link import Abandoned
+from timeball.client.worker.late_reports import late_report
 from timeball.client.worker.lease import BEATS_PER_LEASE, Lease
+from timeball.client.worker.shared import log
 
 _CHECK_S = 0.2
 
@@ -27,8 +30,11 @@ _CHECK_S = 0.2
 class _Keeper:
     """The handlers of one worker. The lock keeps the program from exiting during a report."""
 
-    def __init__(self, handlers: Sequence[Lease], connection: ConnectionSettings) -> None:
+    def __init__(
+        self, handlers: Sequence[Lease], connection: ConnectionSettings, has_shutdown: bool
+    ) -> None:
         self.pid = os.getpid()
+        self._has_shutdown = has_shutdown
         self._jobs = {handler: handler.leases() for handler in handlers}
         self._beat_ms = min(each.delivery.lease_ms for each in handlers) // BEATS_PER_LEASE
         self._connection = connection
@@ -42,26 +48,53 @@ class _Keeper:
                     beat_s = time.monotonic() + self._beat_ms / 1_000
                     with suppress(TimeballError):  # the next one may get through
                         client.heartbeat([job.hold for jobs in held.values() for job in jobs])
-                self.release([handler for handler in held if not _is_running(handler)])
-                time.sleep(_CHECK_S)
+                ended = [handler for handler in held if not _is_running(handler)]
+                time.sleep(_CHECK_S)  # meanwhile their threads encode the outcomes
+                self.report(ended)
         _keepers.remove(self)
 
-    def release(self, handlers: Sequence[Lease]) -> None:
+    def report(self, handlers: Sequence[Lease]) -> None:
         with self._lock:
-            if jobs := [job for handler in handlers for job in self._jobs.pop(handler, ())]:
-                Abandoned.of(jobs, self._connection).report()
+            jobs = [job for handler in handlers for job in self._jobs.pop(handler, ())]
+            if left := [job for job in jobs if not self._send_outcome(job)]:
+                Abandoned.of(left, self._connection).report()
 
-    def release_all(self) -> None:
-        self.release(list(self._jobs))
+    def report_all(self) -> None:
+        self.report(list(self._jobs))
+
+    def _send_outcome(self, job: Lease) -> bool:
+        report = late_report(job)
+        if report is None:
+            return False
+        try:
+            with SyncClient(self._connection, timeout_ms=job.delivery.lease_ms) as client:
+                if isinstance(report, Success):
+                    client.complete([report])
+                elif self._has_shutdown:  # a hook may have closed what the handler was using
+                    return False
+                else:
+                    log.error(
+                        "execution %s failed: %s: %s",
+                        report.execution_id,
+                        report.error_type,
+                        report.message,
+                    )
+                    client.fail([report])
+        except TimeballError as error:
+            log.warning("could not report %s, so it may run again: %s", report.execution_id, error)
+            return False
+        return True
 
 
 _keepers: list[_Keeper] = []
 
 
-def release_when_ended(handlers: Sequence[Lease], connection: ConnectionSettings) -> None:
+def report_when_ended(
+    handlers: Sequence[Lease], connection: ConnectionSettings, *, has_shutdown: bool
+) -> None:
     """Take over the leases that a stopped worker has left."""
     if handlers:
-        keeper = _Keeper(handlers, connection)
+        keeper = _Keeper(handlers, connection, has_shutdown)
         _keepers.append(keeper)
         with suppress(RuntimeError):  # the program is exiting
             threading.Thread(target=keeper.run, name="timeball-abandoned", daemon=True).start()
@@ -73,7 +106,8 @@ def _is_running(handler: Lease) -> bool:
 
 
 @atexit.register
-def _release_at_exit() -> None:
+def report_at_exit() -> None:
+    """Report the handlers that have ended, and release the jobs of the others."""
     for keeper in _keepers.copy():
         if keeper.pid == os.getpid():  # the handlers of a fork's parent still run
-            keeper.release_all()
+            keeper.report_all()

@@ -45,6 +45,8 @@ def configure_logging(log_format: LogFormat, level: str, tracebacks: bool) -> No
         console.setFormatter(formatter(log_format))
     if log_format == "text" and not tracebacks:
         log.addFilter(_without_traceback)
+    else:
+        log.removeFilter(_without_traceback)  # of an earlier worker of this program
     flush_each_printed_line()
 
 

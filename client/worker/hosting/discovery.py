@@ -29,7 +29,7 @@ from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
 from timeball.client.tasks.other_queues import copies_in
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
-from timeball.client.tasks.routing import warn_of_plain_tasks
+from timeball.client.tasks.routing import check_second_copies, warn_of_plain_tasks
 from timeball.client.tasks.time_zones import warn_of_machine_zone
 from timeball.client.transport.scopes import ContextValue
 from timeball.client.worker.hosting.dev_worker import dev_connection
@@ -166,6 +166,10 @@ def discover(
     _add_apps(found)
     found.tasks = _distinct(found.tasks)
     warn_of_plain_tasks(found.apps, found.tasks)
+    try:
+        check_second_copies(found.apps, found.tasks, queues)
+    except ValueError as error:
+        raise WorkerStartError(str(error)) from None
     if django_project.is_ready():
         from timeball.client.worker.hosting.django_requests import as_requests, close_all
 

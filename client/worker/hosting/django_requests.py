@@ -28,6 +28,7 @@ from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.middleware import Handle, HandlerMiddleware
 from timeball.client.runtime.django_project import SETTINGS_VARIABLE
+from timeball.client.runtime.lasting_pool import MAIN_THREAD_HAS_ENDED, LastingPool
 from timeball.client.tasks import Task
 
 
@@ -47,10 +48,12 @@ def with_connections(
 async def around_middleware(context: ExecutionContext, call_next: Handle) -> object:
     """Close the connections that other middleware opens. This must be the outermost."""
     async with ThreadSensitiveContext() as scope:
+        _replace_closed_pool()
         try:
             return await call_next(context)
         finally:
             if scope in SyncToAsync.context_to_thread_executor:  # else it has used no thread
+                _replace_closed_pool()
                 await sync_to_async(close_all)()
 
 
@@ -90,10 +93,21 @@ def _call(function: Handler, context: ExecutionContext) -> object:
 
 async def _await(function: Handler, context: ExecutionContext) -> object:
     async with ThreadSensitiveContext():
+        _replace_closed_pool()
         try:
             return await function(context)
         finally:
+            _replace_closed_pool()  # the main thread may have ended meanwhile
             await sync_to_async(close_all)()
+
+
+def _replace_closed_pool() -> None:
+    """Give this task's synchronous calls a thread, if Python has closed asgiref's kind of pool."""
+    if MAIN_THREAD_HAS_ENDED.is_set():
+        pools = SyncToAsync.context_to_thread_executor
+        scope = SyncToAsync.thread_sensitive_context.get()
+        if not isinstance(pools.get(scope), LastingPool):
+            pools[scope] = LastingPool(1, "timeball-django")
 
 
 async def _await_shared(function: Handler, context: ExecutionContext) -> object:

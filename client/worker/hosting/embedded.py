@@ -13,22 +13,23 @@ import logging
 import os
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Any, Self
 
 from timeball.client.api.current import current_client
+from timeball.client.api.wait_reasons import note_skipped_start
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.handlers.process_pool import is_handler_process
-from timeball.client.hooks.registry import is_generator
 from timeball.client.runtime.lasting_pool import LastingPool
-from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.runtime.mistakes import is_called_by_script, warn_of_mistake
 from timeball.client.runtime.running import result_of
 from timeball.client.tasks.app import App, is_from_later_run
-from timeball.client.tasks.running import DEFINED_IN_CELLS, SERVED_APPS, Running
+from timeball.client.tasks.running import DEFINED_IN_CELLS, LATE_IN_CELLS, SERVED_APPS, Running
 from timeball.client.transport import guards
-from timeball.client.transport.scopes import current_loop
+from timeball.client.transport.scopes import current_loop, pausing
 from timeball.client.worker.hosting import program_end
 from timeball.client.worker.hosting.console import configure_logging, settle_logging
 from timeball.client.worker.hosting.embedded_sessions import Sessions
@@ -41,13 +42,16 @@ from timeball.client.worker.hosting.start_mistakes import (
     BacklogCheck,
     is_django_maintenance,
     warn_if_in_pool,
+    warn_if_uwsgi_forks,
+    warn_of_other_loop,
+    warn_of_schedules_at_exit,
 )
 
 log = logging.getLogger("timeball.worker")
 
 _IMPORT_HINT = (
     "; if that line imports a module whose import starts this worker, each waits for the other: "
-    "start the worker in a module that no hook imports, such as wsgi.py"
+    "start the worker in a module that no hook imports"
 )
 _CANCEL_S = 2.0
 """How long a second Ctrl-C waits for the worker to hand over its leases."""
@@ -60,6 +64,8 @@ _TOO_MANY_EQUAL = 3
 
 _started: dict[EmbeddedWorker, WorkerPlan] = {}
 """The workers that `start` has started, until they end."""
+_beside_tests: dict[EmbeddedWorker, WorkerPlan] = {}
+"""The running workers of real clusters that no test has allowed, or has been warned of."""
 
 
 class EmbeddedWorker(Running):
@@ -77,7 +83,10 @@ class EmbeddedWorker(Running):
         self._is_interrupted = False
         """Whether Ctrl-C is known to have ended its block or its program."""
         self._test: guards.Guard | None = None
-        self._surprises_tests = False
+        self._is_stop_requested = False
+        """Whether the program has asked for a stop without waiting for it."""
+        self._script_started_s: float | None = None
+        """When a script's `start` has returned, if the worker has schedules."""
         self._has_warned_of_cell = False
         self._backlog: BacklogCheck | None = None
         self._sessions: Sessions | None = None
@@ -110,6 +119,13 @@ class EmbeddedWorker(Running):
         self.stop()
 
     async def __aenter__(self) -> Self:
+        return await self.astart()
+
+    async def __aexit__(self, *raised: object) -> None:
+        self._note_end(raised[1])
+        await self.astop()
+
+    async def astart(self) -> Self:
         if (plan := self._plan()) is None:
             return self
         self._backlog = BacklogCheck()
@@ -120,43 +136,77 @@ class EmbeddedWorker(Running):
             await self._open(plan)
         return self
 
-    async def __aexit__(self, *raised: object) -> None:
-        self._note_end(raised[1])
-        if self._is_open:
-            await (self._close() if self._stage is None else self._stage.arun(self._close()))
+    async def astop(self) -> None:
+        self._is_unused = False
+        if not self._is_open or self._life is None or self._pid != os.getpid():
+            return
+        loop = self._life.get_loop()
+        if self._is_called_by_job():
+            self._stop_soon()
+        elif self._stage is not None:
+            await self._stage.arun(self._close())
+        elif self._thread is not None:
+            self._is_open = False
+            post(loop, self._stopping.set)
+            await _wait_for(self._ended)
+        elif loop is current_loop():
+            await self._close()
+        else:
+            raise RuntimeError("await astop() in the event loop of astart(), or call app.stop()")
 
     def start(self) -> Self:
         self._is_unused = False
-        if is_django_maintenance() or (plan := self._plan()) is None:
+        if is_django_maintenance():
+            note_skipped_start(sys.argv[1])
+            return self
+        if (plan := self._plan()) is None:
             return self
         for earlier, its_plan in _started.copy().items():
-            if earlier._test is self._test and self._redefines(plan, earlier, its_plan):
-                earlier._make_way(its_plan)
+            if earlier._test is self._test:
+                self._replace_if_outdated(plan, earlier, its_plan)
         DEFINED_IN_CELLS.pop(self._app.name, None)
+        LATE_IN_CELLS.pop(self._app.name, None)
         warn_if_in_pool()
+        warn_if_uwsgi_forks()
+        if self._test is None:
+            warn_of_other_loop(plan.tasks)
         if self._app.module == "__main__":  # any other module may be a web server's
             self._backlog = BacklogCheck()
-        self._surprises_tests = self._test is None and not guards.ALLOWED
         self._start(plan)
         _started[self] = plan
-        if sum(each._settings == self._settings for each in _started.copy()) == _TOO_MANY_EQUAL:
+        if plan.schedule_names and is_called_by_script():
+            self._script_started_s = time.monotonic()
+        self._warn_of_equal_workers(plan)
+        return self
+
+    def _warn_of_equal_workers(self, plan: WorkerPlan) -> None:
+        own = self._settings, plan.functions, plan.schedule_names
+        started = [
+            (x._settings, its.functions, its.schedule_names) for x, its in _started.copy().items()
+        ]
+        if started.count(own) == _TOO_MANY_EQUAL:
             log.warning(
                 "each app.running().start() adds a worker, and app %r now has %d equal ones; if "
                 "this script is run again and again, move that call to a module that it imports",
                 self._app.name,
                 _TOO_MANY_EQUAL,
             )
-        return self
 
     def stop(self) -> None:
         self._is_unused = False
         if not self._is_open or self._life is None or self._pid != os.getpid():
             return
+        if self._is_called_by_job() or threading.current_thread() is self._thread:
+            self._stop_soon()
+            return
         if self._stage is not None:
             self._stage.run(self._close())
             return
         if self._thread is None:
-            raise RuntimeError("this worker stops at the end of its `async with` block")
+            raise RuntimeError(
+                "this worker stops at the end of its `async with` block, with `await "
+                "running.astop()`, or with app.stop()"
+            )
         self._is_open = False
         post(self._life.get_loop(), self._stopping.set)
         try:
@@ -166,7 +216,20 @@ class EmbeddedWorker(Running):
             concurrent.futures.wait([self._ended], _CANCEL_S)
             raise
 
-    def _run(self) -> None:
+    def _is_called_by_job(self) -> bool:
+        return self._sessions is not None and self._sessions.is_called_by_job()
+
+    def _stop_soon(self) -> None:
+        """It stays open, so that a later `stop` waits for the drain and the hooks."""
+        assert self._life is not None
+        self._is_stop_requested = True
+        self._backlog = None
+        self._script_started_s = None
+        if self._sessions is not None:
+            self._sessions.stop_soon()
+        post(self._life.get_loop(), self._stopping.set)
+
+    def _run(self, *, tracebacks: bool) -> None:
         self._is_unused = False
         _refuse_handler_process("app.run()")
         if SETTING_UP.get():
@@ -174,7 +237,7 @@ class EmbeddedWorker(Running):
         if _current_test() is not None:
             self._run_in_test()
             return
-        configure_logging("text", "info", tracebacks=False)
+        configure_logging("text", "info", tracebacks)
         if threading.current_thread() is threading.main_thread() and current_loop() is None:
             run_in_program(self._settings, current_client().connection_settings, self._drain_ms)
             return
@@ -211,22 +274,33 @@ class EmbeddedWorker(Running):
     def _stage(self) -> guards.Stage | None:
         return None if self._test is None else self._test.stage
 
-    def _redefines(self, plan: WorkerPlan, earlier: EmbeddedWorker, other: WorkerPlan) -> bool:
+    def _replace_if_outdated(
+        self, plan: WorkerPlan, earlier: EmbeddedWorker, other: WorkerPlan
+    ) -> None:
         if plan.key_of(self._app) != other.key_of(earlier._app):
-            return False
+            return
         changed = [
             (new, old)
             for name, old in other.functions.items()
             if (new := plan.functions.get(name, old)) is not old
         ]
+        if any(is_from_later_run(new, old) for new, old in changed):
+            earlier._make_way(other)
+            return
+        # A function may make an app for each tenant or device, and each needs its own worker.
         new_settings = self._settings
         old_settings = earlier._settings
         is_namesake = new_settings.name == old_settings.name
         has_its_tags = set(new_settings.tags) == set(old_settings.tags)
-        if is_namesake and has_its_tags and other.slots.keys() <= plan.slots.keys():
-            return bool(changed)
-        # A function may make an app for each tenant or device, and each needs its own worker.
-        return any(is_from_later_run(new, old) for new, old in changed)
+        has_its_queues = other.slots.keys() <= plan.slots.keys()
+        has_its_tasks = other.functions.keys() <= plan.functions.keys()
+        if changed and is_namesake and has_its_tags and has_its_queues and has_its_tasks:
+            log.warning(
+                "this start() replaces an earlier worker of app %r, whose tasks have been defined "
+                "again; to keep both, give each its own name, as in app.running(name=...)",
+                self._app.name,
+            )
+            earlier._make_way(other)
 
     def _make_way(self, plan: WorkerPlan) -> None:
         """Take no more jobs. The running ones go on, unless the hooks need an end first."""
@@ -264,7 +338,7 @@ class EmbeddedWorker(Running):
             self._stop_with_program,
             is_busy=self._is_busy,
             drain_s=self._drain_ms / 1_000,
-            has_shutdown=bool(plan.shutdown) or any(map(is_generator, plan.startup)),
+            has_shutdown=plan.has_shutdown,
         )
 
     def _is_busy(self) -> bool:
@@ -272,6 +346,8 @@ class EmbeddedWorker(Running):
 
     def _stop_with_program(self) -> None:
         self._note_end(getattr(sys, "last_value", None))  # the program's unhandled exception
+        if self._script_started_s is not None and self._pid == os.getpid():
+            warn_of_schedules_at_exit(self._script_started_s)
         self.stop()
 
     def _note_end(self, error: object) -> None:
@@ -279,6 +355,7 @@ class EmbeddedWorker(Running):
         self._is_interrupted = isinstance(error, KeyboardInterrupt | asyncio.CancelledError)
         if error is not None:
             self._backlog = None
+            self._script_started_s = None
 
     def _run_thread(self, plan: WorkerPlan, started: concurrent.futures.Future[None]) -> None:
         async def main() -> None:
@@ -330,6 +407,12 @@ class EmbeddedWorker(Running):
             stack.callback(program_end.forget, self._stop_with_program)
             worker = children = None
             if self._test is None:
+                if not guards.ALLOWED:
+                    _beside_tests[self] = plan
+                    stack.callback(_beside_tests.pop, self, None)
+                # A bot's framework runs its set-up hook and its other stages one at a time.
+                loop = asyncio.get_running_loop()
+                stack.enter_context(pausing(loop, lambda: not loop.is_closed()))
                 worker = await stack.enter_async_context(self._real_worker)
                 children = stack.enter_context(closing(ChildWorkers(plan.key_of(self._app))))
             elif self._stage is not None:
@@ -347,6 +430,9 @@ class EmbeddedWorker(Running):
                     stack.callback(SERVED_APPS.remove, self._app)
             if self._backlog is not None and self._test is None:
                 stack.enter_context(self._backlog.watching())
+            stack.enter_context(
+                self._app._stop_requests.calling(self._stop_soon, plan.created_tick)
+            )
             started.set_result(None)
             await self._stopping.wait()
 
@@ -369,7 +455,10 @@ class EmbeddedWorker(Running):
             yield
             grace_ms = self._drain_ms
         finally:
-            await sessions.end(grace_ms, is_interrupted=self._is_interrupted)
+            await sessions.end(
+                grace_ms, is_interrupted=self._is_interrupted, is_quiet=self._is_stop_requested
+            )
+        self._on_end(None)  # no session has ended now if the worker had yielded
         if self._backlog is not None:
             await self._backlog.warn(worker.client, plan.slots)
 
@@ -399,16 +488,23 @@ class EmbeddedWorker(Running):
 
 
 def warn_of_real_workers() -> None:
-    """Warn once of each worker that `start` has left running beside a test's cluster."""
-    for worker, plan in _started.copy().items():
-        if worker._surprises_tests and not guards.ALLOWED:
-            worker._surprises_tests = False
-            warn_of_mistake(
-                f"a module has called start() for app {worker._app.name!r} outside the test's "
-                f"cluster, so real jobs of {', '.join(plan.connection.urls)} run during the tests; "
-                'move that call under `if __name__ == "__main__":`, or to a module that the tests '
-                "do not import, such as wsgi.py"
-            )
+    """Warn once of each worker that runs beside a test's cluster."""
+    if guards.ALLOWED:
+        return
+    for worker, plan in _beside_tests.copy().items():
+        _beside_tests.pop(worker, None)
+        what = "a worker was started"
+        remedy = (
+            "if a fixture starts it, as a test client with a lifespan does, order the fixtures so "
+            "that Timeball's comes first: `def client(timeball_immediate):`"
+        )
+        if worker in _started:
+            what = "a module has called start()"
+            remedy = f'move that call under `if __name__ == "__main__":`, or {remedy}'
+        warn_of_mistake(
+            f"{what} for app {worker._app.name!r} outside the test's cluster, so real jobs of "
+            f"{', '.join(plan.connection.urls)} run during the tests; {remedy}"
+        )
 
 
 def _current_test() -> guards.Guard | None:

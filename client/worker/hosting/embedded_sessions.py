@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 
 from timeball.client.runtime.directory_layout import is_directory
-from timeball.client.worker.hosting.abandoned_handlers import release_when_ended
+from timeball.client.worker.hosting.abandoned_handlers import report_when_ended
 from timeball.client.worker.hosting.newer_workers import ChildWorkers
 from timeball.client.worker.hosting.plan import WorkerPlan
 from timeball.client.worker.hosting.process import HostedWorker
@@ -63,9 +62,15 @@ class Sessions:
         """Raises the error with which the cluster has stopped the worker."""
         session = self._sessions[0]
         is_local = is_directory(self._client.connection_settings.urls[0])
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_DIRECTORY_WAIT_S if is_local else MAX_CLAIM_DELAY_S):
-                await session.declarer.wait_until_settled()
+        declared = asyncio.create_task(session.declarer.wait_until_settled())
+        try:
+            await asyncio.wait(
+                [declared, session.task],
+                timeout=_DIRECTORY_WAIT_S if is_local else MAX_CLAIM_DELAY_S,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+        finally:
+            declared.cancel()
         if session.error is not None:
             raise session.error
 
@@ -73,16 +78,27 @@ class Sessions:
         """Return whether a job is running; from any thread."""
         return any(each.running() for each in self._sessions)
 
+    def is_called_by_job(self) -> bool:
+        """See `Session.is_called_by_job`."""
+        return any(each.is_called_by_job() for each in self._sessions)
+
+    def stop_soon(self) -> None:
+        """See `Session.stop_soon`."""
+        for session in self._sessions:
+            session.stop_soon()
+
     def retire(self) -> None:
         """Let the running jobs finish, and then end."""
         self._stop(UNLIMITED_MS)
         self._ended(self._sessions[-1].task)
 
-    async def end(self, grace_ms: int, *, is_interrupted: bool) -> None:
+    async def end(self, grace_ms: int, *, is_interrupted: bool, is_quiet: bool) -> None:
         """Drain, and raise the error that has stopped the worker. A cancellation ends the drain."""
         self._stop(grace_ms)
         notice_s = 0 if is_interrupted else _QUIET_DRAIN_S
         notice = asyncio.get_running_loop().call_later(notice_s, self._announce_drain)
+        if is_quiet and not is_interrupted:
+            notice.cancel()
         try:
             await asyncio.gather(*(each.task for each in self._sessions), return_exceptions=True)
         finally:
@@ -90,7 +106,9 @@ class Sessions:
             if self._children is not None:
                 for session in self._sessions:
                     left = session.held() if session.task.cancelled() else session.running()
-                    release_when_ended(left, self._client.connection_settings)
+                    report_when_ended(
+                        left, self._client.connection_settings, has_shutdown=self._plan.has_shutdown
+                    )
         for session in self._sessions:
             session.task.result()
 

@@ -18,9 +18,11 @@ from timeball.client.api.current import configured_middleware
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Unavailable
 from timeball.client.handlers.attempt_output import KeepLogs
+from timeball.client.hooks.registry import is_generator
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import App, Task
+from timeball.client.tasks.stops import TICKS
 from timeball.client.worker.hosting.discovery import (
     Source,
     WorkerStartError,
@@ -74,6 +76,7 @@ class WorkerPlan:
     """
 
     def __init__(self, settings: WorkerSettings, connection: ConnectionSettings) -> None:
+        self.created_tick = next(TICKS)
         sources = [settings.tasks] if isinstance(settings.tasks, App) else settings.tasks
         self._settings = settings
         self._program = program = discover(
@@ -94,6 +97,8 @@ class WorkerPlan:
         )
         self.startup = [*settings.on_startup, *program.startup]
         self.shutdown = [*settings.on_shutdown, *program.shutdown]
+        self.has_shutdown = bool(self.shutdown) or any(map(is_generator, self.startup))
+        self.schedule_names = self._periodic.names if self._schedules else set()
 
     def open_worker(
         self, force_declarations: bool = False
@@ -134,6 +139,7 @@ class WorkerPlan:
             worker.serve_tasks(self.tasks, concurrency=self.slots, prefetch=settings.prefetch)
         except (TypeError, ValueError) as error:
             raise WorkerStartError(str(error)) from error
+        worker.set_host(is_embedded=settings.is_embedded, created_tick=self.created_tick)
         worker.until_empty = settings.until_empty
         declarer = worker.declarer
         declarer.modules, declarer.force = self._program.modules, force_declarations

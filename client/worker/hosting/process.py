@@ -26,13 +26,17 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Self, cast
 
+from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.api.current import working_with
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
 from timeball.client.handlers.error_groups import leaves
 from timeball.client.middleware import Handle
+from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import Task
+from timeball.client.transport.scopes import ContextValue, loop_and_thread
 from timeball.client.worker.declarer import Declarer
+from timeball.client.worker.hosting.abandoned_handlers import report_at_exit, report_when_ended
 from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.health.probe import Probe
 from timeball.client.worker.hosting.hooks import Hook, call_hook
@@ -45,6 +49,7 @@ from timeball.client.worker.hosting.locations import (
 )
 from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S, log_readiness
 from timeball.client.worker.hosting.slow_start import explaining_delay
+from timeball.client.worker.hosting.stuck_jobs import log_stuck_jobs
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.hosting.until_empty import log_when_empty, stop_when_empty
 from timeball.client.worker.session import UNLIMITED_MS, Session
@@ -80,6 +85,13 @@ class HostedWorker(Worker):
     """Whether it stops when its queues are empty. Set it before the start."""
     says_that_it_waits = False
     """Whether it logs when its queues are first empty, so that a script does not seem to hang."""
+    is_embedded = False
+
+    def set_host(self, *, is_embedded: bool, created_tick: int) -> None:
+        """Say whether it shares its process with the application, and when its set-up began."""
+        self.is_embedded = is_embedded
+        self._has_programs_address = is_embedded
+        self._created_tick = created_tick
 
     def observe(self, probe: Probe | None) -> None:
         """Let a probe watch this worker, before it starts."""
@@ -124,6 +136,9 @@ class HostedWorker(Worker):
         session.task.add_done_callback(lambda _: readiness.cancel())
         if self._probe is not None:
             self._probe.watch(session, self._queues)
+        if is_directory(cluster.urls[0]) and self._relays_outboxes:  # in one of several processes
+            checks = asyncio.create_task(log_stuck_jobs(session, self.client))
+            session.task.add_done_callback(lambda _: checks.cancel())
         if self.until_empty or self.says_that_it_waits:
             when_empty = stop_when_empty if self.until_empty else log_when_empty
             watch = asyncio.create_task(when_empty(session, self.client, self.name))
@@ -180,7 +195,8 @@ class WorkerProcess:
             self._link.on_relay = lambda: post(loop, worker.take_outboxes)
         closing: list[Hook] = []
         with (
-            working_with(worker.client, owns_process=True),
+            working_with(worker.client, owns_process=True, only_for_tasks=worker.is_embedded),
+            ContextValue(WORKER_LOOP, loop_and_thread()),
             on_stop_signal(self._on_signal, self._count_signal),
         ):
             try:
@@ -196,6 +212,12 @@ class WorkerProcess:
             finally:
                 self._deadline.within(max(self._drain_ms / 1_000, EXIT_S))
                 self._abandon()
+                if worker.is_embedded and self._session is not None:  # the program may live on
+                    report_when_ended(
+                        self._session.running(),
+                        worker.client.connection_settings,
+                        has_shutdown=bool(closing or shutdown),
+                    )
                 self._send_report()
                 await shut_down([*closing, *shutdown])
                 await self._finish_supervising()
@@ -312,6 +334,7 @@ class WorkerProcess:
     def _report_abandoned(self) -> None:
         """Without a supervisor, report them at the last moment."""
         if self._abandoned is not None and self._supervisor is not None:
+            report_at_exit()  # first, or a handler would fail because its program is killed
             self._supervisor.kill_strays()
             self._abandoned.report()
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import atexit
 import functools
 import logging
-import re
 import threading
 import time
 from collections.abc import Callable
@@ -25,13 +24,14 @@ from timeball.client.runtime.lasting_pool import MAIN_THREAD_HAS_ENDED
 log = logging.getLogger("timeball.worker")
 
 _POLL_S = 0.05
-_AFTER_HOOK_S = 2.0
-"""A thread that a shutdown hook has told to end does so within this time."""
+_THREAD_END_S = 2.0
+"""A thread that is about to end does so within this time."""
 
 
 class _Worker(NamedTuple):
     is_busy: Callable[[], bool]
     drain_s: float
+    has_shutdown: bool
     hook_threads: list[threading.Thread]
     """The threads that its shutdown hooks may have to end."""
 
@@ -45,7 +45,8 @@ def stop_at_end(
 ) -> None:
     """Call `stop` at the end of the program, unless `forget` gets it first."""
     _register()
-    _workers[stop] = _Worker(is_busy, drain_s, _threads_of_program() if has_shutdown else [])
+    hook_threads = _threads_of_program() if has_shutdown else []
+    _workers[stop] = _Worker(is_busy, drain_s, has_shutdown, hook_threads)
 
 
 def forget(stop: Callable[[], None]) -> None:
@@ -81,6 +82,14 @@ def _has_job_to_finish(waited_s: float) -> bool:
 
 
 def _outlast_program() -> None:
+    thread = _first_to_go_on(_threads_of_program())
+    if thread is not None and any(each.has_shutdown for each in _workers.copy().values()):
+        log.warning(
+            "the main thread has ended, and the worker's shutdown hooks wait for thread %r. If "
+            "such a hook ends that thread, call the worker's stop() at the end of the program; "
+            "otherwise join the thread there",
+            thread.name,
+        )
     while threads := _threads_of_program():
         threads[0].join()
     _stop_and_warn()
@@ -89,16 +98,21 @@ def _outlast_program() -> None:
 def _stop_and_warn() -> None:
     threads = _hook_threads()
     _stop_all()
-    deadline_s = time.monotonic() + _AFTER_HOOK_S
+    if (thread := _first_to_go_on(threads)) is not None:
+        log.warning(
+            "the worker has stopped with the main thread, in case thread %r waits for a "
+            "shutdown hook; to keep the worker running, call start() before that thread starts",
+            thread.name,
+        )
+
+
+def _first_to_go_on(threads: list[threading.Thread]) -> threading.Thread | None:
+    deadline_s = time.monotonic() + _THREAD_END_S
     for thread in threads:
         thread.join(max(0, deadline_s - time.monotonic()))
         if thread.is_alive():
-            log.warning(
-                "the worker has stopped with the main thread, in case thread %r waits for a "
-                "shutdown hook; to keep the worker running, call start() before that thread starts",
-                thread.name,
-            )
-            return
+            return thread
+    return None
 
 
 def _stop_all() -> None:
@@ -122,6 +136,6 @@ def _threads_of_program() -> list[threading.Thread]:
 
 
 def _is_of_pool(thread: threading.Thread) -> bool:
-    """A thread pool names its threads after itself, as in "ThreadPoolExecutor-0_1"."""
+    target = getattr(thread, "_target", None)
     is_of_process_pool = type(thread).__module__ == "concurrent.futures.process"
-    return is_of_process_pool or re.search(r"_\d+$", thread.name) is not None
+    return is_of_process_pool or getattr(target, "__module__", "") == "concurrent.futures.thread"

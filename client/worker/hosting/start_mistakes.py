@@ -6,15 +6,19 @@ import asyncio
 import logging
 import multiprocessing
 import sys
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
+from timeball.client.api.blocking_waits import is_in_coroutine
 from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.threads import running_branch
 from timeball.client.runtime import django_project
 from timeball.client.runtime.web_requests import is_in_flask_or_django_view
+from timeball.client.tasks import Task
 from timeball.client.transport import guards
 
 log = logging.getLogger("timeball.worker")
@@ -30,6 +34,7 @@ _MAINTENANCE_COMMANDS = frozenset(
     }
 )
 """Django's own commands, except for those that run the application: servers, `shell` and `test`."""
+_AT_ONCE_S = 0.5
 _BACKLOG_CHECK_S = 2.0
 _RELEASE_S = 0.3
 """What a stopped worker's last claim was granted counts as running, until the node releases it."""
@@ -56,6 +61,38 @@ def warn_if_in_pool() -> None:
             "a process of a multiprocessing pool has imported a module that calls "
             "app.running().start(), so it takes jobs, which may be killed with the pool; put "
             'that call under `if __name__ == "__main__":`'
+        )
+
+
+def warn_if_uwsgi_forks() -> None:
+    """Warn if uWSGI loads the application before it forks. Only its processes have this module."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() or uwsgi.mule_id():
+        return
+    if uwsgi.masterpid() or uwsgi.numproc > 1:
+        log.warning(
+            "uWSGI forks this process beside the thread of app.running().start(), so its "
+            "processes may hang; run `timeball worker` beside the site, or set `lazy-apps`"
+        )
+
+
+def warn_of_other_loop(tasks: Iterable[Task[..., Any]]) -> None:
+    """Warn if an async function starts a thread for async tasks."""
+    if any(task.handling.run_in == "loop" for task in tasks) and is_in_coroutine():
+        log.warning(
+            "start() runs async tasks in an event loop of its own, where they cannot use this "
+            "loop's sessions and connections; call `await app.running().astart()` instead"
+        )
+
+
+def warn_of_schedules_at_exit(started_s: float) -> None:
+    """Warn if a script has done nothing but start its schedules, unlike a short command."""
+    is_command = len(sys.argv) > 1 or guards.CALLER.has_enqueued
+    if not is_command and time.monotonic() - started_s < _AT_ONCE_S:
+        log.warning(
+            "the worker of app.running() has stopped with its script, so its schedules wait for "
+            "the next worker; call app.run() to keep them running, or to run only the due jobs, "
+            "call app.run(until_empty=True)"
         )
 
 

@@ -1,0 +1,82 @@
+"""Gives a module that imports the running script that script, and no second copy.
+
+Python runs `tasks.py` as `__main__`, so `from tasks import app` would run it again. The second
+`App` would get the importer's tasks, and no worker.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+
+SCRIPTS = ("__main__", "__mp_main__")
+
+_shared: dict[str, ModuleType] = {}
+"""The running script, by its `importable_name`. Under another name, its tasks have other names."""
+
+
+def importable_name(module: str) -> str | None:
+    """Return the name under which other programs import a module; None if it has no file."""
+    if module not in SCRIPTS:
+        return module
+    script = sys.modules.get(module)
+    spec = getattr(script, "__spec__", None)
+    if spec is not None and spec.name not in SCRIPTS:  # python -m
+        return str(spec.name)
+    file = getattr(script, "__file__", None)
+    if not file or file.startswith("<"):
+        return None
+    path = Path(file).absolute()
+    parts = [path.stem]
+    while ((path := path.parent) / "__init__.py").is_file() and path.name:
+        parts.insert(0, path.name)
+    return ".".join(parts)
+
+
+def share_if_script(module: str) -> None:
+    """If this module is the running script, let later imports of its file return it."""
+    name = importable_name(module)
+    if name is None or name == module or PathFinder not in sys.meta_path:
+        return
+    if not _shared:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _ScriptFinder())
+    _shared[name] = sys.modules[module]
+
+
+def imported_name(module: str) -> str:
+    """Return the name under which this process has imported its script, or else `module`."""
+    for name, script in _shared.copy().items():
+        if script.__name__ == module and sys.modules.get(name) is script:
+            return name
+    return module
+
+
+def file_of(module: ModuleType | None) -> str | None:
+    """Return the real path of a module's file, if it has one."""
+    file = getattr(module, "__file__", None)
+    return os.path.realpath(file) if file else None
+
+
+class _ScriptFinder:
+    """Unlike an entry in `sys.modules`, this also imports the script's package, and binds to it."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, _target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name in _shared else None
+        if spec is None or spec.origin is None:
+            return None
+        if os.path.realpath(spec.origin) != file_of(_shared[name]):
+            return None  # such as the package `shop` beside the script `shop.py`
+        spec.loader = _ScriptLoader(name, spec.origin)
+        return spec
+
+
+class _ScriptLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        """An import returns what its loader leaves in `sys.modules`."""
+        sys.modules[module.__name__] = _shared[self.name]
