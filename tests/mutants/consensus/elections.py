@@ -60,9 +60,9 @@ VOTES = (
     Mutant(
         "term-is-stored-without-its-vote",
         "A vote is stored with its term (F8).",
-        f"{ENGINE}::Engine.save_term",
-        "self.storage.save_vote(term, vote)",
-        "self.storage.save_vote(term, None)",
+        "cluster/raft/storage/storage.py::Storage.save_vote",
+        "term=term, vote=vote",
+        "term=term, vote=None",
         [
             "test_vote_survives_a_power_loss",
             "test_voter_killed_right_after_voting_does_not_elect_a_second_leader",
