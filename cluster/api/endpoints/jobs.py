@@ -258,6 +258,9 @@ async def _render_batch(
         else:
             over = batch.timetables.get(number)
             problem = create_error(services, result, _PREFIXES[number], over).problem()
+            counts = services.state.queues.get(result.queue)  # only a lack of room names one
+            if counts is not None:
+                problem = replace(problem, ended_jobs=counts.ended_jobs)
             results.append(_JobCreated(status="refused", problem=problem, place=place))
         check_clock = recurs or len(results) % _JOBS_PER_CLOCK_CHECK == 0
         if check_clock and time_slice.clock() >= time_slice.ends_s:

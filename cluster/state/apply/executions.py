@@ -194,6 +194,8 @@ def finish(
         reactions.execution_ended(store, execution, reaction)
     if job.recurrence is not None:
         _leave_line(store, job.recurrence, execution)
+    elif store.level >= feature_levels.ENDED_JOBS:
+        counts.ended_jobs += 1
     execution.size = execution_bytes(execution)
     if target is _DEAD:
         store.memory.dead += execution.size

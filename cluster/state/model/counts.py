@@ -59,6 +59,8 @@ class QueueCounts:
     tasks: dict[str, int] = field(default_factory=dict)
     """The number of jobs of each task."""
     batch_jobs: int = 0
+    ended_jobs: int = 0
+    """How many one-time jobs have ended. Unlike the run of a schedule, each one makes room."""
 
     def count_options(self, options: Options, one: int) -> None:
         """Add (1) or remove (-1) a job with these options."""

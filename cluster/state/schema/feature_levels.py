@@ -201,6 +201,7 @@ CLUSTER_PAUSE: Final = 20
 
 RETENTION_BUDGET: Final = 21  # retention may have a smaller budget than the jobs
 FORGOTTEN_KEYS: Final = 21  # the state has the time at which an idempotency key last left early
+ENDED_JOBS: Final = 21  # a queue counts them apart from the runs of its schedules
 
 SINGLE_ACTIONS: Final = 21  # one execution is cancelled or made due without a bulk action
 STILL_PAUSE: Final = 21  # in a paused cluster, no idle lease goes on and no clean-up expires

@@ -65,6 +65,8 @@ class QueueTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):
     dead: int
     cancelled: int
     skipped: int
+    ended_jobs: int = 0
+    """Written only if it is not 0, which needs level 21."""
 
 
 class ConfiguredRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

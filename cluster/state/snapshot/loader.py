@@ -229,6 +229,7 @@ class SnapshotLoader(JobLoader):
             total_dead=totals.dead,
             total_cancelled=totals.cancelled,
             total_skipped=totals.skipped,
+            ended_jobs=totals.ended_jobs,
         )
 
     def _configured(self, record: ConfiguredRecord) -> None:

@@ -37,7 +37,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     MergedKey,
 )
 from timeball.cluster.state.indexes.workflows import WorkflowsView
-from timeball.cluster.state.model.counts import ConfiguredQueue
+from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.records import NO_EXECUTIONS, Execution, Job, Runs
 from timeball.cluster.state.model.transitions import STOPPED
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
@@ -123,19 +123,21 @@ def _configured_fields(name: str, queue: ConfiguredQueue) -> tuple[Any, ...]:
     return fields if starts is None else (*fields, starts)
 
 
+def _queue_totals(counts: QueueCounts) -> tuple[object, ...]:
+    fields: tuple[object, ...] = (
+        counts.name,
+        counts.total_created,
+        counts.total_succeeded,
+        counts.total_dead,
+        counts.total_cancelled,
+        counts.total_skipped,
+    )
+    return (*fields, counts.ended_jobs) if counts.ended_jobs else fields
+
+
 def _sections_before_jobs(store: Store) -> _Sections:
     return {
-        sections.QUEUES: [
-            (
-                q.name,
-                q.total_created,
-                q.total_succeeded,
-                q.total_dead,
-                q.total_cancelled,
-                q.total_skipped,
-            )
-            for q in store.queues.values()
-        ],
+        sections.QUEUES: [_queue_totals(counts) for counts in store.queues.values()],
         sections.CONFIGURED: [_configured_fields(*each) for each in store.configured.items()],
     }
 

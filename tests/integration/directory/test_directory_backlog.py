@@ -2,6 +2,7 @@
 
 import pytest
 
+from support.directories import until
 from timeball.client import NewJob, SyncClient
 from timeball.cluster.runtime.resources import MIB, plan_memory
 
@@ -18,6 +19,21 @@ SMALL_MACHINE = """
     import resource
 
     resource.setrlimit(resource.RLIMIT_DATA, (800 * 2**20, 800 * 2**20))
+"""
+TASKS = """
+    from timeball import App
+
+    app = App("shop", queue="rows")
+
+    @app.task(name="load")
+    def load(row: int) -> None:
+        with open("rows", "a") as file:
+            print(row, file=file)
+
+    @app.task(name="load_all", queue="files", run_in="process")
+    def load_all() -> None:
+        calls = (load.with_options(idempotency_key=f"row-{x}").prepare(x) for x in range(500))
+        load.enqueue_many(calls, when_full="wait")
 """
 
 
@@ -51,3 +67,16 @@ def test_next_node_reports_an_import_with_too_many_keys(product):
     product.wait_until_no_process_is_left()
     with SyncClient(product.url) as client:
         assert "Idempotency keys are forgotten early" in titles(client)
+
+
+def test_killed_import_that_a_task_repeats_creates_each_job_once(product):
+    product.write("tasks.py", TASKS)
+    with SyncClient(product.url) as client:
+        client.update_queue("rows", max_pending=50)
+        first = product.start("-c", "import tasks; tasks.load_all()")
+        until(lambda: "submitted 50 of 500 jobs" in first.output())
+        first.kill()
+        product.start("-c", "import tasks; tasks.app.run()")
+        product.python("-c", "import tasks; tasks.load_all.enqueue().result()")
+        until(lambda: len(set(product.lines("rows"))) == 500)
+    assert sorted(map(int, product.lines("rows"))) == list(range(500))

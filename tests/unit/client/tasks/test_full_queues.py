@@ -75,6 +75,16 @@ async def test_all_jobs_pass_through_a_small_queue_once_and_in_order(cluster, ca
     assert "refused" not in caplog.text
 
 
+async def test_jobs_that_finish_without_making_room_count_as_progress(cluster):
+    await cluster.client().update_queue("rows", max_pending=8)
+    await load.aenqueue_many(rows(8, seconds=20))
+    await cluster.client().update_queue("rows", max_pending=1)
+    began_ms = cluster.now_ms
+    (job,) = await load.aenqueue_many([(8,)], when_full="wait")
+    assert job.status == "created"
+    assert cluster.now_ms - began_ms > 120_000
+
+
 async def test_wait_ends_after_30_s_in_which_only_a_schedule_has_run(cluster):
     await load.aput_schedule("tick", Every(timedelta(seconds=5)), -1)
     began_ms = cluster.now_ms
