@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET
@@ -218,6 +218,31 @@ def _nested(value: Any, field: str) -> Any:
     return normalized(value, f"{field}.")
 
 
+def _times_within(value: Any, field: str, convert: _Convert = _nested) -> Any:
+    """Convert only the timestamps and durations of an inner request, such as a declared job.
+
+    Its maker has usually normalized it, and `_nested` would repeat the warnings of that.
+    """
+    if isinstance(value, date | timedelta):
+        return convert(value, field)
+    if isinstance(value, _SEQUENCES):
+        return [_times_within(item, f"{field}[{at}]", convert) for at, item in enumerate(value)]
+    kind: type = type(value)
+    changes = {
+        name: _times_within(getattr(value, name), f"{field}.{name}", converter)
+        for name, converter, default in _time_fields(kind)
+        if getattr(value, name) is not default
+    }
+    return msgspec.structs.replace(value, **changes) if changes else value
+
+
+def _holds_times(annotation: Any) -> bool:
+    """Whether a field may hold requests with times. Dicts of steps are converted elsewhere."""
+    if isinstance(annotation, type):
+        return bool(_time_fields(annotation))
+    return get_origin(annotation) is not dict and any(map(_holds_times, get_args(annotation)))
+
+
 def is_bare_schedule(value: object) -> bool:
     """Whether a value that was given as a schedule belongs inside one, or is a `dateutil` rule."""
     is_rrule = type(value).__module__ == "dateutil.rrule"
@@ -274,6 +299,8 @@ def _time_fields(kind: type) -> list[tuple[str, _Convert, Any]]:
         convert = _duration if is_duration else _CONVERTERS.get(field.name)
         if field.name == "limits" and issubclass(kind, JobOptions):
             convert = _limit
+        if convert is None and _holds_times(field.type):
+            convert = _times_within
         if convert:
             default = UNSET if field.default is msgspec.NODEFAULT else field.default
             found.append((field.name, convert, default))

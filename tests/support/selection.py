@@ -58,6 +58,7 @@ TIERS = {
         "unit/cluster/api/endpoints/test_http_keys.py::test_creates_retried_across_leader",
         "unit/cluster/dispatch/test_dispatch_queues.py::test_random_operations",
         *_in("unit/bench", "bench_figures"),
+        *_in("unit/client/api", "public_surface"),
         *_in("unit/client/cli", "cli_help"),
         *_in("unit/client/deploy_check", "random_programs replayed_runs"),
         *_in("unit/client/hosting", "periodic_tasks version_in_charge"),
