@@ -161,7 +161,7 @@ class DeadLetterCalls(ExecutionCalls):
         [result] = await self.replay([execution_id])
         if result.status == "replayed":
             return result
-        execution = await self.execution(execution_id, consistency="strong")
+        execution = await self._execution_to_change(execution_id)
         raise Conflict(f"cannot retry {execution_id}: {_why_not_retried(result, execution)}")
 
     @facts.changes()

@@ -233,6 +233,13 @@ class ExecutionCalls(StoreCalls):
 
         return await self._following(await self._execution_id(given), send)
 
+    async def _execution_to_change(self, given: str) -> messages.ExecutionView:
+        """Like a strong `execution`, but no other run of a schedule stands for a withdrawn one."""
+        execution = await self.execution(given, consistency="strong")
+        if execution.origin and execution.execution_id != given:
+            raise NotFound(f"execution {given} was withdrawn when its schedule was changed")
+        return execution
+
     async def _execution_id(self, given: str) -> str:
         """Return the id of a one-time job's execution for the job's id; any other as it is."""
         is_job_id = isinstance(given, str) and JOB_ID.fullmatch(given)

@@ -112,7 +112,7 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
 
     async def _waiting(self, job_id: str) -> ExecutionView | None:
         """Return an execution, unless it is running or has ended."""
-        execution = await self.execution(job_id, consistency="strong")
+        execution = await self._execution_to_change(job_id)
         return execution if execution.state in _WAITING else None
 
     async def _before_expiry(

@@ -26,11 +26,11 @@ async def test_a_page_shows_audit_entries_as_text_and_reveals_nothing(admin, cli
     await client.pause_execution(job.execution_id, reason=REASON)
     await admin.go(f"executions/{job.execution_id}")
     entries = admin.page.get_by_role("table", name="Audit log")
-    await expect(entries).to_contain_text(REASON, timeout=30_000)
+    await expect(entries).to_contain_text(f"reason: {REASON}", timeout=30_000)
     await admin.page.route("**/v1/audit?*", with_dropped_entries)
     await admin.page.get_by_role("link", name="All entries").click()
     await expect(admin.page.get_by_label("Job", exact=True)).to_have_value(job.job_id)
-    await expect(entries).to_contain_text("pauseExecution", timeout=30_000)
+    await expect(entries).to_contain_text("Pause execution", timeout=30_000)
     await expect(admin.page.get_by_text("7 of cancelJob by ci, from")).to_be_visible()
     assert await admin.serious_findings() == []
     async with admin.page.expect_download() as download:

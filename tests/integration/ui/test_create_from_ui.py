@@ -186,7 +186,7 @@ async def test_user_can_edit_arguments_without_seeing_sensitive_ones(tab, client
     await tab.go(f"executions/{job.execution_id}")
     card = tab.page.get_by_role("region", name="Arguments")
     await expect(card).to_contain_text(re.compile(f"order1.*sensitive.*{BIG}.*acme"))
-    await tab.click("Run again")
+    await tab.click("Rerun")
     field = tab.page.get_by_role("dialog").get_by_label("Arguments")
     text = await field.input_value()
     assert "secret-card" not in text + await tab.page.content()
@@ -284,7 +284,7 @@ async def test_large_argument_is_shown_in_part_and_kept_by_a_rerun(tab, shared_c
     assert len(await tab.page.content()) < 100_000
     shown = await command(shared_cluster, "job", "get", job.job_id)
     assert len(shown) < 5_000
-    await tab.click("Run again")
+    await tab.click("Rerun")
     field = tab.page.get_by_role("dialog").get_by_label("Arguments")
     await field.fill((await field.input_value()).replace('"order": 1', '"order": 2'))
     await tab.click("Submit job")

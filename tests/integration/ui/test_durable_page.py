@@ -90,8 +90,8 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     assert origin.value == {"from": run}
     await tab.go(f"executions/{run}")
     await tab.page.get_by_label("Filter checkpoints by name").fill("pause")
-    await tab.click("Replay from pause")
-    await tab.click("Replay")
+    await tab.click("Retry from pause")
+    await tab.click("Discard and retry")
     await tab.shows("No checkpoint matches")
     unread = {
         one.name: one.value async for one in client.unread_messages(run, consistency="strong")

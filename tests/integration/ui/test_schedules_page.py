@@ -84,9 +84,9 @@ async def test_selected_schedules_are_paused_resumed_and_triggered(open_tab, clu
 
     assert [view.state for view in await act("Pause", "Paused 2 schedules.")] == ["paused"] * 2
     assert [view.state for view in await act("Resume", "Resumed 2 schedules.")] == ["active"] * 2
-    await tab.click("Run now schedule user:1")
+    await tab.click("Trigger schedule user:1")
     await tab.shows("Started a run of user:1.")
-    views = await act("Run now", "Started a run of 1 of 2 schedules. user:1: Not started")
+    views = await act("Trigger", "Started a run of 1 of 2 schedules. user:1: Not started")
     assert [(each.fate, each.state) for each in views[1].recent] == [("triggered", "scheduled")]
 
 

@@ -149,7 +149,7 @@ async def test_person_sees_and_does_only_what_their_groups_allow(
             "tr", has_text=queue
         )
         await expect(row).to_have_count(1)
-        await expect(row.get_by_role("button", name="Replay")).to_have_count(int(queue in operated))
+        await expect(row.get_by_role("button", name="Retry")).to_have_count(int(queue in operated))
         await expect(row.get_by_role("button", name="Purge")).to_have_count(int(is_admin))
     for queue in ("billing", "mail"):
         await tab.go(f"queues/{queue}")

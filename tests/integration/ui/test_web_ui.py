@@ -94,11 +94,11 @@ async def test_user_can_replay_one_group_of_dead_letters(admin, client):
     await admin.go("dead")
     groups = admin.page.get_by_role("table", name="Dead letters", exact=True).get_by_role("row")
     await expect(groups.filter(has_text="KeyError")).to_contain_text("3")
-    await admin.click("Replay load KeyError")
+    await admin.click("Retry load KeyError")
     assert await admin.serious_findings() == []
-    await admin.click("Replay 3 dead letters")
-    await admin.shows("Replayed 3 dead letters.")
-    await expect(admin.button("Replay load KeyError")).to_have_count(0)
+    await admin.click("Retry 3 dead letters")
+    await admin.shows("Retried 3 dead letters.")
+    await expect(admin.button("Retry load KeyError")).to_have_count(0)
     states = [(await client.execution(each, consistency="strong")).state for each in ids]
     assert states == ["scheduled"] * 3 + ["dead"]
 
@@ -115,9 +115,9 @@ async def test_replaying_dead_steps_offers_to_retry_their_workflows(admin, clien
             assert (await client.wait_for_workflow(workflow.workflow_id)).state == "failed"
     await admin.go("dead?queue=shipping")
     await admin.shows("5 executions failed for good")
-    await admin.click("Replay all")
-    await admin.click("Replay 5 dead letters")
-    await admin.shows("Replayed 1 dead letter.")
+    await admin.click("Retry all")
+    await admin.click("Retry 5 dead letters")
+    await admin.shows("Retried 1 dead letter.")
     await expect(admin.page.get_by_role("dialog")).to_contain_text("which left 4 dead letters")
     await admin.click("Retry 2 workflows")
     await admin.shows("Retried 2 workflows.")
@@ -270,7 +270,7 @@ async def test_a_read_only_key_sees_its_queues_and_no_controls(open_tab, cluster
     tab.allow_failed_requests("401")
     await tab.sign_in(key.key)
     await tab.shows("read in team-a")
-    controls = re.compile("^(Pause|Resume|Drain|Edit|Run|New|Backfill|Cancel|Replay|Purge)")
+    controls = re.compile("^(Pause|Resume|Drain|Edit|Run|New|Backfill|Cancel|Retry|Trigger|Purge)")
     for route in ("queues", "queues/team-a", "schedules", f"schedules/{job.job_id}"):
         await tab.go(route)
         await expect(tab.page.get_by_role("main")).to_contain_text("team-a")

@@ -311,6 +311,14 @@ RULES = (
         ["test_command_is_refused_rather_than_run_differently_from_its_job_settings"],
     ),
     Mutant(
+        "submitter-ends-a-backoff",
+        "Only an operator runs an execution now that has started before.",
+        "cluster/api/endpoints/actions.py::_act",
+        "if execution.token:",
+        "if False:",
+        ["test_actions_respect_keys_take_effect_once_and_need_no_bulk_action"],
+    ),
+    Mutant(
         "command-goes-to-any-worker",
         "Only a worker that allows commands can claim one.",
         f"{COMMAND}::Command.requires",

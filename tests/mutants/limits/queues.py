@@ -48,6 +48,14 @@ RULES = (
         ["test_idle_lease_stays_idle_until_the_cluster_is_resumed"],
     ),
     Mutant(
+        "idle-lease-passes-the-pause",
+        "A worker cannot declare an idle lease active while the cluster is paused.",
+        f"{DURABLE}/idle.py::change",
+        "if wanted is Activity.ACTIVE and store.is_still():",
+        "if False:",
+        ["test_time_limit_of_an_idle_run_starts_no_step_and_loses_no_message"],
+    ),
+    Mutant(
         "concurrency-is-one-too-many",
         "A queue has at most max_concurrency leases at a time.",
         f"{QUEUES}::admit",

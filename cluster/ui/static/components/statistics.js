@@ -132,11 +132,11 @@ function panels({ series, start_at, end_at, step_ms: stepMs }) {
       title: "Backlog",
       figure: count(latest?.due ?? latest?.backlog),
       // Suspended executions need no worker, and a line for them would flatten the others.
-      note: latest?.suspended ? `waiting, ${count(latest.suspended)} suspended` : "waiting",
+      note: latest?.suspended ? `due, ${count(latest.suspended)} suspended` : "due",
       times,
       format: compact,
       lines: [
-        line("Waiting", "busy", (bucket) => bucket.due ?? bucket.backlog),
+        line("Due", "busy", (bucket) => bucket.due ?? bucket.backlog),
         line("Running", "good", (bucket) => bucket.leased),
       ],
     },

@@ -42,3 +42,13 @@ export function hrefWith(changes) {
 export function navigate(target) {
   location.hash = target;
 }
+
+/**
+ * Shows another page in place of one that no longer exists. It does not wait for `hashchange`,
+ * because the old page would load itself once more.
+ * @param {string} target
+ */
+export function replacePage(target) {
+  location.replace(target);
+  route.set(parse());
+}

@@ -6,6 +6,7 @@ import { Card, empty, loaded, notice, PageHeader } from "../components/layout.js
 import { pager, table } from "../components/table.js";
 import { link, tags, timestamp } from "../components/values.js";
 import { get } from "../lib/api.js";
+import { actionInWords, detailInWords } from "../lib/audit-text.js";
 import { plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { downloadLines } from "../lib/json.js";
@@ -40,7 +41,15 @@ async function search(filter, wanted) {
 /** @param {import("../lib/router.js").Route} route */
 export function AuditPage({ query }) {
   const { actor, action, target, queue, job, at_after, at_before, cursor } = query;
-  const filter = { actor, action, target, queue, job, at_after, at_before };
+  const filter = {
+    actor,
+    action: action?.replaceAll(" ", ""),
+    target,
+    queue,
+    job,
+    at_after,
+    at_before,
+  };
   const polled = usePoll(() => search({ ...filter, cursor }, 100), [href("", "", query)], 10_000);
   async function download() {
     const { entries } = await search(filter, Number.POSITIVE_INFINITY);
@@ -92,10 +101,17 @@ function entryTable(entries) {
   return table("Audit log", entries, (entry) => entry.entry_id, [
     { title: "Time", cell: (entry) => timestamp(entry.at) },
     { title: "Actor", cell: (entry) => entry.actor || "Anonymous" },
-    { title: "Action", cell: (entry) => html`<code>${entry.action}</code>` },
+    {
+      title: "Action",
+      cell: (entry) => html`<span title=${entry.action}>${actionInWords(entry.action)}</span>`,
+    },
     { title: "Target", cell: targetOf },
     { title: "Queues", kind: "optional", cell: (entry) => tags(entry.queues) },
-    { title: "Detail", kind: "fill wrap muted below", cell: (entry) => entry.detail },
+    {
+      title: "Detail",
+      kind: "fill wrap muted below",
+      cell: (entry) => html`<span title=${entry.detail}>${detailInWords(entry)}</span>`,
+    },
   ]);
 }
 

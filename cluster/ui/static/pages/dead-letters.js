@@ -1,4 +1,4 @@
-/** Dead letters, grouped by queue, task and error type, to replay or purge in bulk. */
+/** Dead letters, grouped by queue, task and error type, to retry or purge in bulk. */
 
 import { dialogButton, formDialog, showDialog, toast } from "../components/actions.js";
 import { nameField } from "../components/completion.js";
@@ -19,9 +19,9 @@ import { LatestExecutions } from "./executions/results.js";
 /** @typedef {{queue?: string, task?: string, error_type?: string, died_before?: number}} Selection */
 
 const ACTIONS = {
-  Replay: {
+  Retry: {
     route: "replay",
-    done: "Replayed",
+    done: "Retried",
     effect: "They run again with a new budget of attempts, and keep their history.",
   },
   Purge: {
@@ -30,7 +30,7 @@ const ACTIONS = {
     effect: "They are deleted, also from the history. This cannot be undone.",
   },
 };
-const VERBS = /** @type {const} */ (["Replay", "Purge"]);
+const VERBS = /** @type {const} */ (["Retry", "Purge"]);
 
 /** @param {string} [queue] */
 function verbsIn(queue) {
@@ -146,7 +146,7 @@ function bulkDialog(verb, selection, total) {
     } while (cursor);
     const report = `${done} ${plural(moved.value, "dead letter")}.`;
     if (!refused) return report;
-    const steps = verb === "Replay" ? await workflowsOfSteps(selection) : [];
+    const steps = verb === "Retry" ? await workflowsOfSteps(selection) : [];
     const others = refused - steps.length;
     if (others > 0) toast(`${report} ${count(others)} could not be: open one to see why.`, "bad");
     else if (moved.value) toast(report);
@@ -216,7 +216,7 @@ function retryDialog(steps) {
   }
   return formDialog(
     { title: `Retry ${amount}?`, confirm: `Retry ${amount}`, submit },
-    html`<p>A step of a workflow cannot be replayed alone, which left ${plural(steps.length, "dead letter")}.
+    html`<p>A step of a workflow cannot be retried alone, which left ${plural(steps.length, "dead letter")}.
         ${" "}A retry runs all steps of the workflow that did not succeed.</p>
       <${Progress} moved=${tried} total=${ids.length} />`,
   );

@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 
@@ -237,3 +238,16 @@ async def test_prune_moves_the_schedule_of_the_named_queue_and_keeps_the_other(s
         await shop.prune(shop.release("asia", Every(HOUR)), named)
         states = {queue: one.state for queue, one in (await shop.schedules()).items()}
         assert states == {"asia": "paused", other: "active"}
+
+
+async def test_steps_of_the_deploy_guide_leave_one_schedule(shop):
+    guide = (Path(__file__).parents[4] / "docs/guides/deploys.md").read_text("utf-8")
+    assert "add `--prune --queue OLD` to the first `apply`" in guide
+    old, new = (shop.release(queue, Every(HOUR)) for queue in ("a", "b"))
+    await shop.work(old, 1.5)
+    await shop.prune(new, "a")
+    async with Worker(shop.api, tasks=[old]):
+        await shop.work(new, 1)
+    await shop.prune(new)
+    assert [run[:2] for run in shop.ran] == [("a", 1), ("b", 2)]
+    assert list(await shop.schedules()) == ["b"]

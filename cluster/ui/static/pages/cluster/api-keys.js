@@ -18,7 +18,7 @@ const ROLES = {
   read: "read: look at everything",
   submit: "submit: create, change and cancel jobs",
   work: "work: claim executions and report on them",
-  operate: "operate: read, pause, replay, cancel and run bulk actions",
+  operate: "operate: read, pause, retry, cancel and run bulk actions",
   backup: "backup: download backups, which contain all data",
   admin: "admin: everything",
 };

@@ -104,7 +104,7 @@ function checkpointTable(execution, checkpoints) {
       one.status === "pending" &&
       endSleepButton(execution, one.name),
     replayable &&
-      dialogButton("Replay from", one.title ?? "", () => replayFromDialog(id, one.name, one.title)),
+      dialogButton("Retry from", one.title ?? "", () => replayFromDialog(id, one.name, one.title)),
     continuable &&
       (one.title === one.name || one.shown_kind === "timeout") &&
       dialogButton("Continue from", one.title ?? "", () =>

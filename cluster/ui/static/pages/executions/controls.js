@@ -1,7 +1,7 @@
-/** Pauses an execution, cancels its job, runs it again, sends it a message or ends its sleep. */
+/** The buttons on an execution's page, and the dialogs that retry, continue or cancel its job. */
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
-import { field } from "../../components/forms.js";
+import { checkbox, field } from "../../components/forms.js";
 import { path, send, sendingOnce } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
@@ -11,6 +11,7 @@ import { isPutByTask, OWNER_TAG, trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
 import { moveDialog } from "../versions.js";
 import { askDialog, sendDialog } from "./messages.js";
+import { cancelRunButton, isUpcoming, rescheduleButton, runNowButton } from "./run-actions.js";
 
 /** @type {Record<Exclude<Api.Replayed["status"], "replayed">, string>} */
 const NOT_REPLAYED = {
@@ -31,7 +32,11 @@ export function executionControls(execution, job) {
     return [
       html`<a class="button" href=${href("workflows", workflow_id)}>Open workflow</a>`,
       finished_at && eraseExecutionButton(execution),
+      !finished_at && !execution.cancel_requested && canSteer(queue) && cancelRunButton(execution),
     ];
+  }
+  if (isUpcoming(execution)) {
+    return html`<a class="button" href=${href("schedules", execution.job_id)}>Open schedule</a>`;
   }
   if (!finished_at) {
     const possible = canSteer(queue) && job && !execution.cancel_requested;
@@ -43,30 +48,29 @@ export function executionControls(execution, job) {
         durable &&
         dialogButton("Send message", "", () => sendDialog(id, waits)),
       can("submit", queue) && durable && dialogButton("Ask", "", () => askDialog(id, waits)),
-      waits.some(({ kind, limits }) => (kind === "sleep" && !limits) || kind === "snooze") &&
-        endSleepButton(execution),
+      waits.some(({ kind, limits }) => kind === "sleep" && !limits) && endSleepButton(execution),
+      possible && runNowButton(execution),
+      possible && rescheduleButton(execution, job),
       possible && pauseButton(execution),
       can("admin", queue) &&
         version &&
         dialogButton("Move to version", "", () => moveDialog(version, { execution_id: id })),
       possible &&
-        dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job)),
+        (job.timetable
+          ? cancelRunButton(execution)
+          : dialogButton("Cancel", "", () => cancelDialog(job))),
       canSteer(queue) &&
-        job?.state === "cancelled" &&
+        job &&
         execution.cleanup_until_at &&
-        dialogButton("Skip clean-up", "", () => skipCleanupDialog(job.job_id)),
+        dialogButton("Skip clean-up", "", () => skipCleanupDialog(id, job)),
     ];
   }
-  /** @type {(() => Promise<string>) | undefined} */
-  let repeat;
-  if (state === "dead" && can("operate", queue)) repeat = () => replay(id);
-  else if (can("submit", queue) && job?.timetable && job.state === "active")
-    repeat = () => trigger(job);
-  const resumes = state === "dead" && can("operate", queue) && stored > 0;
+  const triggerable = can("submit", queue) && job?.timetable && job.state === "active";
   const copyable = can("submit", queue) && job && !job.step_count;
   return [
-    repeat && actionButton(resumes ? "Resume" : "Run again", "", repeat),
-    copyable && dialogButton(repeat ? "Edit and run" : "Run again", "", () => rerunDialog(job)),
+    state === "dead" && can("operate", queue) && actionButton("Retry", "", () => replay(id)),
+    triggerable && actionButton("Trigger schedule", "", () => trigger(job)),
+    copyable && dialogButton("Rerun", "", () => rerunDialog(job)),
     canSteer(queue) &&
       job &&
       !job.step_count &&
@@ -83,15 +87,15 @@ export function executionControls(execution, job) {
 
 /**
  * @param {string} id
- * @param {string} [checkpoint]
+ * @param {object} [options]
  */
-async function replay(id, checkpoint) {
-  const body = { execution_ids: [id], from_checkpoint: checkpoint };
+async function replay(id, options) {
+  const body = { execution_ids: [id], ...options };
   /** @type {Api.ReplayAnswers} */
   const { results, warnings = [] } = await send("POST", "v1/dead/replay", body);
   const { status, refusal } = results[0];
   if (status !== "replayed")
-    throw new Error(`Cannot run it again: ${refusal || NOT_REPLAYED[status] || status}.`);
+    throw new Error(`Cannot retry it: ${refusal || NOT_REPLAYED[status] || status}.`);
   return ["It will run again.", ...warnings].join(" ");
 }
 
@@ -100,14 +104,32 @@ async function replay(id, checkpoint) {
  * @param {string} name
  */
 export function replayFromDialog(id, name, shown = name) {
-  const submit = () => replay(id, name);
+  /** @param {Record<string, string>} values */
+  const submit = (values) => replay(id, rewindTo(name, values));
   return formDialog(
-    { title: `Replay from checkpoint ${shown}?`, confirm: "Replay", danger: true, submit },
+    {
+      title: `Retry from checkpoint ${shown}?`,
+      confirm: "Discard and retry",
+      danger: true,
+      submit,
+    },
     html`<p>
       This discards that checkpoint and all later ones. Their steps run again, with new idempotency
-      keys, and their messages become unread. It cannot be undone.
-    </p>`,
+      keys, and their messages come again unless you drop them. It cannot be undone.
+    </p>${dropMessagesBox()}`,
   );
+}
+
+function dropMessagesBox() {
+  return checkbox("Drop the messages that those steps have received", "drop_messages");
+}
+
+/**
+ * @param {string | undefined} checkpoint
+ * @param {Record<string, string>} values
+ */
+function rewindTo(checkpoint, values) {
+  return { from_checkpoint: checkpoint, drop_messages: values.drop_messages ? true : undefined };
 }
 
 /**
@@ -117,8 +139,8 @@ export function replayFromDialog(id, name, shown = name) {
 export function continueDialog({ execution_id: id, pinned_to }, name, shown = name) {
   const sendOnce = sendingOnce();
   /** @param {Record<string, string>} values */
-  async function submit({ version }) {
-    const body = { from_checkpoint: name, version };
+  async function submit(values) {
+    const body = { ...rewindTo(name, values), version: values.version };
     /** @type {Api.JobCreated} */
     const created = await sendOnce("POST", path`v1/executions/${id}/continue`, body);
     navigate(href("executions", created.execution_id));
@@ -130,6 +152,7 @@ export function continueDialog({ execution_id: id, pinned_to }, name, shown = na
       This submits a new job with ${name ? "the checkpoints before that one" : "these checkpoints"},
       except those of a clean-up. The other steps run again. This execution stays as it is.
     </p>`,
+    name && dropMessagesBox(),
     pinned_to && field("Version", "version", pinned_to, { required: true }),
   ]);
 }
@@ -163,14 +186,18 @@ function pauseButton({ execution_id: id, paused }) {
   });
 }
 
-/** @param {string} id */
-function skipCleanupDialog(id) {
+/**
+ * @param {string} id
+ * @param {Api.JobView} job
+ */
+function skipCleanupDialog(id, { job_id, timetable }) {
   async function submit() {
-    await send("POST", path`v1/jobs/${id}/cancel`, { force: true });
+    const target = timetable ? path`v1/executions/${id}/cancel` : path`v1/jobs/${job_id}/cancel`;
+    await send("POST", target, { force: true });
     return "Skipped the clean-up.";
   }
   return formDialog(
-    { title: `Skip the clean-up of job ${id}?`, confirm: "Skip", danger: true, submit },
+    { title: `Skip the clean-up of ${id}?`, confirm: "Skip", danger: true, submit },
     html`<p>What it and its children have not undone yet will stay. This cannot be undone.</p>`,
   );
 }

@@ -18,6 +18,7 @@ import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptSummary, attemptTimeline } from "./attempts.js";
 import { Checkpoints, UnreadMessages } from "./checkpoints.js";
 import { executionControls } from "./controls.js";
+import { HOW_TASKS_STOP } from "./run-actions.js";
 import { StepTimeline } from "./step-timeline.js";
 import { Streams } from "./streams.js";
 import { shownState, waitList } from "./waits.js";
@@ -143,7 +144,7 @@ function result(execution) {
 
 /** @param {Api.ExecutionView} execution */
 function cancelling({ cleanup_until_at }) {
-  if (!cleanup_until_at) return "Its worker was asked to stop.";
+  if (!cleanup_until_at) return html`Its worker was asked to stop. ${HOW_TASKS_STOP}`;
   return `It was cancelled, and may clean up until ${dateTime(cleanup_until_at)}.`;
 }
 

@@ -80,7 +80,7 @@ export function selectionControls(jobs) {
   const startable = jobs.filter((job) => can("submit", job.queue));
   const active = jobs.filter((job) => !isStopped(job));
   return [
-    button("Run now", startable, triggerDialog),
+    button("Trigger", startable, triggerDialog),
     button("Pause", active, pauseDialog),
     button("Resume", jobs.filter(isStopped), resumeDialog),
   ];
@@ -90,7 +90,7 @@ export function selectionControls(jobs) {
 function triggerDialog(jobs) {
   const submit = changeEach(jobs, "Started a run of", trigger);
   return formDialog(
-    { title: `Run ${namesOf(jobs, "schedule ")} now`, confirm: "Run now", submit },
+    { title: `Trigger ${namesOf(jobs, "schedule ")}`, confirm: "Trigger", submit },
     html`<p>Each gets one extra run, even if it is paused. Its other runs stay as they are.</p>`,
   );
 }
@@ -99,7 +99,7 @@ function triggerDialog(jobs) {
 export function quickControls(job) {
   const subject = `schedule ${nameOf(job)}`;
   return [
-    can("submit", job.queue) && actionButton("Run now", subject, () => trigger(job)),
+    can("submit", job.queue) && actionButton("Trigger", subject, () => trigger(job)),
     isStopped(job)
       ? dialogButton("Resume", subject, () => resumeDialog([job]))
       : dialogButton("Pause", subject, () => pauseDialog([job])),

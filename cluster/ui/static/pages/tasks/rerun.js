@@ -64,7 +64,7 @@ export async function rerunDialog({
     return ["Submitted a new job.", ...(created.warnings ?? [])].join(" ");
   }
   return formDialog(
-    { title: `Run ${task || "this job"} again`, confirm: "Submit job", submit },
+    { title: `Rerun ${task || "this job"}`, confirm: "Submit job", submit },
     html`<p>
         This submits a new job to queue ${queue}, with the same options and headers.
         ${idempotency_key && " It has no idempotency key."}
