@@ -15,6 +15,8 @@ import msgspec
 import pytest
 from aiohttp import web
 
+from support import refusals
+
 
 class VirtualSelector(selectors.DefaultSelector):
     """Waits for sockets in real time, for timers not at all: it moves its own clock instead."""
@@ -293,3 +295,11 @@ class Kit:
 @pytest.fixture
 def kit() -> type[Kit]:
     return Kit
+
+
+@pytest.fixture(autouse=True)
+def instant_refusals() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if refusals.are_slow():
+            refusals.make_instant(patch)
+        yield
