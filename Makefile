@@ -57,7 +57,7 @@ FIRST ?= 0
 .PHONY: demo bench figures wheel core core-0 core-1 test check static test-virtual test-realtime \
 	release-check test-interpreted test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
 	lint types types-python types-systems types-ui layers docs \
-	format fuzz simulate chaos chaos-haproxy timetables mutants cost record-cost setup chromium valgrind \
+	format fuzz simulate chaos chaos-haproxy timetables mutants model cost record-cost setup chromium spin valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
@@ -157,7 +157,7 @@ fuzz: $(TOOLS) $(FAST_CORE)
 setup: $(TOOLS) $(NODE_TOOLS) programs
 
 # One program, or all that the system lacks. Only these targets need root or sudo.
-chromium valgrind:
+chromium spin valgrind:
 	"$(PYTHON)" tests/project/system_packages.py $@
 
 system-packages:
@@ -296,6 +296,10 @@ timetables: $(TOOLS) $(FAST_CORE)
 # MUTANTS adds options, such as `--sample 30 --tier quick`.
 mutants: $(TOOLS)
 	$(SCRIPT) tests/mutants/run.py $(MUTANTS)
+
+# Checks the model of Raft's safety rules (docs/internals/consensus.md). SEARCHES selects searches.
+model: spin
+	PYTHONPATH=tests "$(PYTHON)" tests/model/check.py $(SEARCHES)
 
 # Compares the instructions per execution of a leader and a worker with tests/cost/budget.toml.
 cost: build/cost/.installed valgrind

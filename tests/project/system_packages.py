@@ -23,6 +23,7 @@ PACKAGES = {
     "curl": ["curl"],
     "jq": ["jq"],
     "openssl": ["openssl"],
+    "spin": ["spin", "gcc", "libc6-dev"],  # it writes its verifiers in C
     "valgrind": ["valgrind"],
 }
 """By the command that they provide."""
