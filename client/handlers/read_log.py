@@ -82,6 +82,8 @@ _NEED_LIVE_JOB = (
     "update_job",
     "end_sleep",
     "cancel_execution",
+    "retry_execution",
+    "retry_workflow",
     "pause_job",
     "resume_job",
     "skip",

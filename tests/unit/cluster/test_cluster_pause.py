@@ -330,18 +330,20 @@ async def test_loop_with_short_sleeps_suspends_only_in_a_pause(site, branches):
 async def test_time_limit_of_an_idle_run_starts_no_step_and_loses_no_message(site, answer):
     steps = []
 
-    async def waits():
+    async def act_on_answer():
         run, got = current_execution(), None
-        other_work = asyncio.create_task(asyncio.sleep(3_600))  # so it cannot suspend
         with suppress(TimeoutError):
             async with asyncio.timeout(20):
                 got = await run.receive("answer")
         await asyncio.sleep(5)
         await run.checkpoint("act", steps.append, got)
-        other_work.cancel()
+
+    async def waits():
+        await asyncio.gather(act_on_answer(), asyncio.sleep(90))  # so it cannot suspend
 
     job = await start(site, waits)
     await site.client.pause_cluster(wait=5 * SECOND)
+    assert await job.state() == "running"
     if answer:
         await job.send_message("answer", answer)
     await site.cluster.advance(MINUTE)
