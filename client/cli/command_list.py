@@ -53,7 +53,7 @@ SECTIONS = {
         "cert": Listed("Issue node certificates, and rotate their authority."),
         "grow": Listed("Move a directory's jobs to the first node of a cluster."),
         "restore": Listed("Restore a backup into a directory or a new cluster."),
-        "recover": Listed("Rebuild a cluster from one surviving node."),
+        "recover": Listed("Save damaged data, or rebuild a cluster from one node."),
     },
     "Explore Timeball": {
         "demo": Listed("Run a cluster through failures, and verify the guarantees."),

@@ -82,6 +82,8 @@ class Open(Message, frozen=True):
     """The end of the log when the node started."""
     reset: bool = False
     """Delete the files first."""
+    is_only_copy: bool = False
+    """Whether no peer has the records. `reset` then keeps the files, for `timeball recover`."""
 
 
 Counts = tuple[str, int, int, int, int]
@@ -178,6 +180,8 @@ class Repair(Message, frozen=True):
     """Turns the surroundings of a damaged block into a gap."""
 
     block: int
+    is_only_copy: bool = False
+    """Whether no peer has the records. Only that block is then deleted, and it is lost."""
 
 
 class Close(Message, frozen=True):
@@ -297,6 +301,10 @@ class Summary(Message, frozen=True):
     """The dead letters that were deleted since the last summary, by `DROP_CAUSES`."""
     compacted: int = 0
     """The latest `Write.compact` that is done."""
+    lost_to_damage: bool = False
+    """Whether a damaged file is the cause of the latest loss."""
+    damaged_copy: str = ""
+    """The path of the damaged file that was set aside, while it exists."""
 
     @property
     def needs_peers(self) -> bool:

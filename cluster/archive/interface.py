@@ -96,6 +96,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a peer may have records that this archive lacks."""
     dead_letters_intact: bool = False
     """Whether it is readable, and lacks at most some successes that it evicted for disk space."""
+    damaged_copy: str = ""
+    """A sentence that names the damaged file that was set aside; empty if there is none."""
 
     @property
     def has_all_dead_letters(self) -> bool:

@@ -25,6 +25,7 @@ from timeball.cluster.archive.storage_client import StorageClient
 from timeball.cluster.derived.failures import ARCHIVE, DerivedViews
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.interface import Replica
+from timeball.cluster.runtime.advice import advice
 from timeball.cluster.runtime.idle import REST_S, IdlePacer
 from timeball.cluster.state.machine import StateMachine
 
@@ -76,7 +77,13 @@ class ArchiveService(Archive):
         self._inline = isinstance(link, InlineLink)
         self._wake = asyncio.Event()
         self.feed = Feed(state, self._wake.set)
-        self.storage = StorageClient(link, self.feed, clock, self._storage_changed)
+        self.storage = StorageClient(
+            link,
+            self.feed,
+            clock,
+            self._storage_changed,
+            is_alone=lambda: len(replica.members.nodes) == 1,
+        )
         self._peers = Peers(channel, self.export, views)
         self._filler = GapFiller(
             self.storage, self.feed, self._peers, clock, self.caught_up, self._write_through
@@ -90,6 +97,7 @@ class ArchiveService(Archive):
         """The latest time by which records expired, and when that was."""
         self._created = self._expires_from = clock()
         self._disk_low = False
+        self._damaged_copy = ""
         self._degraded_since: float | None = None
         views.observe(replica, ARCHIVE, self.feed)
 
@@ -230,6 +238,10 @@ class ArchiveService(Archive):
         if summary.disk_low != self._disk_low:
             self._disk_low = summary.disk_low
             _log.warning("%s", _DISK_LOW if summary.disk_low else "the archive has room again")
+        if summary.damaged_copy != self._damaged_copy:
+            gone = f"{self._damaged_copy} was deleted, by hand or for lack of disk space"
+            _log.warning("%s", _describe_copy(summary) or gone)
+            self._damaged_copy = summary.damaged_copy
         if not self._tasks:
             return
         if self._filler.has_work and (self._filling is None or self._filling.done()):
@@ -358,7 +370,8 @@ class ArchiveService(Archive):
         failing = storage.problem or (_SLOW if self._is_slow() else "")
         status = Status(
             state="complete",
-            detail=_LOST.format(_render(lost_ms)) if lost_ms else "",
+            detail=_describe_loss(summary, lost_ms),
+            damaged_copy=_describe_copy(summary),
             bytes=summary.bytes,
             max_bytes=self._policy.max_bytes,
             executions=summary.executions,
@@ -382,10 +395,27 @@ _DISK_LOW = (
     "to the journal: free some space, and it copies them back from its peers"
 )
 _INCOMPLETE = "this node's archive lacks some executions, and is copying them from its peers"
-_LOST = (
-    "some executions that finished before {} were not archived by any node, or were deleted for "
-    "lack of disk space"
-)
+
+
+def _describe_loss(summary: commands.Summary, lost_ms: int) -> str:
+    if not lost_ms:
+        return ""
+    lost = f"some executions that finished before {_render(lost_ms)}"
+    if summary.damaged_copy:
+        return f"{lost} are missing: {_describe_copy(summary)}"
+    if summary.lost_to_damage:
+        return f"{lost} were lost, because the archive's file was damaged"
+    return f"{lost} were not archived by any node, or were deleted for lack of disk space"
+
+
+def _describe_copy(summary: commands.Summary) -> str:
+    if not summary.damaged_copy:
+        return ""
+    return (
+        f"a damaged archive was set aside as {summary.damaged_copy}, where no search or erase "
+        f"reaches it; to save its records, stop the node and run `{advice().recover}`, or else "
+        "delete that file"
+    )
 
 
 async def _within(future: asyncio.Future[R], timeout_s: float) -> R:

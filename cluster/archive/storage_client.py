@@ -27,7 +27,13 @@ class StorageClient:
     """
 
     def __init__(
-        self, link: Link, feed: Feed, clock: Callable[[], float], changed: Callable[[], None]
+        self,
+        link: Link,
+        feed: Feed,
+        clock: Callable[[], float],
+        changed: Callable[[], None],
+        *,
+        is_alone: Callable[[], bool],
     ) -> None:
         """`changed` is called with each new `summary` or `problem`."""
         self.link = link
@@ -48,6 +54,7 @@ class StorageClient:
         self._feed = feed
         self._clock = clock
         self._changed = changed
+        self._is_alone = is_alone
         self._unconfirmed: Write | None = None
         self._damage: Failure | None = None
 
@@ -97,10 +104,10 @@ class StorageClient:
             raise self.fail(Failure("error", f"its process cannot start: {error}")) from error
         damage = self._damage
         reset = damage is not None and not damage.block
-        await self._send(replace(self.opening, reset=reset))
+        await self._send(replace(self.opening, reset=reset, is_only_copy=self._is_alone()))
         self._feed.queues_changed = True
         if damage is not None and damage.block:
-            await self._send(commands.Repair(damage.block))
+            await self._send(commands.Repair(damage.block, is_only_copy=self._is_alone()))
         if self._damage is damage:
             self._damage, self.is_open = None, True
 
@@ -136,10 +143,10 @@ class StorageClient:
         if failure.kind == "corrupt":
             self._damage = failure
             what = "the damaged part" if failure.block else "it"
-            problem = (
-                f"this node's archive is damaged ({failure.detail}); the node deletes {what} and "
-                "copies what it can from its peers"
-            )
+            action = f"deletes {what} and copies what it can from its peers"
+            if self._is_alone():
+                action = f"deletes {what}" if failure.block else "sets it aside"
+            problem = f"this node's archive is damaged ({failure.detail}); the node {action}"
         if problem != self.problem:
             _log.error("%s", problem)
         self.problem = problem

@@ -31,11 +31,11 @@ class Recovery:
         self.state = StateMachine()
         self._generation = generation
         self._now_ms = now_ms
-        self._feed = Feed(self.state, lambda: None)
+        self.feed = Feed(self.state, lambda: None)
 
     def on_applied(self, index: int, applied: Any) -> None:
         """Keep an entry's rows for the archive: no node will apply that entry again."""
-        self._feed.on_entry(index, applied)
+        self.feed.on_entry(index, applied)
 
     def fence(self, last_index: int) -> int:
         """Apply an entry far beyond the log's end that releases every lease. Return its index.
@@ -64,5 +64,5 @@ class Recovery:
         with closing(StorageEngine()) as engine:
             # As a new incarnation, it forgets the entries that it has beyond the log's end.
             summary = change_archive(engine, commands.Open(str(directory), policy, 0, last_index))
-            while summary.index < self._feed.index:
-                summary = change_archive(engine, self._feed.take())
+            while summary.index < self.feed.index:
+                summary = change_archive(engine, self.feed.take())

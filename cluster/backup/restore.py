@@ -23,7 +23,7 @@ from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataStore
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
-from timeball.cluster.runtime.data_lock import is_lock_file
+from timeball.cluster.runtime.data_lock import holds_no_data
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome
 from timeball.cluster.state.schema.audit import DEFAULT_RETENTION, RESTORE, AuditNote
@@ -148,7 +148,7 @@ def data_files(disk: Disk, directory: Path) -> list[str]:
         if not directory.is_file():
             raise
         return [directory.name]
-    return [name for name in names if not (name in _HARMLESS_FILES or is_lock_file(name))]
+    return [name for name in names if not (name in _HARMLESS_FILES or holds_no_data(name))]
 
 
 def require_empty(

@@ -21,6 +21,7 @@ from timeball.cluster.config.directory import given_settings
 from timeball.cluster.directory.stopped import (
     Grown,
     finish_replacement,
+    holding_data,
     make_place,
     read_grown,
     replace_data,
@@ -68,10 +69,10 @@ def grow(url: str, config: Path) -> None:
         detail = f"choose a place outside {directory}, which the other nodes can use too"
         raise ConfigError(config, "process.data_dir", detail)
     try:
-        finish_replacement(directory)
+        finish_replacement(directory / DATA)
         if not (directory / DATA).exists():
             raise Misconfigured(f"no program has stored jobs in {directory}; check the path")
-        with without_node(directory, partial(click.echo, err=True)):
+        with without_node(directory, partial(click.echo, err=True)), holding_data(directory / DATA):
             kept = _move(directory, settings, target)
     except OSError as error:
         problem = f"{error.filename or target}: {error.strerror or error}"
@@ -131,7 +132,7 @@ def _retire(directory: Path, grown: Grown | None, target: Path) -> Path:
         file.append(msgspec.json.encode(Grown(moved_to=str(target), kept_in=place.name)))
         file.sync()
     if grown is None:
-        replace_data(directory, marker, keep_in=place)
+        replace_data(directory / DATA, marker, keep_in=place)
     else:
         disk.replace(marker, directory / DATA)
         disk.sync_directory(directory)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import gc
 import os
-import shutil
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -15,7 +14,7 @@ import click
 from click.core import ParameterSource
 
 from timeball.client.messages.backup import BackupInfo
-from timeball.client.runtime.directory_layout import BACKUPS, DATA, is_directory
+from timeball.client.runtime.directory_layout import DATA, is_directory
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
 from timeball.cluster.backup.archive import restore_archive
@@ -36,11 +35,15 @@ from timeball.cluster.config.directory import directory_settings
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.directory.stopped import (
     finish_replacement,
+    holding_data,
     make_place,
+    preparing_replacement,
+    read_grown,
     replace_data,
     without_node,
 )
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
+from timeball.cluster.raft.errors import Corrupted
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import cluster_id
 from timeball.cluster.runtime.timers import wall_clock_ms
@@ -142,7 +145,7 @@ def _choose_target(config: Path | None, name: str | None, url: str | None) -> tu
             "pass --config and --node, or only --into dir:PATH, or --check to verify only"
         )
     directory = choose_directory(address, "--into")
-    finish_replacement(directory)
+    finish_replacement(directory / DATA)
     return directory_settings(str(directory), is_current=False), DATA
 
 
@@ -173,18 +176,17 @@ def _replace(source: BackupSource, settings: Settings, name: str, generation: in
     if settings.archive.enabled:
         source.prepare_rereading(directory)
     info, state = _load(source)
-    new = directory / BACKUPS / "restoring.tmp"
     with (
         without_node(directory, partial(click.echo, err=True)),
+        holding_data(data),
         keeping_owner(directory, advises=False),
-        ExitStack() as cleanup,
+        preparing_replacement(data) as new,
     ):
-        shutil.rmtree(new, ignore_errors=True)
-        cleanup.callback(shutil.rmtree, new, ignore_errors=True)
+        _warn_if_grown(directory)
         generation = max(generation, generation_after(data_files(RealDisk(), data), state))
         _write(source, info, state, settings=settings, name=name, data=new, generation=generation)
         place = make_place(directory, "before-restore")
-        replace_data(directory, new, keep_in=place)
+        replace_data(data, new, keep_in=place)
     click.echo(f"The old data is in {place}. Delete it once you no longer need it.")
 
 
@@ -233,6 +235,17 @@ def _restore_archive(
             EXIT_DAMAGED,
         ) from error
     click.echo(f"archived executions: {executions:,}")
+
+
+def _warn_if_grown(directory: Path) -> None:
+    with suppress(Corrupted):  # any other file is simply replaced
+        if grown := read_grown(directory):
+            click.echo(
+                f"Warning: this directory has grown to a cluster, with its data in "
+                f"{grown.moved_to}. The restored jobs and schedules will run a second time here. "
+                "Stop that cluster for good before a program uses this directory.",
+                err=True,
+            )
 
 
 def _warn_of_dead_letters(state: StateMachine, reason: str) -> None:

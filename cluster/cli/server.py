@@ -9,6 +9,7 @@ import gc
 import logging
 import os
 import random
+import shlex
 import signal
 import sys
 import time
@@ -28,6 +29,7 @@ from timeball.client.runtime.log_option import log_format_option
 from timeball.client.runtime.logs import LogFormat, log_to_stderr
 from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
+from timeball.cluster.backup.damaged_node import REFILL, has_peers
 from timeball.cluster.backup.recover import Recovery
 from timeball.cluster.cli.dev_config import (
     HTTP_PORT,
@@ -38,16 +40,19 @@ from timeball.cluster.cli.dev_config import (
 )
 from timeball.cluster.cli.node_choice import choose_node, load_node_settings
 from timeball.cluster.cli.ownership import chown_command, keeping_owner
+from timeball.cluster.cli.recover_damaged import recover_damaged
 from timeball.cluster.config import DEVELOPMENT_STORE, Settings
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.dev.local_cluster import BOOT_S, Companion, LocalCluster, NodeFailed
+from timeball.cluster.directory.stopped import finish_replacement
 from timeball.cluster.health.roster import JoinMarker
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Removed
+from timeball.cluster.raft.errors import Corrupted, Removed
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStore, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
+from timeball.cluster.runtime.advice import advise_for_server, recovery_advice
 from timeball.cluster.runtime.resources import MIB, configure_malloc, plan_memory
 from timeball.cluster.runtime.timerfd import best_timers
 from timeball.cluster.runtime.timers import Timers, wall_clock_ms
@@ -137,8 +142,13 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(log_loop_error)
     loops.on_stop_signals(node.request_stop)
+    advise_for_server(_recover_command(settings, name))
     try:
+        finish_replacement(settings.data_dir(name).resolve())
         await node.start()
+    except Corrupted as error:
+        remedy = REFILL if has_peers(settings, name) else recovery_advice()
+        raise CommandFailed(f"{error}; {remedy}", EXIT_DAMAGED) from error
     except OSError as error:
         raise _unusable_data_dir(error, settings, name) from error
     _log.info(
@@ -159,6 +169,13 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         return await node.run()
     finally:
         monitoring.cancel()
+
+
+def _recover_command(settings: Settings, name: str) -> str:
+    if settings.has_file:
+        config = shlex.quote(str(settings.path.absolute()))
+        return f"timeball recover --config {config} --node {name}"
+    return f"{DATA_DIR}={shlex.quote(str(settings.data_dir(name).parent))} timeball recover"
 
 
 def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> CommandFailed:
@@ -311,13 +328,11 @@ async def _watch_nodes(cluster: LocalCluster) -> None:
 
 
 @click.command()
-@click.option(
-    "--config",
-    required=True,
-    type=click.Path(path_type=Path),
-    help="Cluster configuration file.",
-)
-@click.option("--survivor", required=True, help="Name of the node whose data directory survived.")
+@click.argument("url", metavar="[dir:PATH]", required=False)
+@click.option("--config", type=click.Path(path_type=Path), help="Cluster configuration file.")
+@click.option("--node", "name", help="Name of the damaged node, which has no peers.")
+@click.option("--dry-run", is_flag=True, help="Only report what would be saved of damaged data.")
+@click.option("--survivor", help="Name of the cluster's node whose data directory survived.")
 @click.option(
     "--force-new-cluster",
     is_flag=True,
@@ -332,17 +347,46 @@ async def _watch_nodes(cluster: LocalCluster) -> None:
     "in use; 3 after two restores, and so on. This keeps job ids and fencing tokens rising.",
 )
 @reporting_errors()
-def recover(config: Path, survivor: str, force_new_cluster: bool, generation: int) -> None:
-    """Rebuild a cluster from ONE surviving node after a majority of its disks is lost for good.
+def recover(
+    url: str | None,
+    config: Path | None,
+    name: str | None,
+    dry_run: bool,
+    survivor: str | None,
+    force_new_cluster: bool,
+    generation: int,
+) -> None:
+    """Save the jobs of a damaged directory or single server, or rebuild a cluster.
 
-    Stop all nodes first. The data directories of the other nodes must be empty: each is filled with
-    a copy of the survivor's, which you then move to its machine. Writes that the survivor had not
-    received are LOST, even if they were acknowledged. Jobs that were running run again. Never start
-    a node on one of the lost disks again.
+    Name a directory as dir:PATH, and a server without peers with --config and --node, or with
+    TIMEBALL_DATA_DIR. The command saves the latest state that the intact files prove, and what can
+    be read of the history. Later jobs are lost or may run again. It keeps the damaged files under
+    backups/, and leaves healthy data alone. If it is interrupted, run it again.
+
+    With --config and --survivor, it rebuilds a cluster from ONE node after a majority of its disks
+    is lost for good. Stop all nodes first. The data directories of the other nodes must be empty:
+    each is filled with a copy of the survivor's, which you then move to its machine. Writes that
+    the survivor had not received are LOST, even if they were acknowledged. Jobs that were running
+    run again. Never start a node on one of the lost disks again.
 
     If nodes were ever added, removed or moved, the nodes in the configuration file become the
     members. The file may then list only the survivor, to grow again with `timeball cluster add`.
+
+    Exit codes: 2 invalid options or configuration; 3 nothing can be saved, or the data is in use,
+    belongs to a cluster or cannot be written.
     """
+    if survivor is None and not force_new_cluster:
+        recover_damaged(url, config, name, generation=generation, dry_run=dry_run)
+    elif config is None or survivor is None or url or name or dry_run:
+        raise click.UsageError(
+            "to rebuild a cluster, pass --config and --survivor, without dir:PATH, --node or "
+            "--dry-run"
+        )
+    else:
+        _rebuild_cluster(config, survivor, force_new_cluster, generation)
+
+
+def _rebuild_cluster(config: Path, survivor: str, force_new_cluster: bool, generation: int) -> None:
     settings = load_node_settings(config)
     settings.node(survivor)
     names = [node.name for node in settings.nodes]

@@ -36,7 +36,7 @@ from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.transport.interface import Receiver
 from timeball.cluster.raft.transport.messages import Message
-from timeball.cluster.runtime.advice import advise_for_directory
+from timeball.cluster.runtime.advice import advise_for_directory, recovery_advice
 from timeball.cluster.runtime.resources import MIB, MemoryPlan, configure_malloc, plan_memory
 from timeball.cluster.runtime.timerfd import best_timers
 from timeball.cluster.runtime.timers import Timers, wall_clock_ms
@@ -65,10 +65,13 @@ def serve(path: str, started: Callable[[], None], archive: Forked | None) -> str
         with taking_over(path) as disk:
             loops.run(_run(settings, path, disk, started, archive=archive))
     except (ConfigError, Corrupted, DiskFull, Misconfigured, Halted) as error:
-        _log.critical("the node cannot start: %s", error)
-        if isinstance(error, Halted) and BACKUP.exists():
-            return f"{error}; to return to an earlier release, restore {path / BACKUP}"
-        return str(error)
+        problem = str(error)
+        if isinstance(error, Corrupted):
+            problem += f"; {recovery_advice()}"
+        elif isinstance(error, Halted) and BACKUP.exists():
+            problem += f"; to return to an earlier release, restore {path / BACKUP}"
+        _log.critical("the node cannot start: %s", problem)
+        return problem
     except Exception as error:  # noqa: BLE001 (the launcher raises it)
         _log.exception("the node has failed")
         return f"its node has failed: {type(error).__name__}: {error}; see {Path(path, LOG)}"

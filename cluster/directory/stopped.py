@@ -1,4 +1,4 @@
-"""What commands do to a directory's data while its node is not running."""
+"""What commands do to the data of a directory or a single server, while its node is not running."""
 
 from __future__ import annotations
 
@@ -18,9 +18,6 @@ from timeball.client.runtime.directory_layout import BACKUPS, DATA
 from timeball.cluster.directory import node_lock
 from timeball.cluster.raft.errors import Corrupted
 from timeball.cluster.raft.storage.filesystem import RealDisk
-
-_STAGED = f"{DATA}.new"
-"""What is about to replace the data. It gets this name only once it is complete."""
 
 
 class Grown(msgspec.Struct):
@@ -48,22 +45,44 @@ def read_grown(directory: Path) -> Grown | None:
 
 @contextmanager
 def without_node(directory: Path, notify: Callable[[str], None]) -> Iterator[None]:
-    """Wait until the node has ended, and keep others from starting.
-
-    Raises Misconfigured if a process that is not the directory's node has the data.
-    """
+    """Wait until the directory's own node has ended, and keep others from starting."""
 
     @cache
     def waiting() -> None:
         notify(f"Waiting for the node of {directory} to end. Stop the programs that use it.")
 
+    lock = node_lock.acquire(directory, waiting)
+    try:
+        yield
+    finally:
+        os.close(lock)
+
+
+@contextmanager
+def holding_data(data: Path) -> Iterator[None]:
+    """Lock data that is about to be moved. Raises Misconfigured if another process has it."""
     with ExitStack() as locks:
-        locks.callback(os.close, node_lock.acquire(directory, waiting))
-        if (directory / DATA).is_dir():
-            data_lock = locks.enter_context(closing(RealDisk().lock(directory / DATA)))
+        if data.is_dir():
+            data_lock = locks.enter_context(closing(RealDisk().lock(data)))
             if not files.MOVES_DIRECTORY_IN_USE:
                 data_lock.close()  # if another process opens the data now, moving it fails
         yield
+
+
+@contextmanager
+def preparing_replacement(data: Path) -> Iterator[Path]:
+    """Yield an empty directory for `replace_data`. It is deleted unless it has been moved."""
+    backups = data.parent / BACKUPS
+    new = backups / f"restoring-{data.name}.tmp"
+    _remove(new)  # of a command that was killed
+    backups.mkdir(0o700, exist_ok=True)
+    try:
+        new.mkdir(0o700)
+        yield new
+    finally:
+        shutil.rmtree(new, ignore_errors=True)
+        with suppress(OSError):  # it holds something
+            backups.rmdir()
 
 
 def make_place(directory: Path, purpose: str) -> Path:
@@ -76,36 +95,41 @@ def make_place(directory: Path, purpose: str) -> Path:
     return place
 
 
-def replace_data(directory: Path, new: Path, keep_in: Path) -> None:
+def replace_data(data: Path, new: Path, keep_in: Path) -> None:
     """Move the data to `keep_in`, and `new` into its place.
 
-    After a crash, the directory has its old data, or `finish_replacement` gives it the new.
+    After a crash, the old data is still in its place, or `finish_replacement` puts the new there.
     """
     disk = RealDisk()
-    staged = directory / _STAGED
+    staged = _staged(data)
     _remove(staged)  # of a command that was killed before it moved the data
     disk.replace(new, staged)
-    disk.sync_directory(directory)
+    disk.sync_directory(data.parent)
     try:
-        disk.replace(directory / DATA, keep_in / DATA)
+        disk.replace(data, keep_in / data.name)
     except OSError:
         _remove(staged)
         raise
     for each in (keep_in, keep_in.parent):
         disk.sync_directory(each)
-    finish_replacement(directory)
+    finish_replacement(data)
 
 
-def finish_replacement(directory: Path) -> None:
+def finish_replacement(data: Path) -> None:
     """Do the last step of `replace_data`, if that is due. It needs no lock.
 
-    Call this before missing data is taken for that of a new directory.
+    Call this before missing data is taken for that of a new node.
     """
-    staged = directory / _STAGED
-    if staged.exists() and not (directory / DATA).exists():
+    staged = _staged(data)
+    if os.path.exists(staged) and not data.exists():
         with suppress(FileNotFoundError):  # another process has just done it
-            files.replace(staged, directory / DATA)
-        files.sync_directory(directory)
+            files.replace(staged, data)
+        files.sync_directory(data.parent)
+
+
+def _staged(data: Path) -> Path:
+    """Return the name that the data's replacement gets once it is complete."""
+    return Path(f"{data}.new")
 
 
 def _remove(path: Path) -> None:

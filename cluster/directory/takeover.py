@@ -64,7 +64,7 @@ def taking_over(path: str) -> Iterator[HeldDisk]:
     the other side of a shared folder passes the other locks, and must leave them alone.
     """
     lock = _wait_for_predecessor()  # open until the process ends
-    finish_replacement(Path())
+    finish_replacement(Path(DATA))
     if read_grown(Path()) is not None:
         raise Misconfigured("its jobs have moved to a cluster; use the URLs of that cluster")
     if os.fstat(lock).st_size == 0:  # no node has run here

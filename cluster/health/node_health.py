@@ -245,6 +245,8 @@ def storage_problems(member: Member, archive: Archive) -> Iterator[Found]:
         yield "snapshot", "warning", f"its latest snapshot failed, so its journal grows: {error}"
     if (status := archive.status()).state == "degraded":
         yield "archive", "warning", status.detail
+    elif status.damaged_copy:
+        yield "archive", "warning", status.damaged_copy
 
 
 def view_problems(views: DerivedViews) -> Iterator[Found]:

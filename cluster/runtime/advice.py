@@ -14,6 +14,8 @@ class Advice(NamedTuple):
     other_node: str = "try another node"
     """What to do if this node cannot serve a request."""
     repair_time: str = "timeball cluster repair-time"
+    recover: str = "timeball recover"
+    """The command for a node without peers."""
     is_directory: bool = False
 
 
@@ -32,5 +34,17 @@ def advise_for_directory(url: str, settings: Path, log: Path) -> None:
         more_memory=f"raise `memory_mib` under [process] in {settings} and restart the node",
         other_node=f"see {log}",
         repair_time=f"{Advice().repair_time} --url {shlex.quote(url)}",
+        recover=f"{Advice().recover} {shlex.quote(url)}",
         is_directory=True,
     )
+
+
+def advise_for_server(recover: str) -> None:
+    """Declare the command that recovers this process's data."""
+    global _advice
+    _advice = Advice(recover=recover)
+
+
+def recovery_advice() -> str:
+    """Return the next step for a node without peers that finds a damaged file."""
+    return f"to save what is intact, run `{_advice.recover}`"

@@ -2,7 +2,7 @@
 
 A file lock decides at once among the processes that share it. But a folder may share its files and
 not its locks, as between a container and its host, and a lock may exclude nobody. So every process
-that wants the data also creates an empty file, its *record*, and follows one rule:
+that wants the data also creates a file, its *record*, and follows one rule:
 
     It may write for `VALID_S` after a listing of the directory has shown its record and no other.
 
@@ -58,9 +58,17 @@ class InUseElsewhere(InUse):
     """A process that the file lock does not exclude has the data directory."""
 
 
-def is_lock_file(name: str) -> bool:
-    """Return whether a file of a data directory belongs to its lock, and so holds no data."""
-    return name == _LOCK_FILE or _RECORD.fullmatch(name) is not None
+def holds_no_data(name: str) -> bool:
+    """Return whether a file of a data directory belongs to its lock, or to a file manager."""
+    is_of_lock = name == _LOCK_FILE or _RECORD.fullmatch(name) is not None
+    return is_of_lock or files.is_of_file_manager(name)
+
+
+def require_unlocked(directory: Path) -> None:
+    """Raise InUse if a process has the directory's file lock. This changes no file."""
+    with suppress(FileNotFoundError):
+        if locks.is_locked(directory / _LOCK_FILE):
+            raise InUse(f"{directory} is in use by another process")
 
 
 class _Record(NamedTuple):
@@ -135,6 +143,9 @@ class DataLock:
         resources.callback(os.close, descriptor)
         if not locks.try_lock(descriptor):
             raise InUse(f"{self._directory} is in use by another process")
+        # Clean-up jobs delete empty files. On a full disk, the name alone must do.
+        with suppress(OSError):
+            files.pwrite(descriptor, b"\n", 0)
         return descriptor
 
     def _release(self) -> None:

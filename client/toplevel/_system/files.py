@@ -22,6 +22,12 @@ MOVES_DIRECTORY_IN_USE = sys.platform != "win32"
 """Whether a directory can be renamed while any process has one of its files open."""
 _UNSUPPORTED = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
 """How file systems on macOS reject F_FULLFSYNC, depending on their driver."""
+_FOLDER_NOTES = (".ds_store", ".localized", "icon\r", ".directory", "desktop.ini", "thumbs.db")
+
+
+def is_of_file_manager(name: str) -> bool:
+    """Return whether Finder, Explorer or Dolphin adds a file of this name to users' folders."""
+    return name.lower() in _FOLDER_NOTES or name.startswith("._")
 
 
 def open_descriptor(path: str | Path, flags: int, mode: int = 0o666) -> int:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from timeball._system import files
@@ -12,7 +15,24 @@ from timeball._system import files
 if sys.platform == "win32":
     from timeball._system.windows import files as windows
 
+_UNSUPPORTED = (errno.EBADF, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
+"""NFS gives EBADF for an exclusive lock on a file that is open only for reading."""
 
+
+@contextmanager
+def _explaining_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno in _UNSUPPORTED:
+            error.strerror = (
+                f"its file system refuses a file lock ({error.strerror}), as NFS and other network "
+                "file systems do; choose a directory on a local disk"
+            )
+        raise
+
+
+@_explaining_errors()
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     """Lock a file until `unlock`, or until it is closed. Return False if another holds it.
 
@@ -29,6 +49,7 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     return True
 
 
+@_explaining_errors()
 def lock(descriptor: int) -> None:
     """Wait for an exclusive lock."""
     if sys.platform == "win32":

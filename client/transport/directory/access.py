@@ -65,6 +65,10 @@ def _check_owner(path: Path) -> None:
         )
 
 
+def _is_harmless(name: str) -> bool:
+    return name in _HARMLESS or name.startswith("node.") or files.is_of_file_manager(name)
+
+
 def _make_private(path: Path) -> None:
     """Change the permissions of a directory that was made for the node, but of no other."""
     if users.is_private(path):
@@ -74,8 +78,7 @@ def _make_private(path: Path) -> None:
     foreign = [
         each.name
         for each in path.iterdir()
-        if not (each.name in _HARMLESS or each.name.startswith("node."))
-        or users.is_planted(each, status)
+        if not _is_harmless(each.name) or users.is_planted(each, status)
     ]
     if foreign or is_public:
         raise UnusableDirectory(

@@ -62,7 +62,7 @@ async def preview_erase(call: ApiCall) -> messages.ErasePage:
         unfinished=list(plan.unfinished.values()),
         uncertain=list(plan.uncertain.values()),
         stored_values=sorted(plan.stored_values),
-        incomplete=matches.incomplete,
+        incomplete=call.services.archive.status().damaged_copy or matches.incomplete,
         cursor=None if next_after is None else encode_cursor(_CURSOR, next_after),
     )
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -19,6 +19,8 @@ from timeball.cluster.archive.commands import CellKey, Evicted, Gap, RetentionBy
 
 SCHEMA_VERSION = 1
 FILE_NAME = "archive.db"
+DAMAGED_NAME = "damaged.db"
+"""The latest file that a node without peers has found damaged."""
 ORDINARY, FAILED, LATEST_RUNS, STATISTICS, REMOVALS = range(5)
 """What space is used for. The first three are the kinds of block."""
 WAITING = -1
@@ -141,6 +143,8 @@ class Progress(msgspec.Struct, omit_defaults=True):
     """See `Summary.dropped`."""
     compacted: int = 0
     """See `Summary.compacted`."""
+    lost_to_damage: bool = False
+    """See `Summary.lost_to_damage`."""
 
 
 def open_for_writing(directory: Path | None) -> sqlite3.Connection:
@@ -182,10 +186,18 @@ def _connect(path: str) -> sqlite3.Connection:
     return db
 
 
-def delete_files(directory: Path) -> None:
-    """Delete the archive. No connection may be open."""
+def delete_files(directory: Path, name: str = FILE_NAME) -> None:
+    """Delete the archive, or its damaged copy. No connection may be open."""
     for suffix in ("-wal", "-shm", ""):
-        files.remove(directory / f"{FILE_NAME}{suffix}", missing_ok=True)
+        files.remove(directory / f"{name}{suffix}", missing_ok=True)
+
+
+def set_aside(directory: Path) -> None:
+    """Make the archive the damaged copy, in place of an earlier one. No connection may be open."""
+    delete_files(directory, DAMAGED_NAME)
+    for suffix in ("", "-wal"):
+        with suppress(FileNotFoundError):
+            files.replace(directory / f"{FILE_NAME}{suffix}", directory / f"{DAMAGED_NAME}{suffix}")
 
 
 @contextmanager

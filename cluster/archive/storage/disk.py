@@ -10,6 +10,7 @@ The archive aims for the highest of these amounts of free space that it can reac
     0.375   accept log entries           lastingly below 0.3125     anything, dead letters last
 
 Deleting rows needs a write. So the archive keeps a reserve file, which it deletes on a full disk.
+A damaged file that was set aside is deleted before any record, if that can help the journal.
 """
 
 from __future__ import annotations
@@ -23,8 +24,10 @@ from typing import NamedTuple
 
 from timeball._system import files
 from timeball.cluster.archive.storage.database import (
+    DAMAGED_NAME,
     FILE_NAME,
     ORDINARY,
+    delete_files,
     file_bytes,
     scalar,
     used_bytes,
@@ -85,6 +88,11 @@ class ArchiveDisk:
             if not self.low and margin >= self._reserve_bytes and file_bytes(db) > 2 * MIN_BYTES:
                 self._keep_reserve()
             return
+        if self.damaged_copy():
+            reachable = free + self._size_of(DAMAGED_NAME) + self._size_of(FILE_NAME)
+            if any(free < level * self._mark <= reachable for level in (_LEADING, _WRITING)):
+                self.delete_damaged_copy()
+                free = self.free_bytes()
         now, plan = time.monotonic(), self.plan
         self._below_since = {
             level: self._below_since.get(level, now)
@@ -128,6 +136,18 @@ class ArchiveDisk:
             with contextlib.suppress(OSError):  # it is tried again with the next write
                 # Random, so that a file system cannot compress it.
                 (self._directory / "reserve").write_bytes(os.urandom(self._reserve_bytes))
+
+    def damaged_copy(self) -> str:
+        """Return the path of the damaged file that was set aside, or "" if there is none."""
+        if self._directory is None or not self._size_of(DAMAGED_NAME):
+            return ""
+        return str(self._directory.absolute() / DAMAGED_NAME)
+
+    def delete_damaged_copy(self) -> None:
+        """Delete that file."""
+        if self._directory is not None:
+            with contextlib.suppress(OSError):
+                delete_files(self._directory, DAMAGED_NAME)
 
     def release_reserve(self) -> None:
         """Delete the reserve file."""

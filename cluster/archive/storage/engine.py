@@ -46,6 +46,8 @@ class StorageEngine:
         self._disk: ArchiveDisk | None = None
         self.writer: ArchiveWriter | None = None
         self._readers: list[ArchiveReader] = []
+        self._has_set_aside = False
+        """Whether an `Open` has failed after that step. Its repeat must not replace the copy."""
 
     def change(self, command: commands.Change) -> Summary | Failure:
         """Execute a command that changes the archive."""
@@ -62,8 +64,10 @@ class StorageEngine:
             failure = _failure(error)
         self.close()
         disk, opening = self._disk, isinstance(command, commands.Open)
-        if failure.detail == _DISK_FULL and disk is not None and (opening or disk.plan):
-            disk.release_reserve()
+        if failure.detail == _DISK_FULL and disk is not None:
+            disk.delete_damaged_copy()
+            if opening or disk.plan:
+                disk.release_reserve()
         return failure
 
     def read(self, command: commands.Read, reader: int = LONG) -> commands.Reply:
@@ -99,6 +103,9 @@ class StorageEngine:
             lock = self._resources.enter_context((directory / "lock").open("a"))
             locks.lock(lock.fileno())
             if command.reset:
+                if command.is_only_copy and not self._has_set_aside:
+                    database.set_aside(directory)
+                    self._has_set_aside = True
                 database.delete_files(directory)
             file = files.open_descriptor(
                 directory / database.FILE_NAME, os.O_RDWR | os.O_CREAT, 0o644
@@ -109,7 +116,10 @@ class StorageEngine:
         writer = ArchiveWriter(db, self._disk, command.policy, replayed, self._budget, scrubber)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
-            return self._open(msgspec.structs.replace(command, reset=True))
+            self._disk.delete_damaged_copy()
+            return self._open(msgspec.structs.replace(command, reset=True, is_only_copy=False))
+        if command.reset and command.is_only_copy:
+            writer.progress.lost_to_damage = True
         summary = writer.adopt(command.incarnation, command.last_index)
         replayed.forgotten = max(writer.progress.position, end_of(writer.progress.index))
         readers = []
@@ -118,6 +128,7 @@ class StorageEngine:
                 db = self._resources.enter_context(closing(database.open_for_reading(directory)))
             readers.append(ArchiveReader(db, replayed, self._budget))
         self.writer, self._readers = writer, readers
+        self._has_set_aside = False
         return summary
 
 

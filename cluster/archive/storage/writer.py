@@ -76,7 +76,7 @@ _STEPS = 32
 _INDEX_STEP = 8
 """The waiting blocks that one transaction indexes."""
 _LOST_KEPT = 100
-_SALVAGED_PLACES = (1 << PLACE_BITS) // 2
+SALVAGED_PLACES = (1 << PLACE_BITS) // 2
 """Salvaged rows take this upper half of an entry's positions."""
 _VACUUM_PAGES = 2_048
 _SHRINK_BYTES = 4 * 1024 * 1024
@@ -163,7 +163,7 @@ class ArchiveWriter:
                 case KeepStatistics():
                     self.progress.adopting = None
                 case Repair():
-                    self._repair(command.block)
+                    self._repair(command)
             busy |= self._retention.enforce(self._now_ms, self._policy.max_bytes, self._steps)
             self._steps, is_deleting = _STEPS, busy
             if not disk.low:
@@ -242,6 +242,8 @@ class ArchiveWriter:
             lacks="dead letters" if dead else "successes" if evicted or plan else "nothing",
             dropped=dropped,
             compacted=progress.compacted,
+            lost_to_damage=progress.lost_to_damage,
+            damaged_copy=disk.damaged_copy(),
         )
 
     # From this node's log.
@@ -422,6 +424,7 @@ class ArchiveWriter:
             lost_ms = max([piece.lost_ms for piece in command.pieces], default=0)
             lost_ms = min(lost_ms or evicted.through_ms, evicted.through_ms)
             self._lose(Gap(after, through, 0, lost_ms, counted=True))
+            progress.lost_to_damage = False
         progress.evicted = replace(evicted, after=through) if through < evicted.through else None
 
     def _regain(self, piece: Piece) -> None:
@@ -447,7 +450,7 @@ class ArchiveWriter:
             copies = {
                 row.position
                 for row in self._blocks.rows(block)
-                if row.position & _SALVAGED_PLACES and (_identity(row), row.state) in identities
+                if row.position & SALVAGED_PLACES and (_identity(row), row.state) in identities
             }
             if copies:
                 rows = self._blocks.take(block)
@@ -492,7 +495,7 @@ class ArchiveWriter:
         held = self._held(rows)
         rows = [row for row in rows if _identity(row) not in held]
         sql = "SELECT max(last_position) FROM blocks WHERE id > ? AND id <= ?"
-        middle = gap.through - _SALVAGED_PLACES
+        middle = gap.through - SALVAGED_PLACES
         first = max(scalar(self._db, sql, middle, gap.through), middle) + 1
         for position, row in enumerate(rows, first):
             row.position = position
@@ -507,9 +510,15 @@ class ArchiveWriter:
             progress.adopting = None if page.last else page.cells[-1][0]
             self._counting = statistics.Counting(self._db)
 
-    def _repair(self, block_id: int) -> None:
-        damaged = next(self._blocks.where("id = ?", block_id), None)
+    def _repair(self, repair: Repair) -> None:
+        damaged = next(self._blocks.where("id = ?", repair.block), None)
         if damaged is None:
+            return
+        if repair.is_only_copy:
+            self._blocks.delete_damaged(damaged)
+            times = (damaged.first_ms, damaged.last_ms)
+            self._lose(Gap(damaged.id - 1, damaged.last_position, *times, counted=True))
+            self.progress.lost_to_damage = True
             return
         segment = damaged.segment
         following = self._blocks.where("id >= ? ORDER BY id", segment)

@@ -212,6 +212,41 @@ def _later_batch(raw: bytes, offset: int, index: int) -> int | None:
     return None
 
 
+def intact_records(raw: bytes, first_index: int, wanted: int) -> tuple[list[Entry], bool]:
+    """Return a damaged segment's entries from `wanted` on, up to the first bad record after that.
+
+    Also return whether only the segment's zeros follow them. Damage before `wanted` is skipped.
+    """
+    entries = []
+    offset = _SEGMENT.size
+    index = first_index
+    while True:
+        if record := _read_record(raw, offset, index, 0):
+            if index >= wanted:
+                entries.append(record[0])
+            offset += _claimed_size(raw, offset)
+            index += 1
+        elif index < wanted and (found := _find_record(raw, offset, wanted)):
+            offset = found
+            index = wanted
+        elif index < wanted - 1 and (found := _find_record(raw, offset, wanted - 1)):
+            # The segment may end with this record, which then shows that nothing is missing.
+            offset = found
+            index = wanted - 1
+        else:
+            rest = raw[offset:]
+            return entries, ends_in_zeros(rest) and rest.count(0) == len(rest)
+
+
+def _find_record(raw: bytes, offset: int, index: int) -> int | None:
+    """Return where an entry's valid record begins, among bytes whose lengths cannot be trusted."""
+    while (offset := raw.find(index.to_bytes(8, "big"), offset + 1)) >= 0:
+        start = offset - 8  # the checksum and the length precede the index
+        if _read_record(raw, start, index, 0):
+            return start
+    return None
+
+
 def _is_head(head: bytes) -> bool:
     valid = len(head) == _SEGMENT.size and head[: len(MAGIC)] == MAGIC
     return valid and crc32(head[:-4]) == int.from_bytes(head[-4:], "big")

@@ -7,7 +7,7 @@ All nodes must be stopped; their directories are locked during the recovery.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
@@ -20,10 +20,11 @@ from timeball.cluster.raft.interface import StateMachine
 from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
 from timeball.cluster.raft.observer import Applied
 from timeball.cluster.raft.storage.filesystem import Disk
-from timeball.cluster.raft.storage.metadata import VOTER, MetadataStore
+from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.storage.metadata import VOTER, Metadata, MetadataStore
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
 from timeball.cluster.raft.storage.storage import Storage
-from timeball.cluster.runtime.data_lock import is_lock_file
+from timeball.cluster.runtime.data_lock import holds_no_data
 
 
 def recover_from_survivor(
@@ -68,25 +69,48 @@ def recover_from_survivor(
             )
         last_index = storage.log.last_index
         members = _new_members(storage.members_at(last_index), sorted(directories), members)
-        _apply_log(storage, machine, on_applied)
+        indexes = range(storage.position.index + 1, last_index + 1)
+        apply_entries(map(storage.entry, indexes), machine, on_applied)
         position = SnapshotPosition(fence(last_index), before.term + 1)
-        head, added_index = [], 0
-        if members is not None:
-            added_index = position.index
-            nodes = [replace(one, votes=True, added_index=added_index) for one in members.nodes]
-            head = [Members(tuple(nodes), members.removed, added_index).encode()]
         founders = {name: new_incarnation() for name in directories}
         for name in sorted(directories, key=lambda name: name == survivor):
-            metadata = replace(
-                before, node=name, term=position.term, vote=None,
-                acked_index=0,  # see `Storage.clear_mark`
-                incarnation=founders[name], founders=founders, added_index=added_index,
-            )  # fmt: skip
-            # A snapshot of a later term than the metadata's would count as corruption.
-            MetadataStore(disk, directories[name]).save(metadata)
-            with closing(machine.dump()) as dump:
-                SnapshotStore(disk, directories[name]).write(position, chain(head, dump))
+            write_founder(
+                disk,
+                directories[name],
+                machine,
+                before=replace(before, node=name),
+                position=position,
+                members=members,
+                founders=founders,
+            )
         return last_index
+
+
+def write_founder(
+    disk: Disk,
+    directory: Path,
+    machine: StateMachine,
+    *,
+    before: Metadata,
+    position: SnapshotPosition,
+    members: Members | None,
+    founders: dict[str, int],
+) -> None:
+    """Write the metadata and the snapshot of a voter of the new cluster."""
+    head, added_index = [], 0
+    if members is not None:
+        added_index = position.index
+        nodes = [replace(one, votes=True, added_index=added_index) for one in members.nodes]
+        head = [Members(tuple(nodes), members.removed, added_index).encode()]
+    metadata = replace(
+        before, term=position.term, vote=None,
+        acked_index=0,  # see `Storage.clear_mark`
+        incarnation=founders[before.node], founders=founders, added_index=added_index,
+    )  # fmt: skip
+    # A snapshot of a later term than the metadata's would count as corruption.
+    MetadataStore(disk, directory).save(metadata)
+    with closing(machine.dump()) as dump:
+        SnapshotStore(disk, directory).write(position, chain(head, dump))
 
 
 def _new_members(stored: Members | None, names: list[str], given: Members | None) -> Members | None:
@@ -102,12 +126,13 @@ def _new_members(stored: Members | None, names: list[str], given: Members | None
     return Members(members.nodes, stored.removed, stored.index)
 
 
-def _apply_log(
-    storage: Storage, machine: StateMachine, on_applied: Callable[[int, Applied], None]
+def apply_entries(
+    entries: Iterable[Entry], machine: StateMachine, on_applied: Callable[[int, Applied], None]
 ) -> None:
-    """Apply all entries after the snapshot, as the survivor would commit them if it led."""
-    for index in range(storage.position.index + 1, storage.log.last_index + 1):
-        data = storage.entry(index).data
+    """Apply the entries after a snapshot, as the survivor would commit them if it led."""
+    for entry in entries:
+        index = entry.index
+        data = entry.data
         if data and not data.startswith(MEMBERS_PREFIX):
             applied = machine.apply(index, data)
             if applied.halt is not None:
@@ -117,7 +142,7 @@ def _apply_log(
 
 def _check_empty(disk: Disk, name: str, directory: Path) -> None:
     with closing(disk.lock(directory)):
-        held = [found for found in disk.names(directory) if not is_lock_file(found)]
+        held = [found for found in disk.names(directory) if not holds_no_data(found)]
         if held:
             raise Misconfigured(
                 f"the data directory of node {name!r} is not empty ({directory} contains "

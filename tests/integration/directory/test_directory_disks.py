@@ -1,6 +1,7 @@
 """A directory on an unsuitable disk, with much data, and in a Git repository."""
 
 import asyncio
+import errno
 import os
 import shutil
 import subprocess
@@ -96,3 +97,28 @@ def test_git_adds_only_the_settings(product):
     git("init", "--quiet")
     git("add", ".")
     assert git("ls-files") == b"data/jobs/settings.toml\n"
+
+
+@pytest.mark.parametrize("code", [errno.EBADF, errno.ENOLCK])
+def test_folder_that_refuses_locks_names_the_cause_and_the_remedy(product, monkeypatch, code):
+    def flock(_descriptor, operation):
+        if operation & fcntl.LOCK_EX:
+            raise OSError(code, os.strerror(code))
+
+    fcntl = pytest.importorskip("fcntl")
+    monkeypatch.setattr(fcntl, "flock", flock)
+    error = refusal(product.url)
+    assert "refuses a file lock" in error
+    assert "on a local disk" in error
+
+
+def test_files_of_a_file_manager_do_not_make_a_folder_foreign(product):
+    for name in (".DS_Store", "._.DS_Store", "Thumbs.db", "a/.DS_Store", ".profile"):
+        product.write(f"data/jobs/{name}", "x")
+    product.jobs.chmod(0o755)
+    assert "such as '.profile'" in refusal(product.url)
+    (product.jobs / ".profile").unlink()
+    product.python("-c", CREATE)
+    product.timeball("cluster", "backup", "FILE")
+    product.write("other/a/.DS_Store", "x")
+    assert "1 jobs" in product.timeball("restore", "FILE", "--into", "dir:other")

@@ -74,6 +74,22 @@ RULES = (
         ["test_ids_and_tokens_after_a_recovery_exceed_those_that_the_survivor_never_saw"],
     ),
     Mutant(
+        "recovery-steps-over-a-hole",
+        "A recovery applies no entry that follows a damaged one.",
+        "cluster/raft/storage/intact_log.py::IntactLog._segments_after",
+        "first_index > index + 1",
+        "False",
+        ["test_recovery_stops_at_a_missing_journal_file"],
+    ),
+    Mutant(
+        "recovery-splits-a-cluster",
+        "A member of a cluster is not recovered by itself.",
+        "cluster/backup/damaged_node.py::_own_cluster_id",
+        "len(members) > 1",
+        "False",
+        ["test_recovery_refuses_the_data_of_a_member"],
+    ),
+    Mutant(
         "recovery-keeps-leases",
         "A recovery voids the leases of the old cluster.",
         f"{RECOVER}.fence",

@@ -142,6 +142,26 @@ def test_holder_without_a_free_file_descriptor_goes_on(tmp_path, clock, monkeypa
             holder.confirm()
 
 
+def test_holder_goes_on_after_empty_files_are_deleted(tmp_path, clock):
+    with closing(DataLock(tmp_path)) as holder:
+        for path in tmp_path.iterdir():
+            if not path.stat().st_size:
+                path.unlink()
+        clock.now += VALID_S
+        holder.confirm()
+        with pytest.raises(data_lock.InUse, match="in use by another process"):
+            DataLock(tmp_path)
+
+
+def test_data_is_locked_on_a_full_disk(tmp_path, monkeypatch):
+    def full(*_arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "pwrite", full)
+    with closing(DataLock(tmp_path)):
+        assert len(records(tmp_path)) == 1
+
+
 class Interleaving:
     """Runs one thread at a time. A thread can stand still for any time at each of its steps."""
 

@@ -1,0 +1,153 @@
+"""A node without peers keeps its damaged files, and `timeball recover` saves what they hold."""
+
+import errno
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from support.damaged_data import MovableNodes, Past, check_recovery, contents, recover
+from support.raft_harness import virtual
+from timeball._system import files
+from timeball.client.errors import IncompleteHistoryWarning
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.raft.storage.filesystem import RealDisk, RealFile
+
+
+def journals(past):
+    return sorted(name for name in past.files if name.startswith("journal"))
+
+
+@virtual
+async def test_recovery_stops_at_a_missing_journal_file(tmp_path):
+    past = await Past().live(tmp_path, snapshots=0)
+    damaged = dict(past.files)
+    del damaged[journals(past)[2]]
+    assert "Later changes are lost" in await check_recovery(tmp_path / "hole", past, damaged)
+    del damaged[journals(past)[0]]
+    assert "timeball restore" in await check_recovery(tmp_path / "start", past, damaged)
+
+
+@virtual
+async def test_unreadable_sector_is_damage_and_a_missing_permission_is_not(tmp_path, monkeypatch):
+    def read(file, offset, length, read=RealFile.read):
+        if read(file, 0, 28) == past.files[journals(past)[0]][:28]:
+            raise OSError(errno.EIO, "Input/output error")
+        return read(file, offset, length)
+
+    def open_file(disk, path, open_file=RealDisk.open):
+        if path.name.startswith("snapshot"):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return open_file(disk, path)
+
+    past = await Past().live(tmp_path, snapshots=1)
+    nodes = MovableNodes(tmp_path)
+    nodes.write(past.files)
+    with monkeypatch.context() as patch:
+        patch.setattr(RealDisk, "open", open_file)
+        assert "correct that" in recover(nodes.url, code=3)
+    monkeypatch.setattr(RealFile, "read", read)
+    assert "no later change" in recover(nodes.url)
+
+
+@virtual
+async def test_recovery_refuses_the_data_of_a_member(tmp_path):
+    async with MovableNodes(tmp_path, "abc") as nodes:
+        await nodes.run(1)
+        await nodes.compact()
+        damaged = {name: raw for name, raw in nodes.files().items() if "journal" not in name}
+    nodes.write(damaged)
+    assert "member of a cluster" in recover(nodes.url, code=3)
+    assert contents(nodes.data) == damaged
+
+
+def test_recovery_refuses_mixed_forms_and_a_wrong_path(tmp_path):
+    url = f"dir:{tmp_path}/jobs"
+    assert "check the path" in recover(url, code=3)
+    assert "write dir:" in recover(tmp_path, code=2)
+    assert "pass only" in recover(url, "--node", "a", code=2)
+    assert "--survivor" in recover("--config", "FILE", code=2)
+    assert "without" in recover("--config", "FILE", "--survivor", "a", "--dry-run", code=2)
+    assert not list(tmp_path.iterdir())
+
+
+async def cut_archive(nodes):
+    await nodes.compact()
+    nodes.kill("a")
+    cut = nodes.file().read_bytes()[:-4096]
+    nodes.file().write_bytes(cut)
+    await nodes.start("a")
+    await nodes.serving()
+    await nodes.complete()
+    return cut
+
+
+@virtual
+async def test_damaged_archive_is_set_aside_and_recovery_adds_it_to_the_later_history(tmp_path):
+    async with MovableNodes(tmp_path) as nodes:
+        client = nodes.client()
+        dead = await nodes.run(300, error="Broken")
+        await nodes.archive().caught_up()
+        await nodes.run(5, queue="last", payload=nodes.rng.randbytes(20_000).hex())
+        cut = await cut_archive(nodes)
+        copy = tmp_path / "a/damaged.db"
+        assert copy.read_bytes() == cut
+        detail = nodes.archive().status().detail
+        assert (str(copy) in detail, "disk space" in detail) == (True, False)
+        for wanted in (client.erase_jobs(dead[0]), client.erase_jobs(queue="other")):
+            assert str(copy) in (await wanted).warnings[0]
+        await client.purge([dead[1]])
+        later = await nodes.run(100, error="Broken")
+        await nodes.compact()
+        nodes.write(nodes.files())
+    assert "set aside" in recover(nodes.url)
+    recovered = MovableNodes(tmp_path)
+    client = await recovered.start_from_directory()
+    with pytest.warns(IncompleteHistoryWarning, match="was damaged"):
+        assert sorted(await nodes.listed(client.dead())) == sorted(later + dead[2:])
+    await client.replay([dead[-1]])
+    assert await recovered.finish() == [dead[-1]]
+    assert not copy.exists()
+    recovered.kill("a")
+
+
+@virtual
+async def test_one_damaged_archive_is_kept_until_the_journal_needs_its_space(tmp_path, monkeypatch):
+    async with MovableNodes(tmp_path) as nodes:
+        for _ in range(2):
+            await nodes.run(20)
+            cut = await cut_archive(nodes)
+        (copy,) = tmp_path.glob("a/damaged*")
+        assert copy.read_bytes() == cut
+        needed = 1.25 * nodes.nodes["a"].settings.process.min_free_mib * 2**20
+        for lacking, is_kept in [(10 * len(cut), True), (len(cut), False)]:
+            monkeypatch.setattr(files, "free_bytes", lambda _, free=int(needed - lacking): free)
+            await nodes.archive().caught_up()
+            assert copy.exists() is is_kept
+        monkeypatch.undo()
+        await nodes.archive().caught_up()
+        assert "file was damaged" in nodes.archive().status().detail
+
+
+@virtual
+async def test_member_of_a_cluster_keeps_no_damaged_archive(tmp_path):
+    async with MovableNodes(tmp_path, "abc") as nodes:
+        await nodes.run(20)
+        await cut_archive(nodes)
+        assert len(await nodes.found()) == 20
+        assert not list(tmp_path.glob("a/damaged*"))
+
+
+@virtual
+async def test_single_node_keeps_the_dead_letters_beside_a_damaged_block(tmp_path):
+    async with MovableNodes(tmp_path) as nodes:
+        await nodes.run(20)
+        await nodes.run(30, error="Broken")
+        await nodes.archive().caught_up()
+        with closing(sqlite3.connect(nodes.file())) as db, db:
+            db.execute("UPDATE contents SET rows = x'00' WHERE id = (SELECT min(id) FROM blocks)")
+        with pytest.raises(ArchiveUnavailable):
+            await nodes.found()
+        await nodes.complete()
+        assert len(await nodes.found()) == 30
+        assert "file was damaged" in nodes.archive().status().detail
