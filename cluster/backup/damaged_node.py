@@ -77,17 +77,19 @@ def save_node(settings: Settings, name: str, recovery: Recovery, new: Path) -> S
         if (archive := settings.archive).enabled:
             policy = RetentionPolicy(archive.keep_ms, archive.max_bytes, archive.keep_runs)
             summary = history.save(recovery.feed, policy, log.last_index)
-    founders = {name: random.SystemRandom().randrange(1, MAX_INCARNATION)}
+    incarnation = random.SystemRandom().randrange(1, MAX_INCARNATION)
+    founder = Metadata(
+        identity, name, standing=VOTER, incarnation=incarnation, founders={name: incarnation}
+    )
     term = log.metadata.term if log.metadata else 0
     for _ in range(2):  # the second snapshot is the fallback, on a disk that has failed before
         write_founder(
             RealDisk(),
             new,
             recovery.state,
-            before=Metadata(identity, name, standing=VOTER),
+            identity=founder,
             position=SnapshotPosition(index, term + 1),
             members=log.members,
-            founders=founders,
         )
     return Saved(damage, log.is_whole and history.index <= log.last_index, summary)
 

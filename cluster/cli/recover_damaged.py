@@ -14,7 +14,7 @@ import click
 
 from timeball._system import users
 from timeball.client.runtime.directory_layout import DATA, is_directory
-from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
 from timeball.cluster.backup.damaged_node import NothingToSave, Saved, save_node
 from timeball.cluster.backup.recover import Recovery
 from timeball.cluster.backup.restore import data_files
@@ -50,7 +50,13 @@ def recover_damaged(
         raise CommandFailed(
             f"nothing can be saved, and nothing was changed: {error}. {remedy}", EXIT_DAMAGED
         ) from error
-    except (OSError, ArchiveUnavailable, InUse) as error:
+    except ArchiveUnavailable as error:
+        raise CommandFailed(
+            f"nothing was changed, because the history cannot be written: {error}. Correct that, "
+            f"or move {settings.data_dir(name) / DIRECTORY} away, and run this again",
+            EXIT_DAMAGED,
+        ) from error
+    except (OSError, InUse) as error:
         raise CommandFailed(f"{error}; correct that, and run this again", EXIT_DAMAGED) from error
 
 

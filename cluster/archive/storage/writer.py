@@ -514,15 +514,12 @@ class ArchiveWriter:
         damaged = next(self._blocks.where("id = ?", repair.block), None)
         if damaged is None:
             return
-        if repair.is_only_copy:
-            self._blocks.delete_damaged(damaged)
-            times = (damaged.first_ms, damaged.last_ms)
-            self._lose(Gap(damaged.id - 1, damaged.last_position, *times, counted=True))
-            self.progress.lost_to_damage = True
-            return
         segment = damaged.segment
         following = self._blocks.where("id >= ? ORDER BY id", segment)
         blocks = list(takewhile(lambda block: block.segment == segment, following))
+        if repair.is_only_copy:
+            blocks = [damaged]
+            self.progress.lost_to_damage = True
         for block in blocks:
             self._blocks.delete_damaged(block)
         gap = Gap(

@@ -74,14 +74,16 @@ def recover_from_survivor(
         position = SnapshotPosition(fence(last_index), before.term + 1)
         founders = {name: new_incarnation() for name in directories}
         for name in sorted(directories, key=lambda name: name == survivor):
+            identity = replace(
+                before, node=name, incarnation=founders[name], founders=founders,
+            )  # fmt: skip
             write_founder(
                 disk,
                 directories[name],
                 machine,
-                before=replace(before, node=name),
+                identity=identity,
                 position=position,
                 members=members,
-                founders=founders,
             )
         return last_index
 
@@ -91,10 +93,9 @@ def write_founder(
     directory: Path,
     machine: StateMachine,
     *,
-    before: Metadata,
+    identity: Metadata,
     position: SnapshotPosition,
     members: Members | None,
-    founders: dict[str, int],
 ) -> None:
     """Write the metadata and the snapshot of a voter of the new cluster."""
     head, added_index = [], 0
@@ -103,10 +104,12 @@ def write_founder(
         nodes = [replace(one, votes=True, added_index=added_index) for one in members.nodes]
         head = [Members(tuple(nodes), members.removed, added_index).encode()]
     metadata = replace(
-        before, term=position.term, vote=None,
+        identity,
+        term=position.term,
+        vote=None,
         acked_index=0,  # see `Storage.clear_mark`
-        incarnation=founders[before.node], founders=founders, added_index=added_index,
-    )  # fmt: skip
+        added_index=added_index,
+    )
     # A snapshot of a later term than the metadata's would count as corruption.
     MetadataStore(disk, directory).save(metadata)
     with closing(machine.dump()) as dump:
