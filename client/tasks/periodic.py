@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from typing import Any, NamedTuple
@@ -16,6 +16,7 @@ from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import ANY_MODULE, app_module
+from timeball.client.tasks.app import App
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     ScheduleSender,
@@ -175,6 +176,11 @@ class PeriodicTasks:
 def job_name(task: Task[..., Any]) -> str:
     """Return the name of a periodic task's job."""
     return name_of(_queue_of(task), task.name)
+
+
+def declared_names(apps: Iterable[App]) -> set[str]:
+    """Return the names of the schedules that these apps have now."""
+    return {name for app in apps for task in list(app.tasks.values()) for name in _job_names(task)}
 
 
 def _job_names(task: Task[..., Any]) -> Iterator[str]:

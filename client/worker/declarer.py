@@ -29,7 +29,7 @@ from timeball.client.messages import DeclarationResult, ScheduleDeclaration, Tas
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import Task
 from timeball.client.tasks.declarations import app_queues, own_queues, task_declarations
-from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
+from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks, declared_names
 from timeball.client.tasks.queues import declaring_versions, queue_declarations
 
 log = logging.getLogger("timeball.worker")
@@ -221,6 +221,10 @@ class Declarer:
         is_replaced = status == "superseded" and self._settled[kind].is_set()
         return logging.INFO if is_replaced else logging.WARNING
 
+    def _declared_by_now(self) -> set[str]:
+        """A notebook may have added schedules since this worker's start, and a worker for them."""
+        return declared_names({task.app for task in self.tasks if task.app})
+
     def _log_error(self, periodic: PeriodicTasks, error: TimeballError) -> None:
         if (kind := type(error).__name__) == self._last_error:
             return
@@ -243,6 +247,8 @@ class Declarer:
             if before.get(result.name) == state:
                 continue
             name, remedy = result.name, _REMEDIES.get(result.status)
+            if result.status == "undeclared" and name in self._declared_by_now():
+                continue
             if in_effect:
                 about = f"job {result.job_id}, {result.status}"
                 log.info("schedule %r (%s): %s", name, about, result.description)

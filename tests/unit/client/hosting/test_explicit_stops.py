@@ -113,6 +113,7 @@ def test_cells_that_add_and_drop_tasks_are_quiet(timeball_sync_cluster, caplog, 
         for cell in cells:
             exec(cell, variables)
             stack.callback(variables["app"].running().start().stop)
+        timeball_sync_cluster.advance(seconds=20)
         assert (caplog.text, list(recwarn)) == ("", [])
         exec(cells[0], variables)
         stack.callback(variables["app"].running().start().stop)
