@@ -15,6 +15,7 @@ from pathlib import Path
 import zstandard
 from msgspec.structs import replace
 
+from timeball._system import users
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Gap, Piece, RetentionPolicy, Summary
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
@@ -33,7 +34,7 @@ class DamagedHistory:
     def __init__(self, source: Path, target: Path) -> None:
         self._target = target
         self._copies = target.with_suffix(".tmp")
-        self._copies.mkdir(0o700)
+        self._copies.mkdir(users.SUBDIRECTORY_MODE)
         self._open = ExitStack()
         current = self._read(source / FILE_NAME)
         earlier = self._read(source / DAMAGED_NAME)

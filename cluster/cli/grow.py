@@ -6,12 +6,12 @@ import shutil
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from shlex import quote
 
 import click
 import msgspec
 
-from timeball._system import production_problem
+from timeball._system import production_problem, users
+from timeball._system.processes import quote
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS
 from timeball.cluster.backup.restore import data_files, require_empty
 from timeball.cluster.cli.node_choice import choose_directory
@@ -153,7 +153,7 @@ def _copy_data(source: Path, target: Path) -> None:
 def _copy(source: Path, target: Path) -> None:
     disk = RealDisk()
     if source.is_dir():
-        target.mkdir(0o700, exist_ok=True)
+        target.mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
         for each in source.iterdir():
             _copy(each, target / each.name)
         disk.sync_directory(target)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from timeball._system import files
+from timeball._system import files, users
 from timeball.client.runtime.directory_layout import BACKUPS, DATA
 from timeball.cluster.directory import node_lock
 from timeball.cluster.raft.errors import Corrupted
@@ -75,9 +75,9 @@ def preparing_replacement(data: Path) -> Iterator[Path]:
     backups = data.parent / BACKUPS
     new = backups / f"restoring-{data.name}.tmp"
     _remove(new)  # of a command that was killed
-    backups.mkdir(0o700, exist_ok=True)
+    backups.mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
     try:
-        new.mkdir(0o700)
+        new.mkdir(users.SUBDIRECTORY_MODE)
         yield new
     finally:
         shutil.rmtree(new, ignore_errors=True)
@@ -87,11 +87,11 @@ def preparing_replacement(data: Path) -> Iterator[Path]:
 
 def make_place(directory: Path, purpose: str) -> Path:
     """Create a new directory in `BACKUPS`. With data in it, it is a `dir:` address of its own."""
-    (directory / BACKUPS).mkdir(0o700, exist_ok=True)
+    (directory / BACKUPS).mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
     name = f"{purpose}-{datetime.now(UTC):%Y%m%d-%H%M%S}"
     places = (directory / BACKUPS / (f"{name}-{n}" if n else name) for n in count())
     place = next(each for each in places if not each.exists())
-    place.mkdir(0o700)
+    place.mkdir(users.SUBDIRECTORY_MODE)
     return place
 
 

@@ -56,6 +56,12 @@ def test_node_and_transport_leave_the_differences_to_the_system_package():
     ] == []
 
 
+def test_only_the_system_package_creates_a_directory_for_its_owner_alone():
+    """On Windows, the owner may be the group Administrators; see `users.create_private`."""
+    paths = [path for folder in PORTABLE for path in (ROOT / folder).rglob("*.py")]
+    assert [x for x in paths if re.search(r"mkdir\(.*0o700", x.read_text("utf-8"))] == []
+
+
 @pytest.mark.parametrize(
     "source",
     [

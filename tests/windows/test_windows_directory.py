@@ -194,3 +194,27 @@ def test_node_starts_if_the_program_in_the_base_prefix_cannot_run(product):
     """That of the Microsoft Store has to be started through its alias."""
     product.python("-c", f"import sys; sys.base_prefix = 'C:/WindowsApps'\n{CREATE}")
     assert payloads(product.url) == [1]
+
+
+def test_temporary_folder_can_be_removed_after_the_wait_of_the_manual(product):
+    page = (ROOT / "docs/guides/troubleshooting.md").read_text("utf-8")
+    find, close, wait = re.search(r"`(node = .+?)`. Then call `(.+?)`.*?`(.+?)`", page).groups()
+    program = f"""
+        import psutil, tempfile
+        from pathlib import Path
+        from timeball import App, configure
+
+        app = App("shop")
+        seven = app.task(name="seven")(lambda: 7)
+        with tempfile.TemporaryDirectory() as folder:
+            directory = Path(folder, "jobs")
+            configure(f"dir:{{directory}}")
+            with app.running():
+                assert seven.enqueue().result() == 7
+                {find}
+            {close}
+            {wait}
+        print("is left:", directory.exists())
+    """
+    product.write("program.py", program)
+    assert "is left: False" in product.python("program.py", TIMEBALL_URLS="")

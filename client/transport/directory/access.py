@@ -49,7 +49,7 @@ def open_private(path: Path) -> int:
 def _create(path: Path) -> None:
     """Sync the parents too, or a power cut could lose the directory with all its jobs."""
     new = [each for each in (path, *path.parents) if not each.exists()]
-    path.mkdir(0o700, parents=True, exist_ok=True)
+    users.create_private(path)
     for each in new:
         with suppress(PermissionError):
             files.sync_directory(each.parent)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from timeball._system import files, locks
+from timeball._system import files, locks, users
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import LONG, READERS, SHORT, Failure, Summary
 from timeball.cluster.archive.rows import end_of
@@ -98,7 +98,7 @@ class StorageEngine:
         self._disk = self._disk or ArchiveDisk(directory, command.policy.min_free_bytes)
         file = None
         if directory is not None:
-            directory.mkdir(mode=0o700, exist_ok=True)
+            directory.mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
             # The process of a node that was killed may still be finishing a write.
             lock = self._resources.enter_context((directory / "lock").open("a"))
             locks.lock(lock.fileno())
