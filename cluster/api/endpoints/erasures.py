@@ -6,10 +6,11 @@ from typing import Final
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, Unavailable
+from timeball.client.messages.run_advice import refusal_for_run
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
-from timeball.cluster.api.parsing.bulk_filters import parse_conditions
+from timeball.cluster.api.parsing.bulk_filters import parse_conditions, run_given_as_job
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.erasing.matches import START, Matches
 from timeball.cluster.history.erasing.operation import erase_operation
@@ -51,6 +52,8 @@ async def preview_erase(call: ApiCall) -> messages.ErasePage:
     position = decode_cursor(body.cursor, _CURSOR, len(START)) or START
     call.services.require_level(feature_levels.ERASURES, "erasing jobs")
     await call.services.confirm_current()
+    if run := await run_given_as_job(call, body.filter):
+        raise Conflict(refusal_for_run("erase", run))
     selection = Selection(call, conditions)
     plan = Plan(call, selection)
     matches = Matches(call, selection, plan)
