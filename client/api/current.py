@@ -244,7 +244,8 @@ def working_with(
 
 def _guard_worker_loop() -> None:
     """Have the default client refuse a blocking wait in a worker's loop, as that worker's does."""
-    loops = [each.sync_client._worker_loop for each in _workers.copy() if each.is_only_for_tasks]
+    pairs = [*_overrides, *_workers]
+    loops = [each.sync_client._worker_loop for each in pairs if each.is_only_for_tasks]
     _of_environment.refuse_waits_in(loops[-1] if loops else None)
 
 

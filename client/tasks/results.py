@@ -591,7 +591,7 @@ async def find_job(task: Any, given: str, blocking: bool) -> Any:
             return bind(client, partial(task._result, client), lambda: False, created)
     hint = ""
     if getattr(calling_execution(), "durable", None) is not None:
-        hint = ". In a durable task, keep the handle from before a wait: it outlives the job"
+        hint = ". In a durable task, keep the handle or the value from before the wait"
     raise NotFound(
         f"task {task.name!r} has no job {clip(given, 80)!r} in queue {task.queue!r}, or it is no "
         "longer retained. For a job in another queue, use "

@@ -138,12 +138,13 @@ class EmbeddedWorker(Running):
 
     async def astop(self) -> None:
         self._is_unused = False
+        if self._is_called_by_job():
+            self._stop_soon()
+            return
         if not self._is_open or self._life is None or self._pid != os.getpid():
             return
         loop = self._life.get_loop()
-        if self._is_called_by_job():
-            self._stop_soon()
-        elif self._stage is not None:
+        if self._stage is not None:
             await self._stage.arun(self._close())
         elif self._thread is not None:
             self._is_open = False
@@ -194,10 +195,10 @@ class EmbeddedWorker(Running):
 
     def stop(self) -> None:
         self._is_unused = False
-        if not self._is_open or self._life is None or self._pid != os.getpid():
-            return
         if self._is_called_by_job() or threading.current_thread() is self._thread:
             self._stop_soon()
+            return
+        if not self._is_open or self._life is None or self._pid != os.getpid():
             return
         if self._stage is not None:
             self._stage.run(self._close())

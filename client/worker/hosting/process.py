@@ -26,7 +26,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Self, cast
 
-from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.api.current import working_with
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
@@ -34,7 +33,6 @@ from timeball.client.handlers.error_groups import leaves
 from timeball.client.middleware import Handle
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import Task
-from timeball.client.transport.scopes import ContextValue, loop_and_thread
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.hosting.abandoned_handlers import report_at_exit, report_when_ended
 from timeball.client.worker.hosting.discovery import WorkerStartError
@@ -196,7 +194,6 @@ class WorkerProcess:
         closing: list[Hook] = []
         with (
             working_with(worker.client, owns_process=True, only_for_tasks=worker.is_embedded),
-            ContextValue(WORKER_LOOP, loop_and_thread()),
             on_stop_signal(self._on_signal, self._count_signal),
         ):
             try:

@@ -149,6 +149,28 @@ print([job.result() for job in jobs])
     assert "WARNING" not in output
 
 
+def test_job_outlasts_a_pause_of_the_loop_of_astart(product):
+    main = """
+began, paused = threading.Event(), threading.Event()
+
+@app.task
+def step() -> int:
+    began.set()
+    paused.wait()
+    return current_execution().sync.checkpoint("seven", int, 7)
+
+job = step.enqueue()
+with asyncio.Runner() as stages:
+    running = stages.run(app.running().astart())
+    stages.run(asyncio.to_thread(began.wait))
+    paused.set()
+    time.sleep(0.2)
+    print(stages.run(asyncio.to_thread(job.result)))
+    stages.run(running.astop())
+"""
+    assert run(product, main).endswith("7\n")
+
+
 def test_stop_returns_at_once_in_a_job_and_blocks_elsewhere(product):
     main = """
 stopped = threading.Event()
