@@ -47,7 +47,7 @@ class StorageEngine:
         self.writer: ArchiveWriter | None = None
         self._readers: list[ArchiveReader] = []
         self._has_set_aside = False
-        """Whether an `Open` has failed after that step. Its repeat must not replace the copy."""
+        """Whether the latest damage has been set aside. Several reads may report it."""
 
     def change(self, command: commands.Change) -> Summary | Failure:
         """Execute a command that changes the archive."""
@@ -61,7 +61,7 @@ class StorageEngine:
                 return Failure("error", "the archive is not open")
             return self.writer.apply(command)
         except Exception as error:  # noqa: BLE001 — reported to the node, which logs it
-            failure = _failure(error)
+            failure = self._note_failure(error)
         self.close()
         disk, opening = self._disk, isinstance(command, commands.Open)
         if failure.detail == _DISK_FULL and disk is not None:
@@ -82,7 +82,7 @@ class StorageEngine:
             try:
                 return own.answer(command)
             except Exception as error:  # noqa: BLE001 — reported to the node, which logs it
-                return _failure(error)
+                return self._note_failure(error)
 
     def close(self) -> None:
         """Close the files. Safe to call twice."""
@@ -91,6 +91,12 @@ class StorageEngine:
                 held.enter_context(lock)
             self.writer, self._readers = None, []
             self._resources.close()
+
+    def _note_failure(self, error: Exception) -> Failure:
+        failure = _failure(error)
+        if failure.kind == "corrupt":
+            self._has_set_aside = False
+        return failure
 
     def _open(self, command: commands.Open) -> Summary:
         self.close()
@@ -102,11 +108,11 @@ class StorageEngine:
             # The process of a node that was killed may still be finishing a write.
             lock = self._resources.enter_context((directory / "lock").open("a"))
             locks.lock(lock.fileno())
-            if command.reset:
-                if command.is_only_copy and not self._has_set_aside:
-                    database.set_aside(directory)
-                    self._has_set_aside = True
+            if command.reset and not command.is_only_copy:
                 database.delete_files(directory)
+            elif command.reset and not self._has_set_aside:
+                database.set_aside(directory)
+                self._has_set_aside = True
             file = files.open_descriptor(
                 directory / database.FILE_NAME, os.O_RDWR | os.O_CREAT, 0o644
             )
@@ -128,7 +134,6 @@ class StorageEngine:
                 db = self._resources.enter_context(closing(database.open_for_reading(directory)))
             readers.append(ArchiveReader(db, replayed, self._budget))
         self.writer, self._readers = writer, readers
-        self._has_set_aside = False
         return summary
 
 

@@ -10,6 +10,7 @@ from support.damaged_data import MovableNodes, Past, check_recovery, contents, r
 from support.raft_harness import virtual
 from timeball._system import files
 from timeball.client.errors import IncompleteHistoryWarning
+from timeball.cluster.archive.commands import Failure
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.raft.storage.filesystem import RealDisk, RealFile
 
@@ -151,3 +152,16 @@ async def test_single_node_keeps_the_dead_letters_beside_a_damaged_block(tmp_pat
         await nodes.complete()
         assert len(await nodes.found()) == 30
         assert "file was damaged" in nodes.archive().status().detail
+
+
+@virtual
+async def test_late_report_of_the_same_damage_keeps_the_copy_and_the_new_archive(tmp_path):
+    async with MovableNodes(tmp_path) as nodes:
+        await nodes.run(20)
+        cut = await cut_archive(nodes)
+        await nodes.run(20)
+        found = await nodes.found()
+        nodes.archive().storage.fail(Failure("corrupt", "the reply to a concurrent read"))
+        await nodes.complete()
+        assert await nodes.found() == found
+        assert (tmp_path / "a/damaged.db").read_bytes() == cut
