@@ -133,6 +133,7 @@ inline check_committed_entries() {
 #define NO_GOAL(n) false
 #define COMMIT_IN_LAST_TERM(n) (node[n].term == TERMS && commit_index[1] > 0)
 #define COMMIT_BY_READMITTED_DISK(n) (HAS(emptied, n) && commit_index[1] > 0)
+#define COMMIT_AFTER_ALL_WIPES(n) (HAS(emptied, n) && SIZE(emptied) == WIPES)
 #define COMMIT_BY_ADDED_VOTER(n) (!HAS(FIRST_VOTERS, n))
 #define COMMIT_OF_REMOVAL(n) (SIZE(node[n].log.voters_at[COMMIT_INDEX(n)]) < SIZE(FIRST_VOTERS))
 
@@ -339,12 +340,17 @@ inline lose_power() {
     step_down(me, my.term)
 }
 
-/*
- * A disk that has something to forget is emptied. A join entry does not pass to the next disk:
- * `FollowerProgress.recognise`, `Membership.admitted`.
- */
+#if BOOTSTRAP
+/* Without the last disk that knows of a cluster, all are blank, and rightly start a new one. */
+#define KNOWS_CLUSTER(n) (n != me && node[n].status != BLANK)
+#define MAY_LOSE_DISK (my.term == 0 || KNOWS_CLUSTER(0) || KNOWS_CLUSTER(1) || KNOWS_CLUSTER(2))
+#else
+#define MAY_LOSE_DISK (my.term > 0)     /* before that, it has nothing to forget */
+#endif
+
+/* A join entry does not pass to the next disk: `FollowerProgress.recognise`. */
 inline lose_disk() {
-    SIZE(emptied) < WIPES && !HAS(emptied, me) && (my.term > 0 || BOOTSTRAP) ->
+    SIZE(emptied) < WIPES && !HAS(emptied, me) && MAY_LOSE_DISK ->
     printf("node %d restarts with an empty disk\n", me);
     emptied = emptied | ONLY(me);
     step_down(me, my.term);

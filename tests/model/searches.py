@@ -41,6 +41,10 @@ SEARCHES = {
         goals=("COMMIT_IN_LAST_TERM",),
         rules=("ALL_REPORT_THE_SAME_FOUNDERS", "FOUNDER_IS_A_DISK"),
     ),
+    "bootstrap-two-disks": Search(
+        Bounds(nodes=3, terms=2, entries=1, wipes=2, bootstrap=True),
+        goals=("COMMIT_AFTER_ALL_WIPES",),
+    ),
     "readmission": Search(
         Bounds(nodes=3, terms=3, entries=4, wipes=1),
         goals=("COMMIT_BY_READMITTED_DISK",),
