@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import importlib.util
 import logging
 import os
 import sys
-from collections.abc import AsyncIterator, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ from hypothesis.internal.conjecture import providers
 
 from support import patient_nodes
 from support.real_clusters import RealCluster
+from timeball.client.api.base import wall_ms
+from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.dev import local_cluster
 
 pytest_plugins = ["support.fixtures", "support.forked_nodes", "support.selection"]
@@ -26,6 +29,10 @@ if "TIMEBALL_OPENAPI_EXAMPLES" in os.environ:  # only the long run of test_opena
 collect_ignore = ["unit/client/tasks/test_new_syntax.py"] if sys.version_info < (3, 14) else []
 
 TESTS = Path(__file__).parent
+
+_START_MS = 1_767_270_896_789
+"""2026-01-01T12:34:56.789Z. Like the real time, it is on no boundary of a schedule."""
+_UPTIME_S = 1_000.0
 
 # Scripts and handlers that a test starts in another process import `support` too.
 _PATHS = (os.environ.get("PYTHONPATH"), str(TESTS), str(patient_nodes.DIRECTORY))
@@ -94,6 +101,38 @@ def _no_view_fails_in_a_real_node(tmp_path_factory: pytest.TempPathFactory) -> I
         log = path.read_bytes() if path.is_file() else b""
         found = log.find(b"derived view failed")
         assert found < 0, f"{path}: {log[found : found + 3000].decode(errors='replace')}"
+
+
+def _set_real_time_of_test_clusters(patch: pytest.MonkeyPatch, clock: Callable[[], int]) -> None:
+    for module in ("cluster", "frozen_time", "inline_node"):
+        patch.setattr(f"timeball.client.testing.{module}.wall_ms", clock)
+
+
+class _VirtualTimeAtFixedUptime(VirtualTime):
+    def __init__(self, start_ms: int, max_freeze_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        if isinstance(loop, asyncio.BaseEventLoop):
+            has_real_clock = "time" not in vars(loop)
+            has_timers = any(not timer.cancelled() for timer in loop._scheduled)
+            if has_real_clock and not has_timers:  # a jump of the clock would move those
+                loop.time = lambda: _UPTIME_S
+        super().__init__(start_ms, max_freeze_s)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _fixed_origins_of_virtual_time() -> Iterator[None]:
+    """The jitter of retries depends on the date, and the rounding of timers on the uptime."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("timeball.client.testing.cluster.VirtualTime", _VirtualTimeAtFixedUptime)
+        _set_real_time_of_test_clusters(patch, lambda: _START_MS)
+        yield
+
+
+@pytest.fixture
+def real_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let test clusters read the real time and uptime, as they do for users."""
+    monkeypatch.setattr("timeball.client.testing.cluster.VirtualTime", VirtualTime)
+    _set_real_time_of_test_clusters(monkeypatch, wall_ms)
 
 
 @pytest.fixture

@@ -12,6 +12,8 @@ from freezegun import freeze_time
 from timeball.client import App, At, Cron, NotFound, current_execution, task
 from timeball.client.testing import ImmediateCluster
 
+pytestmark = pytest.mark.usefixtures("real_start")
+
 DAY = timedelta(days=1)
 IMPORTED_WHILE_FROZEN = """
 import freezegun

@@ -133,6 +133,7 @@ def test_retry_later_is_not_an_error(timeball_immediate):
     assert poll.enqueue().result() == 2
 
 
+@pytest.mark.usefixtures("real_start")
 def test_delayed_jobs_wait_for_the_clock(timeball_immediate):
     remind.with_options(schedule=At(datetime.now(UTC))).enqueue("now")
     remind.with_options(schedule=After(timedelta(hours=1))).enqueue("later")

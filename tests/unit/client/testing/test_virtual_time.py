@@ -71,6 +71,7 @@ async def test_virtual_time_does_not_drift_over_a_year_of_short_sleeps() -> None
         virtual.release()
 
 
+@pytest.mark.usefixtures("real_start")
 async def test_real_time_resumes_after_virtual_time_without_going_backward() -> None:
     loop = asyncio.get_running_loop()
     before_s = loop.time()
