@@ -8,6 +8,7 @@ import pytest
 from support.directories import payloads
 from timeball._system import users
 from timeball._system.windows import security
+from timeball.client import SyncClient
 from timeball.client.transport.directory.access import open_private
 from timeball.cluster.directory.stopped import make_place
 
@@ -46,14 +47,15 @@ def test_keys_and_backups_keep_their_access_and_warn_if_it_is_shared(product, is
         else:
             users.make_private(directory)
     before = admitted(shop)
-    payloads(product.url)
-    for command in (
-        ("init", "shop"),
-        ("cert", "issue", "--config", "shop/timeball.toml"),
-        ("cert", "add-ca", "--config", "shop/timeball.toml"),
-        ("cluster", "backup", "shop/jobs.backup"),
-    ):
-        assert product.timeball(*command).count(WARNING) == int(is_shared), command
+    with SyncClient(product.url, timeout_ms=300_000, failover_wait_ms=300_000) as client:
+        client.create()  # starts the node, and keeps it for the backup
+        for command in (
+            ("init", "shop"),
+            ("cert", "issue", "--config", "shop/timeball.toml"),
+            ("cert", "add-ca", "--config", "shop/timeball.toml"),
+            ("cluster", "backup", "shop/jobs.backup"),
+        ):
+            assert product.timeball(*command).count(WARNING) == int(is_shared), command
     assert admitted(shop) == before
     if is_shared:
         assert not users.is_private(shop / "admin.key")
