@@ -172,7 +172,7 @@ async def test_a_workflow_shows_its_suspended_step(open_tab, cluster, client):
     await expect(tab.page.get_by_role("link", name="approve: suspended")).to_be_visible()
     await expect(tab.page.get_by_role("link", name="1 suspended")).to_be_visible()
     await tab.go("queues/steps")
-    await tab.shows("waiting, 1 suspended")
+    await tab.shows("due, 1 suspended")
 
 
 async def test_resumptions_are_not_called_attempts_and_can_be_cancelled_in_bulk(admin, client):
