@@ -84,14 +84,14 @@ class BulkCounts(Answer, frozen=True, kw_only=True):
     changed: int
     asked_to_stop: int
     left_alone: list[LeftAlone]
-    warnings: tuple[str, ...] = ()
-    """In the response to a preview or a start: the filter selects more than it seems to."""
 
 
 class BulkPreview(BulkCounts, frozen=True, kw_only=True):
     """What a bulk action would do now, given enough room. With a `cursor`, only a part of it."""
 
     cursor: str | None = None
+    warnings: tuple[str, ...] = ()
+    """Set if the filter selects more than it seems to."""
 
 
 class BulkAction(BulkCounts, frozen=True, kw_only=True):
@@ -112,6 +112,8 @@ class BulkAction(BulkCounts, frozen=True, kw_only=True):
     finished_at: str | None
     expected: int | None
     force: bool = False
+    warnings: tuple[str, ...] = ()
+    """As in `BulkPreview`, only in the response to the start."""
 
 
 class BulkActionList(Answer, frozen=True, kw_only=True):
