@@ -2,6 +2,9 @@
 
 An intact archive is copied. Otherwise a new one is filled from what can be read of it, and of the
 damaged file that the node has set aside. The journal adds the rest in both cases.
+
+A replay moves a dead letter from the archive to the log. If the log has lost that entry, neither
+has the letter, so even an intact archive is then built again.
 """
 
 from __future__ import annotations
@@ -31,7 +34,9 @@ from timeball.cluster.raft.storage.read_only import read_sectors
 class DamagedHistory:
     """Turns the archive in `source`, which stays as it is, into a new one in `target`."""
 
-    def __init__(self, source: Path, target: Path) -> None:
+    def __init__(self, source: Path, target: Path, last_index: int) -> None:
+        """`last_index` is the end of the intact log."""
+        self._last_index = last_index
         self._target = target
         self._copies = target.with_suffix(".tmp")
         self._copies.mkdir(users.SUBDIRECTORY_MODE)
@@ -46,28 +51,33 @@ class DamagedHistory:
             if not current.has_all_removals:
                 earlier = None  # its dead letters may have been replayed or purged since
         self._files = [file for file in (earlier, current) if file]
-        self.index = 0
-        """The last entry that the archive has stored, if it is intact."""
-        if current and current.progress and not self.damage:
-            self.index = current.progress.index
+        self._has_lost_replays = any(file.has_replays_after(last_index) for file in self._files)
+        self._is_rebuilt = bool(self.damage) or self._has_lost_replays
+        stored_index = 0
+        if current and current.progress and current.is_intact:
+            stored_index = current.progress.index
+        self.is_ahead = stored_index > last_index
+        """Whether the archive has seen entries that the log lacks."""
+        self.index = 0 if self._is_rebuilt else stored_index
+        """The last entry that the archive has stored, if it is copied."""
 
     def close(self) -> None:
         self._open.close()
         shutil.rmtree(self._copies, ignore_errors=True)
 
-    def save(self, feed: Feed, policy: RetentionPolicy, last_index: int) -> Summary:
-        """Write the archive of a log that ends at `last_index`. Raises ArchiveUnavailable."""
-        if not self.damage:
+    def save(self, feed: Feed, policy: RetentionPolicy) -> Summary:
+        """Write the new archive. Raises ArchiveUnavailable."""
+        if not self._is_rebuilt:
             self._open.close()
             RealDisk().replace(self._copies, self._target)
         with closing(StorageEngine()) as engine:
             change = partial(change_archive, engine)
             # As a new incarnation, it forgets the entries that it has beyond the log's end.
-            change(commands.Open(str(self._target), policy, 0, last_index))
+            change(commands.Open(str(self._target), policy, 0, self._last_index))
             summary = change(replace(feed.take(), queues=feed.take_queue_limits()))
             while summary.index < feed.index:
                 summary = change(feed.take())
-            if self.damage and summary.gaps:
+            if self._is_rebuilt and summary.gaps:
                 summary = self._fill(engine, summary.gaps[0], feed)
         RealDisk().sync_directory(self._target)
         return summary
@@ -78,7 +88,7 @@ class DamagedHistory:
         complete_index = 0
         for file in self._files:
             complete_index = file.extend(complete_index)
-        is_complete = end_of(complete_index) >= gap.through
+        is_complete = end_of(complete_index) >= gap.through and not self._has_lost_replays
         for piece in _pieces(merge_rows(self._files), gap):
             change(piece if is_complete else replace(piece, source="lost"))
         if not is_complete:

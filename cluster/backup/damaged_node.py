@@ -60,7 +60,7 @@ def save_node(settings: Settings, name: str, recovery: Recovery, new: Path) -> S
     data = settings.data_dir(name)
     log = IntactLog(data, name)
     identity = _own_cluster_id(settings, name, log)
-    with closing(DamagedHistory(data / DIRECTORY, new / DIRECTORY)) as history:
+    with closing(DamagedHistory(data / DIRECTORY, new / DIRECTORY, log.last_index)) as history:
         start = log.snapshot_index
         if settings.archive.enabled and history.index < start:
             start = log.earliest_start()  # older entries restore more of the history
@@ -76,7 +76,7 @@ def save_node(settings: Settings, name: str, recovery: Recovery, new: Path) -> S
         summary = Summary()
         if (archive := settings.archive).enabled:
             policy = RetentionPolicy(archive.keep_ms, archive.max_bytes, archive.keep_runs)
-            summary = history.save(recovery.feed, policy, log.last_index)
+            summary = history.save(recovery.feed, policy)
     incarnation = random.SystemRandom().randrange(1, MAX_INCARNATION)
     founder = Metadata(
         identity, name, standing=VOTER, incarnation=incarnation, founders={name: incarnation}
@@ -91,7 +91,7 @@ def save_node(settings: Settings, name: str, recovery: Recovery, new: Path) -> S
             position=SnapshotPosition(index, term + 1),
             members=log.members,
         )
-    return Saved(damage, log.is_whole and history.index <= log.last_index, summary)
+    return Saved(damage, log.is_whole and not history.is_ahead, summary)
 
 
 def _own_cluster_id(settings: Settings, name: str, log: IntactLog) -> str:
@@ -111,7 +111,7 @@ def _find_damage(log: IntactLog, history: DamagedHistory, identity: str, start: 
     snapshot = StateMachine()
     if damage := log.find_damage(identity, snapshot) or history.damage:
         return damage
-    if history.index > log.last_index:
+    if history.is_ahead:
         return "the journal lacks its last entries, which the archive has seen"
     if max(start, history.index) < snapshot.applied_index:
         return "the archive lacks records that the journal still has"

@@ -17,7 +17,7 @@ import msgspec
 import zstandard
 
 from timeball.cluster.archive.commands import Evicted, Gap
-from timeball.cluster.archive.rows import CHANGES, Row, decode_rows, end_of
+from timeball.cluster.archive.rows import CHANGES, REPLAYED, Row, decode_rows, end_of
 from timeball.cluster.archive.storage.blocks import by_position
 from timeball.cluster.archive.storage.database import Progress, load_progress
 from timeball.cluster.archive.storage.writer import SALVAGED_PLACES
@@ -79,6 +79,10 @@ class DamagedFile:
         if any(hole.through > end_of(index) for hole in holes if hole):
             return index
         return max(index, progress.index)
+
+    def has_replays_after(self, index: int) -> bool:
+        """Return whether a later entry has taken a record out of this file, to run it again."""
+        return any(row.state == REPLAYED and row.position > end_of(index) for row in self.removals)
 
     def _select(self, sql: str) -> tuple[list[Any], bool]:
         """Return a query's rows up to the first error, and whether there was none."""

@@ -165,3 +165,39 @@ async def test_late_report_of_the_same_damage_keeps_the_copy_and_the_new_archive
         await nodes.complete()
         assert await nodes.found() == found
         assert (tmp_path / "a/damaged.db").read_bytes() == cut
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+@virtual
+async def test_dead_letters_whose_replay_is_lost_return_or_are_reported(tmp_path, is_compacted):
+    async with MovableNodes(tmp_path) as nodes:
+        dead = await nodes.run(20, error="Broken", batch=1)
+        await nodes.archive().caught_up()
+        if is_compacted:
+            await nodes.compact()
+        journal = {name: raw for name, raw in nodes.files().items() if "journal" in name}
+        await nodes.client().replay([dead[0], dead[-1]])  # only the first is in memory
+        await nodes.archive().caught_up()
+        others = {name: raw for name, raw in nodes.files().items() if "journal" not in name}
+    nodes.write(others | journal)
+    report = recover(nodes.url)
+    recovered = MovableNodes(tmp_path)
+    await recovered.start_from_directory()
+    found = {f"{job}-{nominal_ms}" for job, nominal_ms in await recovered.found()}
+    recovered.kill("a")
+    assert "Later changes are lost" in report
+    assert found == set(dead[:-1] if is_compacted else dead)
+    assert ("may be lost, also dead letters" in report) is is_compacted
+
+
+@virtual
+async def test_lost_end_of_the_journal_is_reported_beside_a_damaged_archive(tmp_path):
+    async with MovableNodes(tmp_path) as nodes:
+        await nodes.run(20)
+        await cut_archive(nodes)
+        earlier = nodes.files()
+        await nodes.run(1)
+        await nodes.archive().caught_up()
+        archive = {name: raw for name, raw in nodes.files().items() if "archive" in name}
+    nodes.write(earlier | archive)
+    assert "Later changes are lost" in recover(nodes.url)
