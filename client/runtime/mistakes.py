@@ -97,11 +97,6 @@ def caller_level() -> int:
     return level
 
 
-def is_called_by_script() -> bool:
-    """Return whether the nearest caller outside Timeball is in the module `__main__`."""
-    return sys._getframe(caller_level() - 1).f_globals.get("__name__") == "__main__"
-
-
 def is_called_by_user() -> bool:
     """Return whether code outside Timeball has directly called the function that asks."""
     caller = sys._getframe(1).f_back

@@ -11,10 +11,13 @@ tasks share it. Their transactions then never overlap, which SQLite would refuse
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import pickle
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -28,8 +31,16 @@ from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.middleware import Handle, HandlerMiddleware
 from timeball.client.runtime.django_project import SETTINGS_VARIABLE
-from timeball.client.runtime.lasting_pool import MAIN_THREAD_HAS_ENDED, LastingPool
+from timeball.client.runtime.lasting_pool import (
+    MAIN_THREAD_HAS_ENDED,
+    LastingPool,
+    is_of_closed_pool,
+)
 from timeball.client.tasks import Task
+from timeball.client.transport.scopes import ContextValue
+
+_TAKES_POOL = "executor" in inspect.signature(ThreadSensitiveContext).parameters
+_HAS_THREAD = ContextVar("timeball_has_django_thread", default=False)
 
 
 def as_requests(tasks: list[Task[..., Any]], share_thread: bool = False) -> list[Task[..., Any]]:
@@ -47,14 +58,12 @@ def with_connections(
 
 async def around_middleware(context: ExecutionContext, call_next: Handle) -> object:
     """Close the connections that other middleware opens. This must be the outermost."""
-    async with ThreadSensitiveContext() as scope:
-        _replace_closed_pool()
+    async with _OwnThread() as scope:
         try:
             return await call_next(context)
         finally:
             if scope in SyncToAsync.context_to_thread_executor:  # else it has used no thread
-                _replace_closed_pool()
-                await sync_to_async(close_all)()
+                await _clean_up(sync_to_async(close_all)())
 
 
 async def _around_shared(context: ExecutionContext, call_next: Handle) -> object:
@@ -92,22 +101,42 @@ def _call(function: Handler, context: ExecutionContext) -> object:
 
 
 async def _await(function: Handler, context: ExecutionContext) -> object:
-    async with ThreadSensitiveContext():
-        _replace_closed_pool()
+    async with _OwnThread():
         try:
             return await function(context)
         finally:
-            _replace_closed_pool()  # the main thread may have ended meanwhile
-            await sync_to_async(close_all)()
+            await _clean_up(sync_to_async(close_all)())
 
 
-def _replace_closed_pool() -> None:
-    """Give this task's synchronous calls a thread, if Python has closed asgiref's kind of pool."""
-    if MAIN_THREAD_HAS_ENDED.is_set():
-        pools = SyncToAsync.context_to_thread_executor
-        scope = SyncToAsync.thread_sensitive_context.get()
-        if not isinstance(pools.get(scope), LastingPool):
-            pools[scope] = LastingPool(1, "timeball-django")
+class _OwnThread:
+    """Gives a task's synchronous calls one thread. A nested block shares the outer one's.
+
+    Python closes asgiref's own kind of pool when the main thread ends. Newer versions of asgiref
+    accept ours. With older ones, a task that needs the thread is then left to other workers.
+    """
+
+    async def __aenter__(self) -> ThreadSensitiveContext:
+        self._exits = AsyncExitStack()
+        scope = ThreadSensitiveContext()
+        if MAIN_THREAD_HAS_ENDED.is_set() and _TAKES_POOL and not _HAS_THREAD.get():
+            pool = LastingPool(1, "timeball-django")
+            self._exits.callback(pool.shutdown, wait=False)
+            scope = ThreadSensitiveContext(executor=pool)
+        self._exits.enter_context(ContextValue(_HAS_THREAD, True))
+        await self._exits.enter_async_context(scope)
+        return scope
+
+    async def __aexit__(self, *_: object) -> None:
+        await _clean_up(self._exits.aclose())
+
+
+async def _clean_up(step: Awaitable[object]) -> None:
+    """A closed pool's thread has ended, and its connections with it. That must not fail the job."""
+    try:
+        await step
+    except RuntimeError as error:
+        if not is_of_closed_pool(error):
+            raise
 
 
 async def _await_shared(function: Handler, context: ExecutionContext) -> object:

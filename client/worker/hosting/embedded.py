@@ -24,7 +24,7 @@ from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.handlers.process_pool import is_handler_process
 from timeball.client.runtime.lasting_pool import LastingPool
-from timeball.client.runtime.mistakes import is_called_by_script, warn_of_mistake
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.runtime.running import result_of
 from timeball.client.tasks.app import App, is_from_later_run
 from timeball.client.tasks.running import DEFINED_IN_CELLS, LATE_IN_CELLS, SERVED_APPS, Running
@@ -175,7 +175,7 @@ class EmbeddedWorker(Running):
             self._backlog = BacklogCheck()
         self._start(plan)
         _started[self] = plan
-        if plan.schedule_names and is_called_by_script():
+        if plan.schedule_names and self._app.module == "__main__":
             self._script_started_s = time.monotonic()
         self._warn_of_equal_workers(plan)
         return self

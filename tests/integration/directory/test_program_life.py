@@ -258,6 +258,32 @@ else:
     assert run(product, main) == "[3, 3]\n"
 
 
+def test_async_task_under_django_succeeds_if_the_main_thread_ends_during_it(product):
+    main = """
+import django, django.conf
+django.conf.settings.configure()
+django.setup()
+started, has_ended = threading.Event(), threading.Event()
+
+@app.task
+async def mail() -> None:
+    started.set()
+    while not has_ended.is_set():
+        await asyncio.sleep(0.01)
+    print("mailed")
+
+def serve():
+    has_ended.set()
+    job.result(wait=WAIT)
+
+app.running(drain=timedelta(seconds=1)).start()
+job = mail.enqueue()
+started.wait()
+after_main_thread(serve)
+"""
+    assert run(product, main) == "mailed\n"
+
+
 def test_thread_that_is_named_like_a_pools_keeps_the_worker(product):
     main = """
 app.running().start()
