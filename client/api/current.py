@@ -6,8 +6,9 @@
 4. the client of a `Worker` that runs in this process, for the threads that its tasks start
 5. the client that is given no arguments; see `connection.named_urls`
 
-A worker that takes its address from the program counts only for the threads of its tasks. So other
-code has the same client with or without that worker, and its handles outlive the worker.
+A worker that takes its address from the program counts only for the threads of its tasks, while the
+program has that address. So other code has the same client with or without that worker, and its
+handles outlive the worker.
 
 Nothing here takes a lock, which another thread might hold at the moment of a fork. Two threads may
 both create a client; one of them is then dropped.
@@ -43,6 +44,7 @@ from timeball.client.messages.durations import either
 from timeball.client.runtime.django_project import backend_options
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.runtime.running import is_in_thread_of_task
+from timeball.client.transport.guards import CALLER
 from timeball.client.transport.scopes import loop_and_thread
 
 _VARIABLES = (
@@ -233,7 +235,8 @@ def working_with(
 ) -> Iterator[None]:
     """Offer a worker's client to threads, which do not inherit the context of their task."""
     pair = LoopPair(client, is_worker=True)
-    pair.is_only_for_tasks = only_for_tasks
+    # This also resolves the program's relative address, before any `chdir`.
+    pair.is_only_for_tasks = only_for_tasks and _has_programs_address(pair)
     try:
         with _listed(_overrides if owns_process else _workers, pair):
             _guard_worker_loop()
@@ -300,6 +303,7 @@ def _listed(pairs: list[Any], pair: Pair) -> Iterator[None]:
 def _current() -> Pair:
     if (pair := _in_task.get()) is not None:
         return pair
+    CALLER.has_used_client = True
     for override in _overrides[::-1]:  # a copy, because another thread may empty the list
         if _serves_caller(override):
             return override
@@ -312,7 +316,17 @@ def _current() -> Pair:
 
 
 def _serves_caller(pair: Pair) -> bool:
-    return not pair.is_only_for_tasks or is_in_thread_of_task()
+    return not pair.is_only_for_tasks or is_in_thread_of_task() or not _has_programs_address(pair)
+
+
+def _has_programs_address(pair: Pair) -> bool:
+    """A worker may have been started in `use_client`, or before a change of the environment."""
+    try:
+        own = (_configuration() or _of_environment).pair().client.connection_settings
+    except ValueError:
+        return False
+    its = pair.client.connection_settings
+    return (own.urls, own.api_key) == (its.urls, its.api_key)
 
 
 def _configuration() -> Configuration | None:

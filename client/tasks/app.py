@@ -197,7 +197,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         """For each name and alias, its task and the import that defined it."""
         self._stop_requests = StopRequests()
         APPS[id(self)] = self
-        share_if_script(self.module)
+        share_if_script(self.module, self.include)
 
     def __repr__(self) -> str:
         return f"<app {self.name!r} of {len(self._tasks)} tasks>"

@@ -32,7 +32,7 @@ from timeball.client.tasks.named_limits import with_call_limits
 from timeball.client.tasks.queues import declaring_versions
 from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.schedules import DeclaredSchedule
-from timeball.client.tasks.script import importable_name, imported_name
+from timeball.client.tasks.script import importable_name
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
 
@@ -93,7 +93,7 @@ class PeriodicTasks:
         )
 
     def _module_name(self, module: str) -> str:
-        return (self._names_script and importable_name(module)) or imported_name(module)
+        return (self._names_script and importable_name(module)) or module
 
     def _own_modules(
         self, tasks: Sequence[Task[..., Any]], modules: Sequence[str]

@@ -11,6 +11,8 @@ from timeball.client.runtime.later import soon_or_at_exit
 
 SERVED_APPS: list[object] = []
 """The apps whose worker runs in this process, with all the tasks that they had at its start."""
+SCHEDULED_APPS: list[object] = []
+"""Those of them whose worker declares schedules."""
 DEFINED_IN_CELLS: dict[str, set[str]] = {}
 """By an app's name, the tasks that a notebook has defined since that app's last `start`."""
 LATE_IN_CELLS: dict[str, str] = {}

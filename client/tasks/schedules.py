@@ -46,7 +46,7 @@ from timeball.client.tasks import schedule_lookups as lookups
 from timeball.client.tasks.declared_job import DECLARABLE, undeclarable, without_pile_up
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.options import check_interval
-from timeball.client.tasks.running import SERVED_APPS, log_late_schedule
+from timeball.client.tasks.running import SCHEDULED_APPS, log_late_schedule
 from timeball.client.tasks.schedule_handles import SyncTaskSchedule, TaskSchedule
 from timeball.client.tasks.time_zones import in_zone_of, warn_of_machine_zone
 
@@ -120,7 +120,7 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         if any(each.name == new.name for each in self.declared_schedules):
             raise ValueError(f"{task.name}: two schedules are named {name!r}; rename one")
         self.declared_schedules.append(new)
-        if task.app in SERVED_APPS:
+        if task.app in SCHEDULED_APPS:
             is_in_cell = module == "__main__" and caller.co_filename != variables.get("__file__")
             log_late_schedule(task.app.name, f"schedule {name!r}", is_in_cell=is_in_cell)
 

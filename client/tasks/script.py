@@ -17,6 +17,8 @@ SCRIPTS = ("__main__", "__mp_main__")
 
 _shared: dict[str, ModuleType] = {}
 """The running script, by its `importable_name`. Under another name, its tasks have other names."""
+_included: set[str] = set()
+"""The modules that the script's own apps include."""
 
 
 def importable_name(module: str) -> str | None:
@@ -37,7 +39,7 @@ def importable_name(module: str) -> str | None:
     return ".".join(parts)
 
 
-def share_if_script(module: str) -> None:
+def share_if_script(module: str, include: Sequence[str] = ()) -> None:
     """If this module is the running script, let later imports of its file return it."""
     name = importable_name(module)
     if name is None or name == module or PathFinder not in sys.meta_path:
@@ -45,6 +47,7 @@ def share_if_script(module: str) -> None:
     if not _shared:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _ScriptFinder())
     _shared[name] = sys.modules[module]
+    _included.update(include)
 
 
 def imported_name(module: str) -> str:
@@ -72,6 +75,10 @@ class _ScriptFinder:
             return None
         if os.path.realpath(spec.origin) != file_of(_shared[name]):
             return None  # such as the package `shop` beside the script `shop.py`
+        # `uvicorn.run("main:web")` must load the script anew, with the variables that its main
+        # block or `env_file` has set. The included modules then import that copy.
+        if "uvicorn" in sys.modules and sys.modules.keys().isdisjoint(_included):
+            return None
         spec.loader = _ScriptLoader(name, spec.origin)
         return spec
 
@@ -79,4 +86,22 @@ class _ScriptFinder:
 class _ScriptLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         """An import returns what its loader leaves in `sys.modules`."""
-        sys.modules[module.__name__] = _shared[self.name]
+        script = _shared[self.name]
+        sys.modules[module.__name__] = script
+        self._copy = module
+        self._has_run_copy = False
+        code = self.get_code(self.name)
+        self._names = code.co_names if code else ()
+        vars(script).setdefault("__getattr__", self._later_name)
+
+    def _later_name(self, name: str) -> object:
+        """Take a name that the script has yet to define from a second copy, as Python would.
+
+        Otherwise a circular import would fail. Libraries probe modules for many other names.
+        """
+        if name.startswith("__") or name not in self._names:
+            raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+        if not self._has_run_copy:
+            self._has_run_copy = True
+            super().exec_module(self._copy)
+        return getattr(self._copy, name)

@@ -86,6 +86,8 @@ BEFORE_WAIT: list[Callable[[], None]] = []
 
 class _Caller(threading.local):
     has_enqueued = False
+    has_used_client = False
+    """Whether it has asked for the current client since it started a script's schedules."""
 
 
 CALLER = _Caller()

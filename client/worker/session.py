@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import threading
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -22,7 +23,7 @@ from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.flask_context import has_flask_context, with_own_flask_context
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.sqlalchemy_writes import observe_sqlalchemy
-from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
+from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads, running_branch
 from timeball.client.messages import (
     CheckpointResult,
     CheckpointWrite,
@@ -33,7 +34,7 @@ from timeball.client.messages import (
 from timeball.client.messages.internal_records import CODE
 from timeball.client.runtime.logs import enable_own_loggers
 from timeball.client.runtime.python_version import warn_if_untested
-from timeball.client.runtime.running import calling_execution
+from timeball.client.runtime.running import IN_POOL, calling_execution
 from timeball.client.tasks import TaskRoute
 from timeball.client.transport.scopes import clock_of, current_loop
 from timeball.client.worker.declarer import Declarer
@@ -210,6 +211,10 @@ class Session:
             return False
         if current_loop() is self.loop:  # a task that a job has left behind may wait
             return any(lease.task is asyncio.current_task() for lease in self.running())
+        origin = IN_POOL.work.submitter if IN_POOL.work else running_branch()
+        if isinstance(origin, asyncio.Task) and origin.get_loop() is not self.loop:
+            # A coroutine that a job has handed to the program's loop inherits the job's context.
+            return HANDLER_THREADS.get(context) is threading.current_thread()
         return True
 
     def grace_left_ms(self) -> int:

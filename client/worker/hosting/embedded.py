@@ -24,10 +24,16 @@ from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.handlers.process_pool import is_handler_process
 from timeball.client.runtime.lasting_pool import LastingPool
-from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.runtime.mistakes import UsageWarning, warn_of_mistake
 from timeball.client.runtime.running import result_of
 from timeball.client.tasks.app import App, is_from_later_run
-from timeball.client.tasks.running import DEFINED_IN_CELLS, LATE_IN_CELLS, SERVED_APPS, Running
+from timeball.client.tasks.running import (
+    DEFINED_IN_CELLS,
+    LATE_IN_CELLS,
+    SCHEDULED_APPS,
+    SERVED_APPS,
+    Running,
+)
 from timeball.client.transport import guards
 from timeball.client.transport.scopes import current_loop, pausing
 from timeball.client.worker.hosting import program_end
@@ -177,6 +183,7 @@ class EmbeddedWorker(Running):
         _started[self] = plan
         if plan.schedule_names and self._app.module == "__main__":
             self._script_started_s = time.monotonic()
+            guards.CALLER.has_used_client = False
         self._warn_of_equal_workers(plan)
         return self
 
@@ -296,11 +303,13 @@ class EmbeddedWorker(Running):
         has_its_queues = other.slots.keys() <= plan.slots.keys()
         has_its_tasks = other.functions.keys() <= plan.functions.keys()
         if changed and is_namesake and has_its_tags and has_its_queues and has_its_tasks:
-            log.warning(
-                "this start() replaces an earlier worker of app %r, whose tasks have been defined "
-                "again; to keep both, give each its own name, as in app.running(name=...)",
-                self._app.name,
-            )
+            if self._app.module == earlier._app.module:  # else a web server has loaded its script
+                log.warning(
+                    "this start() replaces an earlier worker of app %r, whose tasks have been "
+                    "defined again; to keep both, give each its own name, as in "
+                    "app.running(name=...)",
+                    self._app.name,
+                )
             earlier._make_way(other)
 
     def _make_way(self, plan: WorkerPlan) -> None:
@@ -429,6 +438,9 @@ class EmbeddedWorker(Running):
                 if not self._settings.queues:  # or a later task may be another worker's
                     SERVED_APPS.append(self._app)
                     stack.callback(SERVED_APPS.remove, self._app)
+                    if plan.declares_schedules:
+                        SCHEDULED_APPS.append(self._app)
+                        stack.callback(SCHEDULED_APPS.remove, self._app)
             if self._backlog is not None and self._test is None:
                 stack.enter_context(self._backlog.watching())
             stack.enter_context(
@@ -502,10 +514,16 @@ def warn_of_real_workers() -> None:
         if worker in _started:
             what = "a module has called start()"
             remedy = f'move that call under `if __name__ == "__main__":`, or {remedy}'
-        warn_of_mistake(
+        text = (
             f"{what} for app {worker._app.name!r} outside the test's cluster, so real jobs of "
             f"{', '.join(plan.connection.urls)} run during the tests; {remedy}"
         )
+        try:
+            warn_of_mistake(text)
+        except UsageWarning:
+            if worker in _started:
+                raise
+            log.warning("%s", text)  # a strict suite may keep a block open for end-to-end tests
 
 
 def _current_test() -> guards.Guard | None:

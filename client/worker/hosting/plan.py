@@ -22,6 +22,7 @@ from timeball.client.hooks.registry import is_generator
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.tasks import App, Task
+from timeball.client.tasks.script import SCRIPTS, imported_name
 from timeball.client.tasks.stops import TICKS
 from timeball.client.worker.hosting.discovery import (
     Source,
@@ -82,13 +83,16 @@ class WorkerPlan:
         self._program = program = discover(
             sources, queues=settings.queues, owns_process=not settings.is_embedded
         )
+        is_by_name = all(isinstance(each, str) for each in sources)
+        self._imports_script = is_by_name and any(imported_name(x) != x for x in SCRIPTS)
         self.connection = program.choose_cluster(connection)
         self.tasks = program.tasks_of(settings.queues)
         self.functions = {task.name: task.function for task in self.tasks}
         """As they were defined. A test's cluster replaces `tasks` by copies."""
         _refuse_frozen_processes(self.tasks)
         self._periodic = periodic_tasks(self.tasks, program.modules)
-        self._schedules = _declares_schedules(settings.schedules)  # an import may load `.env`
+        # Only now, because an import may load `.env`.
+        self.declares_schedules = _declares_schedules(settings.schedules)
         if settings.prune and settings.schedules is False:
             raise WorkerStartError("a worker that declares no schedules cannot prune them")
         self.slots = _slots_by_queue(settings.concurrency, {task.queue for task in self.tasks})
@@ -98,7 +102,7 @@ class WorkerPlan:
         self.startup = [*settings.on_startup, *program.startup]
         self.shutdown = [*settings.on_shutdown, *program.shutdown]
         self.has_shutdown = bool(self.shutdown) or any(map(is_generator, self.startup))
-        self.schedule_names = self._periodic.names if self._schedules else set()
+        self.schedule_names = self._periodic.names if self.declares_schedules else set()
 
     def open_worker(
         self, force_declarations: bool = False
@@ -111,7 +115,7 @@ class WorkerPlan:
     async def _connected(self, worker: HostedWorker) -> AsyncIterator[HostedWorker]:
         async with worker.client as client:
             await start_directory_node(client)
-            if self._schedules:
+            if self.declares_schedules:
                 await check_schedules(self.connection, self._periodic)
             with ExitStack() as announced:
                 for app in self._program.apps:
@@ -143,10 +147,10 @@ class WorkerPlan:
         worker.until_empty = settings.until_empty
         declarer = worker.declarer
         declarer.modules, declarer.force = self._program.modules, force_declarations
-        declarer.declares_schedules = self._schedules
-        declarer.prunes = settings.prune and self._schedules
+        declarer.declares_schedules = self.declares_schedules
+        declarer.prunes = settings.prune and self.declares_schedules
         # Other scripts go on declaring as `__main__`, which is part of their stored fingerprints.
-        declarer.names_script = settings.prune or settings.is_embedded
+        declarer.names_script = settings.prune or settings.is_embedded or self._imports_script
         return worker
 
 

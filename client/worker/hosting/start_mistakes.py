@@ -87,7 +87,7 @@ def warn_of_other_loop(tasks: Iterable[Task[..., Any]]) -> None:
 
 def warn_of_schedules_at_exit(started_s: float) -> None:
     """Warn if a script has done nothing but start its schedules, unlike a short command."""
-    is_command = len(sys.argv) > 1 or guards.CALLER.has_enqueued
+    is_command = len(sys.argv) > 1 or guards.CALLER.has_enqueued or guards.CALLER.has_used_client
     if not is_command and time.monotonic() - started_s < _AT_ONCE_S:
         log.warning(
             "the worker of app.running() has stopped with its script, so its schedules wait for "

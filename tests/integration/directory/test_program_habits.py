@@ -1,0 +1,182 @@
+"""Ordinary programs that rely on their imports, their client and a quiet log."""
+
+import pytest
+
+TASKS = """
+import asyncio, os, threading, time
+from datetime import timedelta
+from timeball import *
+from timeball.client import SyncClient, Worker, current_client, current_sync_client, use_client
+
+app = App("shop", include=%r)
+
+@app.task
+def seven() -> int:
+    return 7
+"""
+MAIL = """
+from main import app
+
+@app.task
+def send() -> str:
+    return "sent"
+"""
+
+
+def run(product, main, include=()):
+    product.write("main.py", TASKS % (include,) + main)
+    return product.python("-u", "main.py", TIMEBALL_URLS="dir:data/jobs")
+
+
+@pytest.mark.parametrize(
+    ("target", "first", "expected"),
+    [("'main:web'", "", "main live"), ("web", "", "__main__ dev"), ("web", "import mail", "dev")],
+)
+def test_uvicorn_loads_its_script_anew_unlike_an_included_module(product, target, first, expected):
+    main = f"""
+import contextlib, fastapi, uvicorn
+MODE = os.environ.get("SHOP_MODE", "dev")
+{first}
+
+@contextlib.asynccontextmanager
+async def lifespan(web):
+    async with app.running():
+        print(__name__, MODE, await (await app.tasks["mail.send"].aenqueue()).result())
+        os.kill(os.getpid(), 2)
+        yield
+
+web = fastapi.FastAPI(lifespan=lifespan)
+if __name__ == "__main__":
+    os.environ["SHOP_MODE"] = "live"
+    uvicorn.run({target}, port=0, log_level="critical")
+"""
+    product.write("mail.py", MAIL)
+    assert run(product, main, ["mail"]).endswith(f"{expected} sent\n")
+
+
+def test_module_imports_a_name_that_the_script_defines_later(product):
+    main = """
+print("loading")
+import mail
+
+def price():
+    return 5
+
+def tax():
+    return 1
+
+if __name__ == "__main__":
+    with app.running():
+        print(mail.price(), mail.tax(), mail.send.enqueue().result(wait=timedelta(seconds=25)))
+"""
+    imports = "import main\nprint(hasattr(main, 'other'))\nfrom main import price, tax"
+    product.write("mail.py", imports + MAIL)
+    assert run(product, main) == "loading\nFalse\nloading\n5 1 sent\n"
+
+
+def test_jobs_reach_a_worker_whose_address_is_no_longer_the_default(product):
+    main = """
+def where():
+    return os.path.relpath(current_client().connection_settings.urls[0][4:], home)
+
+async def bare():
+    async with Worker(tasks=app):
+        os.mkdir("out")
+        os.chdir("out")
+        print(where())
+        os.chdir(home)
+
+home = os.getcwd()
+asyncio.run(bare())
+print(where())
+os.environ["TIMEBALL_URLS"] = "dir:unused"
+with use_client(SyncClient("dir:data/jobs")):
+    running = app.running().start()
+print(where())
+running.stop()
+print(where())
+"""
+    assert run(product, main).split() == ["data/jobs"] * 3 + ["unused"]
+
+
+@pytest.mark.parametrize("stop", ["running.stop()", "await asyncio.to_thread(running.stop)"])
+def test_stop_blocks_in_a_coroutine_that_a_job_has_handed_to_another_loop(product, stop):
+    main = f"""
+@app.task
+def last() -> None:
+    asyncio.run_coroutine_threadsafe(close(), loop)
+    time.sleep(1)
+    print("finished")
+
+async def close():
+    {stop}
+    print("stopped")
+    loop.stop()
+
+loop = asyncio.new_event_loop()
+running = app.running().start()
+last.enqueue()
+loop.run_forever()
+loop.close()
+"""
+    assert run(product, main) == "finished\nstopped\n"
+
+
+def test_command_without_arguments_is_not_warned_of_its_schedules(product):
+    main = """
+seven.declare_schedule("yearly", Cron("0 0 1 1 *", "UTC"))
+app.running().start()
+print(len(list(current_sync_client().schedules())))
+"""
+    assert run(product, main) == "1\n"
+
+
+def test_worker_without_schedules_does_not_warn_of_a_late_one(product):
+    main = """
+with app.running(schedules=False):
+    seven.declare_schedule("yearly", Cron("0 0 1 1 *", "UTC"))
+"""
+    assert run(product, main) == ""
+
+
+def test_worker_of_a_wider_fixture_fails_no_strict_test(product):
+    tests = """
+import pytest
+
+@pytest.fixture(scope="session")
+def worker():
+    with app.running():
+        yield
+
+def test_end_to_end(worker): pass
+def test_unit(timeball_immediate): pass
+"""
+    product.write("test_shop.py", TASKS % ([],) + tests)
+    plugin = ("--disable-plugin-autoload", "-p", "timeball.bench.pytest_plugin")
+    assert "order the fixtures" in product.python("-m", "pytest", "-Werror", "-rP", *plugin)
+
+
+def test_second_copy_of_a_script_replaces_its_worker_quietly(product):
+    assert run(product, "import uvicorn\napp.running().start()\nimport main") == ""
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("run_worker(app, **ONCE)", "import mail; run_worker(app, **ONCE)"),
+        ("app.run(until_empty=True)", "run_worker(['main'], **ONCE)"),
+    ],
+)
+def test_import_of_the_script_revives_no_cancelled_schedule(product, before, after):
+    main = """
+from timeball.client import run_worker
+ONCE = {"until_empty": True, "log_level": "error"}
+seven.declare_schedule("yearly", Cron("0 0 1 1 *", "UTC"))
+if __name__ == "__main__":
+    %s
+    client = current_sync_client()
+    print(len([client.cancel(job.job_id) for job in client.jobs(state="active")]))
+"""
+    product.write("mail.py", "import main")
+    assert run(product, main % before).endswith("1\n")
+    assert run(product, main % after) == "0\n"
