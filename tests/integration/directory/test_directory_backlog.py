@@ -1,5 +1,7 @@
 """A directory takes a large backlog if its machine has room, and imports can be repeated."""
 
+import re
+
 import pytest
 
 from support.directories import until
@@ -19,6 +21,21 @@ SMALL_MACHINE = """
     import resource
 
     resource.setrlimit(resource.RLIMIT_DATA, (800 * 2**20, 800 * 2**20))
+"""
+ROOM = """
+    import time
+    from timeball import App
+    from timeball.client import current_sync_client
+
+    @App("shop").task(name="remind")
+    def remind(user: int, kind: str) -> None: ...
+
+    client = current_sync_client()
+    remind.enqueue_many((user, "trial") for user in range(1_000))
+    while not (node := client.cluster()).state_budget_bytes:
+        time.sleep(0.05)
+    # New work stops at 80 % of the budget, and one queue may take nine tenths of that.
+    print("room for", int(0.72 * node.state_budget_bytes / (node.state_bytes / 1_000)))
 """
 TASKS = """
     from timeball import App
@@ -51,6 +68,19 @@ def test_default_directory_takes_a_backlog_of_120_mb(product):
 def test_small_machine_refuses_before_it_runs_out(product):
     assert 20 < created_by(product, SMALL_MACHINE + FILL) < 120
     assert "MemoryError" not in product.log
+
+
+@pytest.mark.parametrize(("container_mib", "fit"), [(8_192, True), (1_024, False)])
+def test_budget_holds_a_million_small_jobs_only_in_a_large_container(product, container_mib, fit):
+    limits = (
+        "from timeball.cluster.runtime import resources\n"
+        "resources.limits.physical_memory = lambda: 2**40\n"
+        f"resources._cgroup_limits = lambda _: [{container_mib * MIB}]"
+    )
+    product.write("measure.py", ROOM)
+    output = product.python("measure.py", **product.in_node(limits))
+    jobs = int(re.search(r"room for (\d+)", output)[1])
+    assert jobs > 1_000_000 if fit else jobs < 100_000
 
 
 def test_next_node_reports_an_import_with_too_many_keys(product):

@@ -1,5 +1,6 @@
 """The client, the stops and the log of a real program that has a worker."""
 
+import re
 import sys
 
 import pytest
@@ -117,12 +118,14 @@ with app.running(lease=timedelta(minutes=5)):
     for _ in range(3):
         try:
             seven.enqueue()
-        except TimeballError:
-            print("gave up waiting")
+        except TimeballError as error:
+            print("gave up waiting:", type(error).__name__)
     os.kill(node, signal.SIGCONT)
 """
     output = run(product, main)
     assert (output.count("gave up waiting"), output.count("enqueued in the task")) == (3, 1)
+    # A call that waits at the frozen node ends in `OutcomeUnknown`. These two have sent nothing.
+    assert re.findall(r"gave up waiting: (\w+)", output)[1:] == ["Unavailable"] * 2
 
 
 def test_app_stop_ends_run_from_a_job_a_thread_or_a_signal_handler(product):
@@ -316,6 +319,24 @@ asyncio.run(set_up())
 """
     first, warning, last = run(product, main).splitlines()
     assert (first, "astart()" in warning, last) == ("set up", True, "set up")
+
+
+def test_start_in_an_async_function_keeps_a_loop_of_its_own(product):
+    main = """
+@app.task
+async def is_in_programs_loop() -> bool:
+    return asyncio.get_running_loop() is loop
+
+async def main():
+    global loop
+    loop = asyncio.get_running_loop()
+    running = app.running().start()
+    print(await (await is_in_programs_loop.aenqueue()).result())
+    running.stop()
+
+asyncio.run(main())
+"""
+    assert run(product, main).endswith("False\n")
 
 
 def test_script_that_only_starts_its_schedules_is_warned_unlike_a_command(product):

@@ -19,6 +19,7 @@ from timeball.client import (
     current_client,
     current_execution,
     task,
+    use_client,
 )
 from timeball.client.cli import main
 from timeball.client.transport.flow import target
@@ -92,6 +93,18 @@ def test_refusal_names_what_was_asked_and_its_advice_works(
     assert given in refusal
     assert outcome in follow(refusal)
     assert client.job(hourly.job_id).state == "active"
+
+
+def test_handle_of_a_run_names_execution_cancel_first(client):
+    @task
+    def report() -> None: ...
+
+    schedule = client.put_job("report", schedule=Every(HOUR), payload=report.envelope())
+    given = run_of(client, schedule, "retry")
+    with use_client(client), pytest.raises(Conflict) as refusal:
+        report.job(given).cancel()
+    assert "is cancelled" in follow(str(refusal.value))
+    assert client.job(schedule.job_id).state == "active"
 
 
 def test_actions_that_do_not_apply_say_why(client, hourly):

@@ -1,7 +1,10 @@
 """Actions on one run over HTTP: roles, repeats, the audit log, and ids that select more."""
 
+import pytest
+
 from support.auth_nodes import ADMIN, HOURLY, AuthNodes
 from support.raft_harness import virtual
+from timeball.client import Failure, NotFound, PermissionDenied
 from timeball.cluster.state.schema import bulk
 
 
@@ -34,6 +37,26 @@ async def test_actions_respect_keys_take_effect_once_and_need_no_bulk_action(mon
     entries = (await nodes.admin("GET", "/v1/audit?action=execution"))["entries"]
     changes = [(entry["actor"], entry["action"]) for entry in entries]
     assert changes == [("app", "cancelExecution"), ("ann", "runExecutionNow")]
+
+
+@virtual
+async def test_retry_respects_keys_is_audited_and_needs_no_bulk_action(monkeypatch):
+    monkeypatch.setattr(bulk, "MAX_RUNNING", 0)
+    nodes = await AuthNodes().start()
+    run = await run_that_backs_off(nodes)
+    admin = nodes.client()
+    await admin.run_now(run)
+    [lease] = (await admin.claim(queue="shop", worker="w", wait_ms=1_000)).executions
+    await admin.fail([Failure(run, lease.token, non_retryable=True)])
+    with pytest.raises(PermissionDenied):
+        await nodes.client(await nodes.create_key("app", "submit")).retry_execution(run)
+    stranger = nodes.client(await nodes.create_key("other", "operate", queues=("mail",)))
+    with pytest.raises(NotFound):
+        await stranger.retry_execution(run)
+    operator = nodes.client(await nodes.create_key("ann", "operate", queues=("shop",)))
+    await operator.retry_execution(run)
+    assert (await admin.execution(run)).due
+    assert "ann" in [entry.actor async for entry in admin.audit_log(queue="shop")]
 
 
 @virtual
