@@ -56,7 +56,9 @@ def recover_damaged(
             f"or move {settings.data_dir(name) / DIRECTORY} away, and run this again",
             EXIT_DAMAGED,
         ) from error
-    except (OSError, InUse) as error:
+    except InUse as error:
+        raise CommandFailed(f"{error}; stop the node, and run this again", EXIT_DAMAGED) from error
+    except OSError as error:
         raise CommandFailed(f"{error}; correct that, and run this again", EXIT_DAMAGED) from error
 
 
@@ -112,8 +114,8 @@ def _prepare(data: Path, resources: ExitStack, *, is_of_directory: bool, dry_run
     logger.setLevel(logging.CRITICAL)
     if is_of_directory:
         resources.enter_context(stopped.without_node(data.parent, partial(click.echo, err=True)))
+    require_unlocked(data)
     if dry_run:
-        require_unlocked(data)
         return Path(resources.enter_context(TemporaryDirectory(prefix="timeball-")))
     if os.path.ismount(data):
         raise Misconfigured(

@@ -183,3 +183,14 @@ def test_grown_directory_is_not_recovered_and_its_restore_warns(product):
     assert "moved to a cluster" in recover(product.url, code=3)
     assert "second time" in product.timeball("restore", "FILE", "--replace")
     assert payloads(product.url) == [1]
+
+
+def test_recovery_beside_a_running_server_says_to_stop_it(product):
+    variables = {"TIMEBALL_DATA_DIR": str(product.root / "data"), "PORT": str(free_ports(1)[0])}
+    server = product.start("-m", "timeball.client.cli", "server", **variables)
+    until(lambda: "is listening" in server.output())
+    for mode in ((), ("--dry-run",)):
+        error = product.timeball("recover", *mode, code=3, **variables)
+        assert "stop the node, and run this again" in error
+    server.terminate()
+    product.finish(server)
