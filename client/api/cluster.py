@@ -232,7 +232,7 @@ class ClusterCalls(BaseClient):
             if self._policy.now_ms() >= deadline_ms:
                 raise TimeoutError(
                     f"the cluster is paused, but {pause.running} of its jobs are still running;"
-                    " `timeball workers running` lists them"
+                    " `timeball workers running NAME` lists those of a worker"
                 )
             await self._transport.drive(pausing(_POLL_MS))
             pause = (await self.cluster(consistency="strong")).pause

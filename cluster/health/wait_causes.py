@@ -97,7 +97,7 @@ class Cause(enum.Enum):
     )
     WORKERS_STALLED = (
         "{subject}, and no job has started lately",
-        "Look for hanging jobs with `timeball workers running`, or add capacity",
+        "Look for hanging jobs with `timeball workers running NAME`, or add capacity",
         "warning",
         300_000,
     )

@@ -5,6 +5,7 @@ import io
 from contextlib import suppress
 from datetime import timedelta
 
+import click
 import pytest
 
 from support import stuck
@@ -23,6 +24,7 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.cli import main
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.backup.restore import fence_old_cluster, load_backup
 from timeball.cluster.state.schema import feature_levels
@@ -93,6 +95,18 @@ async def test_wait_returns_when_nothing_runs_and_no_prefetched_job_starts(site,
     await site.client.resume_cluster()
     await site.cluster.advance(2 * MINUTE)
     assert (handler.started, handler.ended) == (10, 10)
+
+
+async def test_command_that_a_failed_wait_advises_has_all_its_arguments(site):
+    await site.start_worker()
+    await order.submit(site.client, hangs=True)
+    await site.cluster.advance(SECOND)
+    with pytest.raises(TimeoutError) as raised:
+        await site.client.pause_cluster(wait=5 * SECOND)
+    _, group, name, *arguments = str(raised.value).split("`")[1].split()
+    context = click.Context(main)
+    command = main.get_command(context, group).get_command(context, name)
+    command.make_context(name, arguments)  # raises if an argument is missing
 
 
 async def test_wait_fails_at_its_limit_and_when_the_cluster_is_resumed(site):
