@@ -117,7 +117,7 @@ class EnqueueMethods(Generic[P, R]):
     ) -> JobsOf[SyncTaskJob[R]]: ...
     def enqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Enqueue one job per call, in batches. See `submit_many` for the arguments and result."""
-        return _once(self).submit_many(self._sync_client(), calls, when_full=when_full)
+        return _once(self).submit_many(self._sync_client(), calls, **_unless_default(when_full))
 
     @overload
     async def aenqueue_many(
@@ -133,7 +133,8 @@ class EnqueueMethods(Generic[P, R]):
     ) -> JobsOf[TaskJob[R]]: ...
     async def aenqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Like `enqueue_many`, for async code."""
-        return await _once(self).submit_many(await self._client(), calls, when_full=when_full)
+        task = _once(self)
+        return await task.submit_many(await self._client(), calls, **_unless_default(when_full))
 
     @overload
     def send_or_start(
@@ -310,6 +311,11 @@ def _send_or_start(
         return around_create(task.app, client, send, jobs[0])
 
     return task._bound(client, partial(send_prepared, client, [OutgoingCall(task, job)], create))
+
+
+def _unless_default(when_full: WhenFull) -> dict[str, WhenFull]:
+    """A user's wrapper or mock of `submit_many` may take only the client and the calls."""
+    return {} if when_full == "refuse" else {"when_full": when_full}
 
 
 def _once(task: Any) -> Any:
