@@ -68,6 +68,8 @@ class Kill(msgspec.Struct, frozen=True):
     node: str
     at_us: int
     restart_s: float
+    cpu_s: float = 0.0
+    """The CPU time of the killed process. Its successor counts from zero."""
 
 
 class Moment(msgspec.Struct, frozen=True):
@@ -372,9 +374,11 @@ class LoadRun:
         while max(following_ms, wall_ms()) < end_ms:
             await _sleep_until(following_ms)
             leader = await cluster.leader()
+            usage = self._driver.usage().get(leader)
             at_us = time.time_ns() // 1000
             await cluster.kill(leader)
-            self._kills.append(Kill(leader, at_us, await timed_restart(cluster, leader)))
+            restart_s = await timed_restart(cluster, leader)
+            self._kills.append(Kill(leader, at_us, restart_s, usage.cpu_s if usage else 0.0))
             following_ms += every_s * 1000
 
     async def _take_snapshots(

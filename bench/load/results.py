@@ -212,11 +212,19 @@ def _cpu_spent_s(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> dic
     return {name: after[name].cpu_s - before[name].cpu_s for name in after if name in before}
 
 
+def _cluster_cpu_s(observed: Observed) -> float:
+    """Return the CPU time of all nodes in the window, with that of the processes killed in it."""
+    end_us = observed.window_ms[1] * 1000
+    killed_s = sum(kill.cpu_s for kill in observed.kills if kill.at_us < end_us)
+    before_s = sum(usage.cpu_s for usage in observed.began.nodes.values())
+    after_s = sum(usage.cpu_s for usage in observed.ended.nodes.values())
+    return after_s + killed_s - before_s
+
+
 def cpu_per_execution(observed: Observed, executions: int) -> Figures:
     """CPU time in the window over executions in it, microseconds; workers in sum."""
     began, ended = observed.began, observed.ended
-    # The CPU time of a killed node is lost, and its new process counts from zero.
-    spent = {} if observed.kills else _cpu_spent_s(began.nodes, ended.nodes)
+    spent = _cpu_spent_s(began.nodes, ended.nodes)
     followers = [cpu_s for name, cpu_s in spent.items() if name != observed.leader]
     known = observed.leader is not None and bool(spent)
     generators = _cpu_spent_s(began.generators, ended.generators)
@@ -227,7 +235,7 @@ def cpu_per_execution(observed: Observed, executions: int) -> Figures:
     return {
         "leader": each(spent[observed.leader]) if known and observed.leader else None,
         "follower": each(sum(followers) / len(followers)) if known else None,
-        "cluster": each(sum(spent.values())) if spent else None,
+        "cluster": each(_cluster_cpu_s(observed)) if spent else None,
         "worker": each(generators.get("worker")),
         "submitter": each(generators.get("submitter")),
     }

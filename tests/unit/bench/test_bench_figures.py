@@ -156,16 +156,18 @@ def test_restarted_or_unreachable_node_reports_no_stalls() -> None:
     assert (nothing["max"], nothing["over_20_ms"]) == (None, None)
 
 
-def test_cpu_time_of_the_cluster_is_unknown_after_a_kill() -> None:
-    def moment(cpu_s: float) -> Moment:
-        usage = Usage(cpu_s, rss_mb=50)
-        return Moment(dict.fromkeys("abc", usage), {"worker": usage}, None, {})
+def test_cpu_time_of_the_cluster_includes_its_killed_processes() -> None:
+    def moment(**cpu_s: float) -> Moment:
+        return Moment({name: Usage(each, 50) for name, each in cpu_s.items()}, {}, None, {})
 
-    observed = SimpleNamespace(began=moment(1), ended=moment(2), leader=None, kills=[])
-    assert cpu_per_execution(observed, 100_000)["cluster"] == 30
-    observed.kills = [Kill("a", 0, 1.0)]
-    figures = cpu_per_execution(observed, 100_000)
-    assert (figures["cluster"], figures["worker"]) == (None, 10)
+    observed = SimpleNamespace(
+        window_ms=(0, 10),
+        began=moment(a=5, b=5, c=5),
+        ended=moment(a=1, c=8),  # a has restarted, and b is still down
+        leader=None,
+        kills=[Kill("a", 3_000, 1.0, 7), Kill("b", 9_000, 1.0, 8), Kill("c", 11_000, 1.0, 9)],
+    )
+    assert cpu_per_execution(observed, 100_000)["cluster"] == 90
 
 
 def test_bench_counts_the_snapshots_of_all_nodes() -> None:
