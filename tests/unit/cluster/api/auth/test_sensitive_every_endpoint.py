@@ -312,6 +312,9 @@ async def requests_to(nodes, endpoint, ids, objects):
             await nodes.admin(
                 "POST", f"/v1/executions/{ids['execution_id']}/fail", {"token": ids["token"]}
             )
+        if endpoint.id == "runExecutionNow":
+            delayed = await pay.with_options(delay=DAY).submit(nodes.client(), SECRET)
+            ids = ids | {"execution_id": delayed.execution_id}
         if endpoint.id == "claimExecutions":
             await pay.with_options(priority=9).submit(nodes.client(), SECRET)
         method, target, body = sample(endpoint, ids)
