@@ -53,7 +53,7 @@ def share_if_script(module: str, include: Sequence[str] = ()) -> None:
 def imported_name(module: str) -> str:
     """Return the name under which this process has imported its script, or else `module`."""
     for name, script in _shared.copy().items():
-        if script.__name__ == module and sys.modules.get(name) is script:
+        if sys.modules.get(name) is script and script.__name__ == module:
             return name
     return module
 
@@ -73,8 +73,10 @@ class _ScriptFinder:
         spec = PathFinder.find_spec(name, path) if name in _shared else None
         if spec is None or spec.origin is None:
             return None
-        if os.path.realpath(spec.origin) != file_of(_shared[name]):
-            return None  # such as the package `shop` beside the script `shop.py`
+        # A script that `runpy` or IPython's `%run` has finished is no longer `__main__`.
+        running = sys.modules.get(getattr(_shared[name], "__name__", ""))
+        if os.path.realpath(spec.origin) != file_of(running):
+            return None  # also the package `shop` beside the script `shop.py`
         # `uvicorn.run("main:web")` must load the script anew, with the variables that its main
         # block or `env_file` has set. The included modules then import that copy.
         if "uvicorn" in sys.modules and sys.modules.keys().isdisjoint(_included):
@@ -88,6 +90,7 @@ class _ScriptLoader(SourceFileLoader):
         """An import returns what its loader leaves in `sys.modules`."""
         script = _shared[self.name]
         sys.modules[module.__name__] = script
+        self._script_name = script.__name__
         self._copy = module
         self._has_run_copy = False
         code = self.get_code(self.name)
@@ -99,6 +102,8 @@ class _ScriptLoader(SourceFileLoader):
 
         Otherwise a circular import would fail. Libraries probe modules for many other names.
         """
+        if name == "__name__":  # IPython's `%run` deletes it at the end, and `inspect` needs it
+            return self._script_name
         if name.startswith("__") or name not in self._names:
             raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
         if not self._has_run_copy:

@@ -180,3 +180,18 @@ if __name__ == "__main__":
     product.write("mail.py", "import main")
     assert run(product, main % before).endswith("1\n")
     assert run(product, main % after) == "0\n"
+
+
+def test_script_that_has_ended_is_imported_anew(product):
+    product.write("main.py", TASKS % ([],))
+    caller = "import runpy; runpy.run_path('main.py', run_name='__main__'); import main; "
+    assert product.python("-c", caller + "print(main.seven.__module__)") == "main\n"
+
+
+def test_imported_script_keeps_its_name_after_ipython_has_run_it(product):
+    main = """
+import inspect, main
+del __name__  # as at the end of %run
+print(main.__name__, inspect.getmodule(inspect.currentframe()) is main)
+"""
+    assert run(product, main) == "__main__ True\n"
