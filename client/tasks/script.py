@@ -11,7 +11,8 @@ import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
+from typing import Any
 
 SCRIPTS = ("__main__", "__mp_main__")
 
@@ -81,11 +82,20 @@ class _ScriptFinder:
         # block or `env_file` has set. The included modules then import that copy.
         if "uvicorn" in sys.modules and sys.modules.keys().isdisjoint(_included):
             return None
-        spec.loader = _ScriptLoader(name, spec.origin)
+        spec.loader = _ScriptLoader(name, spec.origin, spec.loader)
         return spec
 
 
 class _ScriptLoader(SourceFileLoader):
+    def __init__(self, name: str, path: str, original: Any) -> None:
+        super().__init__(name, path)
+        self._original = original
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        """The script may be in a zip file, or have only bytecode."""
+        code: CodeType | None = self._original.get_code(fullname)
+        return code
+
     def exec_module(self, module: ModuleType) -> None:
         """An import returns what its loader leaves in `sys.modules`."""
         script = _shared[self.name]

@@ -195,3 +195,19 @@ del __name__  # as at the end of %run
 print(main.__name__, inspect.getmodule(inspect.currentframe()) is main)
 """
     assert run(product, main) == "__main__ True\n"
+
+
+@pytest.mark.parametrize(
+    ("build", "path"),
+    [("zipfile -c shop.zip main.py", "shop.zip"), ("compileall -b main.py", ".")],
+)
+def test_script_without_a_source_file_is_imported(product, build, path):
+    main = """
+import main
+PRICE = 5
+print(__name__, main.app is app, main.PRICE)
+"""
+    product.write("main.py", TASKS % ([],) + main)
+    product.python("-m", *build.split())
+    (product.root / "main.py").unlink()
+    assert product.python("-m", "main", PYTHONPATH=path) == "__main__ True 5\n"
