@@ -15,6 +15,8 @@ from types import CodeType, ModuleType
 from typing import Any
 
 SCRIPTS = ("__main__", "__mp_main__")
+_SERVERS = ("uvicorn", "gunicorn")
+"""Web servers that a script can start with its own name, as in "main:web"."""
 
 _shared: dict[str, ModuleType] = {}
 """The running script, by its `importable_name`. Under another name, its tasks have other names."""
@@ -80,7 +82,8 @@ class _ScriptFinder:
             return None  # also the package `shop` beside the script `shop.py`
         # `uvicorn.run("main:web")` must load the script anew, with the variables that its main
         # block or `env_file` has set. The included modules then import that copy.
-        if "uvicorn" in sys.modules and sys.modules.keys().isdisjoint(_included):
+        has_server = any(server in sys.modules for server in _SERVERS)
+        if has_server and sys.modules.keys().isdisjoint(_included):
             return None
         spec.loader = _ScriptLoader(name, spec.origin, spec.loader)
         return spec

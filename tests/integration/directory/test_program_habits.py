@@ -211,3 +211,18 @@ print(__name__, main.app is app, main.PRICE)
     product.python("-m", *build.split())
     (product.root / "main.py").unlink()
     assert product.python("-m", "main", PYTHONPATH=path) == "__main__ True 5\n"
+
+
+def test_gunicorn_loads_its_script_anew(product):
+    main = """
+def web(environ, start_response): ...
+
+if __name__ == "__main__":
+    from gunicorn.app.wsgiapp import run
+    os.environ["SHOP_MODE"] = "live"
+    run()
+else:
+    print(os.environ["SHOP_MODE"])
+"""
+    product.write("main.py", TASKS % ([],) + main)
+    assert product.python("main.py", "--check-config", "main:web") == "live\n"
