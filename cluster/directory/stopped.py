@@ -17,7 +17,7 @@ from timeball._system import files, users
 from timeball.client.runtime.directory_layout import BACKUPS, DATA
 from timeball.cluster.directory import node_lock
 from timeball.cluster.raft.errors import Corrupted
-from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.raft.storage.filesystem import RealDisk, staged_path
 
 
 class Grown(msgspec.Struct):
@@ -101,7 +101,7 @@ def replace_data(data: Path, new: Path, keep_in: Path) -> None:
     After a crash, the old data is still in its place, or `finish_replacement` puts the new there.
     """
     disk = RealDisk()
-    staged = _staged(data)
+    staged = staged_path(data)
     _remove(staged)  # of a command that was killed before it moved the data
     disk.replace(new, staged)
     disk.sync_directory(data.parent)
@@ -120,16 +120,11 @@ def finish_replacement(data: Path) -> None:
 
     Call this before missing data is taken for that of a new node.
     """
-    staged = _staged(data)
+    staged = staged_path(data)
     if os.path.exists(staged) and not data.exists():
         with suppress(FileNotFoundError):  # another process has just done it
             files.replace(staged, data)
         files.sync_directory(data.parent)
-
-
-def _staged(data: Path) -> Path:
-    """Return the name that the data's replacement gets once it is complete."""
-    return Path(f"{data}.new")
 
 
 def _remove(path: Path) -> None:

@@ -168,6 +168,25 @@ class RealFile:
         os.close(self._fd)
 
 
+def staged_path(data: Path) -> Path:
+    """Return the name that a data directory's replacement gets once it is complete."""
+    return Path(f"{data}.new")
+
+
+def _create_data_directory(directory: Path) -> None:
+    """Raise Misconfigured if the data is missing only between the two renames of a recovery.
+
+    No lock covers that moment, and a service manager keeps restarting a damaged node. That node
+    would begin a new, empty cluster.
+    """
+    staged = staged_path(directory)
+    if os.path.exists(staged):
+        raise Misconfigured(
+            f"{directory} is being replaced by {staged}; start the node again to finish that"
+        )
+    directory.mkdir(parents=True, exist_ok=True)
+
+
 class RealDisk:
     """The `Disk` of the operating system. It changes nothing under a lock that it has lost."""
 
@@ -176,7 +195,8 @@ class RealDisk:
 
     def lock(self, directory: Path, waiting: Callable[[], None] = lambda: None) -> Lock:
         """See `DataLock` for `waiting`."""
-        directory.mkdir(parents=True, exist_ok=True)
+        if not directory.is_dir():
+            _create_data_directory(directory)
         try:
             self._locks[directory] = DataLock(directory, waiting)
         except InUseElsewhere as error:

@@ -32,6 +32,20 @@ sys.addaudithook(step)
 main()
 """
 
+OVERTAKEN_BY_A_RECOVERY = """
+import os, sys
+from timeball.cluster.cli.server import main
+
+data = sys.argv.pop()
+
+def set_aside(event, _arguments):
+    if event == "socket.bind" and not os.path.exists(f"{data}.new"):
+        os.rename(data, f"{data}.new")  # as a recovery leaves it before its last step
+
+sys.addaudithook(set_aside)
+main()
+"""
+
 
 def fill(product, jobs, *, has_snapshot=False):
     """Return the last job's id, once the node has ended."""
@@ -153,6 +167,21 @@ def test_error_of_a_damaged_server_names_the_command_that_saves_its_jobs(product
     data.rename(f"{data}.new")  # as a kill before the last step leaves it
     start()
     assert payloads(url) == [1]
+
+
+def test_server_that_restarts_during_a_recovery_does_not_begin_without_its_jobs(product):
+    def start(*command):
+        server = product.start(*command, TIMEBALL_DATA_DIR=str(product.jobs), PORT=str(port))
+        until(lambda: "is listening" in server.output() or server.poll() is not None)
+        return server
+
+    fill(product, 3)
+    (port,) = free_ports(1)
+    overtaken = start("-c", OVERTAKEN_BY_A_RECOVERY, "server", product.jobs / "a")
+    assert "is listening" not in overtaken.output()
+    assert "is being replaced" in product.finish(overtaken, code=3)
+    start("-m", "timeball.client.cli", "server")
+    assert payloads(f"http://127.0.0.1:{port}") == [0, 1, 2]
 
 
 def test_damaged_member_is_referred_to_its_peers(product):

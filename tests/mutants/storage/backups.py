@@ -90,6 +90,14 @@ RULES = (
         ["test_recovery_refuses_the_data_of_a_member"],
     ),
     Mutant(
+        "node-starts-empty-during-a-recovery",
+        "No node creates a data directory whose replacement is about to take its place.",
+        "cluster/raft/storage/filesystem.py::_create_data_directory",
+        "os.path.exists(staged)",
+        "False",
+        ["test_node_that_starts_during_a_recovery_creates_no_empty_data"],
+    ),
+    Mutant(
         "recovery-keeps-leases",
         "A recovery voids the leases of the old cluster.",
         f"{RECOVER}.fence",

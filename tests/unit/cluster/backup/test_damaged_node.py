@@ -2,16 +2,17 @@
 
 import errno
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
-from support.damaged_data import MovableNodes, Past, check_recovery, contents, recover
+from support.damaged_data import MovableNodes, Past, check_recovery, contents, recover, stored_state
 from support.raft_harness import virtual
 from timeball._system import files
 from timeball.client.errors import IncompleteHistoryWarning
 from timeball.cluster.archive.commands import Failure
 from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk, RealFile
 
 
@@ -60,6 +61,22 @@ async def test_recovery_refuses_the_data_of_a_member(tmp_path):
     nodes.write(damaged)
     assert "member of a cluster" in recover(nodes.url, code=3)
     assert contents(nodes.data) == damaged
+
+
+@virtual
+async def test_node_that_starts_during_a_recovery_creates_no_empty_data(tmp_path, monkeypatch):
+    def replace_and_start(disk, source, target, replace=RealDisk.replace):
+        replace(disk, source, target)
+        with suppress(Misconfigured):
+            RealDisk().lock(nodes.data).close()
+
+    async with MovableNodes(tmp_path) as nodes:
+        job = await nodes.client().create()
+        nodes.write(nodes.files() | {"metadata": b""})
+    monkeypatch.setattr(RealDisk, "replace", replace_and_start)
+    assert "Saved: 1 jobs" in recover(nodes.url)
+    assert "metadata" in contents(nodes.data)
+    assert stored_state(nodes.data).job(int(job.job_id)) is not None
 
 
 def test_recovery_refuses_mixed_forms_and_a_wrong_path(tmp_path):
