@@ -34,8 +34,15 @@ def _postpone_cleanups(store: Store) -> None:
         table = execution.table
         if execution.state is ExecutionState.SCHEDULED and table and table.cleanup:
             store.will_change(execution)
+            # A backoff or a snooze beyond the deadline was cut to it, and must not end there now.
+            is_delayed = not table.waiting_for and (execution.suspended or not execution.resumes)
+            waits_for_deadline = is_delayed and execution.due_ms == table.cleanup.deadline_ms
             used_ms = max(store.cluster_paused_ms - table.cleanup.cancelled_ms, 0)
             table.cleanup = replace(table.cleanup, cancelled_ms=store.log_time_ms - used_ms)
+            if waits_for_deadline:
+                store.pending.discard(execution.due_ms, execution)
+                execution.due_ms = table.cleanup.deadline_ms
+                store.pending.add(execution.due_ms, execution)
             store.touched.append(execution)
 
 

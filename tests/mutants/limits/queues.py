@@ -48,6 +48,14 @@ RULES = (
         ["test_idle_lease_stays_idle_until_the_cluster_is_resumed"],
     ),
     Mutant(
+        "pause-shortens-the-backoff-of-a-clean-up",
+        "A clean-up whose delay outlasts its deadline does not start early after a pause.",
+        "cluster/state/features/cluster_pause.py::_postpone_cleanups",
+        "if waits_for_deadline:",
+        "if False:",
+        ["test_pause_does_not_end_the_backoff_of_a_clean_up_early"],
+    ),
+    Mutant(
         "idle-lease-passes-the-pause",
         "A worker cannot declare an idle lease active while the cluster is paused.",
         f"{DURABLE}/idle.py::change",

@@ -19,6 +19,8 @@ from timeball.client import (
     NewJob,
     NotificationCondition,
     NotificationJob,
+    RetryLater,
+    Snooze,
     Success,
     Worker,
     current_execution,
@@ -398,3 +400,50 @@ async def test_time_for_a_clean_up_stands_still_in_a_pause(site, has_worker, can
     ended = await site.client.execution(job.id)
     expected = ("", [True]) if has_worker else ("cleanup_timed_out", [])
     assert (ended.state, ended.reason, undone) == ("cancelled", *expected)
+
+
+@pytest.mark.parametrize("wait", [RetryLater, Snooze])
+async def test_pause_does_not_end_the_backoff_of_a_clean_up_early(site, wait):
+    tries = []
+
+    async def books():
+        run = current_execution()
+        try:
+            await run.sleep("wait", DAY)
+        except asyncio.CancelledError:
+            if not run.cleaning_up:
+                raise
+            tries.append(None)
+            raise wait(HOUR) from None
+
+    job = await start(site, books, cleanup_timeout=MINUTE)
+    await job.cancel()
+    await site.cluster.advance(10 * SECOND)
+    await site.client.pause_cluster()
+    await site.cluster.advance(30 * SECOND)
+    await site.client.resume_cluster()
+    await site.cluster.advance(MINUTE)
+    assert (len(tries), (await site.client.execution(job.id)).reason) == (1, "cleanup_timed_out")
+
+
+async def test_clean_up_that_is_woken_late_in_a_pause_goes_on_after_it(site):
+    answers = []
+
+    async def books():
+        run = current_execution()
+        try:
+            await run.sleep("wait", DAY)
+        except asyncio.CancelledError:
+            if run.cleaning_up:
+                answers.append(await run.receive("refunded"))
+            raise
+
+    job = await start(site, books, cleanup_timeout=MINUTE)
+    await job.cancel()
+    await site.cluster.advance(10 * SECOND)
+    await site.client.pause_cluster()
+    await site.cluster.advance(10 * MINUTE)
+    await job.send_message("refunded", "yes")
+    await site.client.resume_cluster()
+    await site.cluster.advance(SECOND)
+    assert answers == ["yes"]
