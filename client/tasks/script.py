@@ -6,6 +6,7 @@ Python runs `tasks.py` as `__main__`, so `from tasks import app` would run it ag
 
 from __future__ import annotations
 
+import dis
 import os
 import sys
 from collections.abc import Sequence
@@ -108,6 +109,8 @@ class _ScriptLoader(SourceFileLoader):
         self._has_run_copy = False
         code = self.get_code(self.name)
         self._names = code.co_names if code else ()
+        instructions = dis.get_instructions(code) if code else ()
+        self._assigned = {each.argval for each in instructions if each.opname == "STORE_NAME"}
         vars(script).setdefault("__getattr__", self._later_name)
 
     def _later_name(self, name: str) -> object:
@@ -117,9 +120,20 @@ class _ScriptLoader(SourceFileLoader):
         """
         if name == "__name__":  # IPython's `%run` deletes it at the end, and `inspect` needs it
             return self._script_name
+        if name == "__all__" and self._is_unfinished():  # `from main import *`
+            defined = vars(self._second_copy())
+            return defined.get(name, [each for each in defined if not each.startswith("_")])
         if name.startswith("__") or name not in self._names:
             raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+        return getattr(self._second_copy(), name)
+
+    def _is_unfinished(self) -> bool:
+        """A worker imports the included modules, so the script has defined all that they need."""
+        is_included = not sys.modules.keys().isdisjoint(_included)
+        return not is_included and not self._assigned <= vars(_shared[self.name]).keys()
+
+    def _second_copy(self) -> ModuleType:
         if not self._has_run_copy:
             self._has_run_copy = True
             super().exec_module(self._copy)
-        return getattr(self._copy, name)
+        return self._copy

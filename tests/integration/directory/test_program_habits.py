@@ -74,6 +74,19 @@ if __name__ == "__main__":
     assert run(product, main) == "loading\nFalse\nloading\n5 1 sent\n"
 
 
+def test_star_import_has_the_names_that_the_script_defines_later(product):
+    main = """
+import mail
+RATE = 3
+
+if __name__ == "__main__":
+    with app.running():
+        print(mail.RATE, mail.send.enqueue().result(wait=timedelta(seconds=25)))
+"""
+    product.write("mail.py", "from main import *" + MAIL)
+    assert run(product, main) == "3 sent\n"
+
+
 def test_jobs_reach_a_worker_whose_address_is_no_longer_the_default(product):
     main = """
 def where():
