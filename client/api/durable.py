@@ -405,7 +405,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
             while len(results) < len(items):  # a response may cover only the start of its batch
                 batch, _ = next(encode_batches(items[len(results) :]))
                 body = encode_request({"items": batch})
-                path, prefer = "/v1/executions/checkpoint", messages.PREFER_STORED
+                path = "/v1/executions/checkpoint"
+                prefer = f"{messages.PREFER_STORED}, pause=heed"
                 call = lease_call(path, messages.CheckpointResults, body, prefer)
                 results += (await self._call(call, timeout_ms)).results
         return results

@@ -166,6 +166,11 @@ def prefers_deferring(request: Request) -> bool:
     return _preferred(request.headers.get("prefer", ""), "debounced") == "deferred"
 
 
+def prefers_heeding_pause(request: Request) -> bool:
+    """Return whether a worker wants its idle leases to stay idle while the cluster is paused."""
+    return _preferred(request.headers.get("prefer", ""), "pause") == "heed"
+
+
 class ClaimPreferences:
     """What a worker asks for in a claim; see `ClaimRequest`."""
 

@@ -290,6 +290,8 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a `CALL` has in place of `child`, to wait for an existing job."""
     archived: Ending | None = None
     """The outcome of `awaited`, if it has left memory or has never existed."""
+    heeds_pause: bool = False  # ignored below feature level 21
+    """With `activity`: the worker can keep its task waiting while the cluster is paused."""
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):

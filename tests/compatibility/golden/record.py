@@ -859,7 +859,8 @@ class Recorder:
             return durable.CheckpointWrite(*hold, "$streams", append=self.append())
         if self.machine.level >= feature_levels.IDLE_LEASES and rng.random() < 0.15:
             activity = rng.choice([*durable.Activity, durable.Activity.IDLE])
-            return durable.CheckpointWrite(*hold, "$watch", activity=activity)
+            heeds = self.machine.level >= feature_levels.STILL_PAUSE and rng.random() < 0.5
+            return durable.CheckpointWrite(*hold, "$watch", activity=activity, heeds_pause=heeds)
         if self.machine.level >= feature_levels.REQUESTS and rng.random() < 0.3:
             request, (job, nominal_ms, _) = (
                 f"m{rng.randrange(20)}",

@@ -57,11 +57,19 @@ RULES = (
     ),
     Mutant(
         "idle-lease-passes-the-pause",
-        "A worker cannot declare an idle lease active while the cluster is paused.",
+        "A worker that heeds the cluster's pause cannot declare an idle lease active in it.",
         f"{DURABLE}/idle.py::change",
-        "if wanted is Activity.ACTIVE and store.is_still():",
-        "if False:",
+        "heeds_pause and store.is_still()",
+        "False",
         ["test_time_limit_of_an_idle_run_starts_no_step_and_loses_no_message"],
+    ),
+    Mutant(
+        "pause-holds-the-idle-lease-of-any-worker",
+        "A worker that cannot wait out the cluster's pause may declare its idle lease active.",
+        f"{DURABLE}/idle.py::change",
+        "heeds_pause and store.is_still()",
+        "store.is_still()",
+        ["test_pause_keeps_a_lease_idle_only_if_its_worker_heeds_it"],
     ),
     Mutant(
         "concurrency-is-one-too-many",

@@ -171,6 +171,18 @@ def test_idle_lease_stays_idle_until_the_cluster_is_resumed():
         driver.check()
 
 
+@pytest.mark.parametrize(("heeds", "expected"), [(True, Activity.IDLE), (False, Activity.ACTIVE)])
+def test_pause_keeps_a_lease_idle_only_if_its_worker_heeds_it(heeds, expected):
+    driver = DurableDriver()
+    run = driver.submit()
+    driver.receive(run, "go")
+    driver.write(run, "$watch", activity=Activity.IDLE)
+    driver.apply(SetClusterPaused(True))
+    written = driver.write(run, "$watch", activity=Activity.ACTIVE, heeds_pause=heeds)
+    assert written.activity is expected
+    driver.check()
+
+
 @pytest.mark.parametrize("overlap", ["allow", "skip", "buffer_one"])
 async def test_schedule_has_the_same_runs_as_when_workers_are_away(overlap):
     async def runs(*, paused):

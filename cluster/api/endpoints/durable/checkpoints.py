@@ -93,7 +93,12 @@ _VERDICTS: Final[dict[WriteStatus, tuple[messages.ReportVerdict, int]]] = {
     summary="Create checkpoints, or get the stored ones (batch)",
     permission=permissions.WORK,
     body=messages.CheckpointWrites,
-    parameters=(prefer("`values=stored`: accept references to the object store."),),
+    parameters=(
+        prefer(
+            "`values=stored`: accept references to the object store. "
+            "`pause=heed`: in a paused cluster, a watch with `active` leaves its lease idle."
+        ),
+    ),
     replies={200: Reply(messages.CheckpointResults, "One result per item, in order.")},
     problems=(Conflict,),
 )

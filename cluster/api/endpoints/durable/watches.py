@@ -11,6 +11,7 @@ from msgspec.structs import astuple
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.encoding.handler_results import prefers_heeding_pause
 from timeball.cluster.api.errors.rejections import MAX_ID_SHOWN
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import (
@@ -35,7 +36,10 @@ def parse_watch(
     execution, activity = state.execution(*identity), Activity[watch.activity.upper()]
     if activity is Activity.IDLE and execution is not None and execution.is_idle:
         return Written(WriteStatus.DUPLICATE, activity=activity)
-    return CheckpointWrite(*identity, item.token, item.name, activity=activity)
+    heeds_pause = prefers_heeding_pause(call.request)
+    return CheckpointWrite(
+        *identity, item.token, item.name, activity=activity, heeds_pause=heeds_pause
+    )
 
 
 def render_watch(

@@ -18,12 +18,13 @@ from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.store import Store, count_key
 
 
-def change(store: Store, execution: Execution, wanted: Activity) -> Activity:
+def change(store: Store, execution: Execution, wanted: Activity, heeds_pause: bool) -> Activity:
     """Apply a worker's request, and return the activity of its lease."""
     if execution.table is None:
         return Activity.ACTIVE
-    if wanted is Activity.ACTIVE and store.is_still():
-        wanted = Activity.RETURNING  # a worker may pass the limits, but not the pause
+    # Other workers would wait for this until their time limit, and lose a message to it.
+    if wanted is Activity.ACTIVE and heeds_pause and store.is_still():
+        wanted = Activity.RETURNING  # it may pass the limits, but not the pause
     if wanted is Activity.RETURNING:
         if execution.table.activity is Activity.ACTIVE:  # a repeat
             return Activity.ACTIVE
