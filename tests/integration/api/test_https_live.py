@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import select
 import socket
 import ssl
@@ -41,14 +42,15 @@ async def wait_for_queue(cluster, name, **counts):
             await asyncio.sleep(0.02)
 
 
-def send_claim(cluster, name, queue):
+def send_claim(cluster, name, queue, request_id):
     """Send a claim that waits, and return its socket."""
     address = cluster.settings.node(name).http
     plain = socket.create_connection((address.host, address.port), timeout=30)
     plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     context = ssl.create_default_context(cafile=cluster.ca_file)
     client = context.wrap_socket(plain, server_hostname=address.host)
-    body = f'{{"queue": "{queue}", "worker": "w", "wait_ms": 60000, "lease_ms": 600000}}'
+    claim = {"queue": queue, "worker": "w", "wait_ms": 60_000, "lease_ms": 600_000}
+    body = json.dumps(claim | {"request_id": request_id})
     head = f"POST /v1/claims HTTP/1.1\r\nAuthorization: Bearer {cluster.api_key}\r\n"
     head += f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
     client.sendall((head + body).encode())
@@ -86,12 +88,12 @@ async def test_a_claim_whose_tls_client_disconnects_leaves_no_lease(cluster, rol
             {"queue": queue, "schedule": {"type": "after", "delay_ms": 10**9}},
         )
 
-        waiting = await asyncio.to_thread(send_claim, cluster, name, queue)
+        waiting = await asyncio.to_thread(send_claim, cluster, name, queue, f"{queue}-waiting")
         await wait_for_queue(cluster, queue, waiting_claims=1)
         leave(waiting)
         await wait_for_queue(cluster, queue, waiting_claims=0)
 
-        granted = await asyncio.to_thread(send_claim, cluster, name, queue)
+        granted = await asyncio.to_thread(send_claim, cluster, name, queue, f"{queue}-granted")
         await wait_for_queue(cluster, queue, waiting_claims=1)
         granted.setblocking(False)
         with contextlib.suppress(ssl.SSLWantReadError):
@@ -99,6 +101,8 @@ async def test_a_claim_whose_tls_client_disconnects_leaves_no_lease(cluster, rol
         leaving = asyncio.create_task(asyncio.to_thread(close_unread, granted))
         await post(session, f"{url}/v1/jobs", {"queue": queue})
         await leaving
+        await wait_for_queue(cluster, queue, leased=1)  # its response was written
+        await post(session, f"{url}/v1/claims/withdraw", {"request_ids": [f"{queue}-granted"]})
         await wait_for_queue(cluster, queue, leased=0, waiting_claims=0)
 
         claim = {"queue": queue, "worker": "next", "wait_ms": 30_000}
