@@ -167,6 +167,28 @@ async def test_leader_low_on_disk_stays_while_its_successor_catches_up(by_snapsh
     assert bool(behind.recorder.installed) == by_snapshot
 
 
+@pytest.mark.parametrize("seed", range(3))
+@virtual
+async def test_leader_low_on_disk_hands_over_only_once_a_majority_has_its_log(seed: int):
+    cluster = await Cluster("abcde", seed=seed).start()
+    await cluster.propose(b"one")
+    old = cluster.leader
+    low, remote, *behind = cluster.followers()
+    low.disk.capacity = LOW_BYTES
+    await cluster.wait(lambda: low.consensus.room == "low")
+    for member in behind:
+        cluster.isolate(member.name)
+        cluster.wire.bytes_per_s[member.name] = 40_000
+    index = old.consensus.append(cluster.rng.randbytes(10_000))
+    await cluster.wait(lambda: low.consensus.applied_index == index)
+    cluster.kill(old.name)
+    cluster.heal()
+    # This node is the first to have the low leader's log, but can win no election.
+    for member in behind:
+        cluster.wire.cut |= {(member.name, remote.name), (remote.name, member.name)}
+    await cluster.wait(lambda: any(member.leads for member in behind), limit_s=20)
+
+
 @virtual
 async def test_no_election_is_held_while_all_disks_are_low():
     cluster = await Cluster().start()

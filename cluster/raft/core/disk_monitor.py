@@ -1,7 +1,7 @@
 """Monitors free disk space, and reacts when it runs low.
 
 A leader hands over its leadership, preferably to a follower that is fully caught up. It waits
-while a follower catches up, because no other node may have its entries. Writes that failed on a
+while a majority catches up, because no other node may have its entries. Writes that failed on a
 full disk are retried once there is space again, so no restart is needed.
 """
 
@@ -109,11 +109,12 @@ class DiskMonitor:
             sum(follower.match for follower in followers),
             sum(follower.snapshot_acked for follower in followers),
         )
-        is_needed = all(follower.match < engine.last_index for follower in followers)
+        # Until a majority has this log, a successor that fails would leave no other to lead.
+        is_needed = engine.commit_index < engine.last_index
         if self._lead_until is None or (is_needed and replicated > self._replicated):
             self._replicated = replicated
             self._lead_until = now + engine.settings.transfer_timeout_s
         if self.space.full or now >= self._lead_until:
             engine.step_down(engine.term)
-        else:
+        elif not is_needed:
             engine.leadership.hand_over()

@@ -236,6 +236,14 @@ SICK_MACHINES = (
         ["test_leader_low_on_disk_stays_while_its_successor_catches_up"],
     ),
     Mutant(
+        "low-leader-hands-over-too-soon",
+        "A leader low on disk hands over only once a majority has its log.",
+        f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
+        "elif not is_needed:",
+        "else:",
+        ["test_leader_low_on_disk_hands_over_only_once_a_majority_has_its_log"],
+    ),
+    Mutant(
         "stuck-leader-stays",
         "A follower runs for election if its leader commits nothing.",
         f"{CANDIDACY}::Candidacy.tick",
