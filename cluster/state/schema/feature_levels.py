@@ -206,3 +206,4 @@ ENDED_JOBS: Final = 21  # a queue counts them apart from the runs of its schedul
 SINGLE_ACTIONS: Final = 21  # one execution is cancelled or made due without a bulk action
 STILL_PAUSE: Final = 21  # in a paused cluster, no idle lease goes on and no clean-up expires
 DROPPED_MESSAGES: Final = 21  # a replay from a checkpoint may leave out the received messages
+RETRIED_OVERDUE: Final = 21  # a replay resumes a child that missed its deadline in its own retry

@@ -30,7 +30,7 @@ from timeball.cluster.state.schema.durable import (
     CheckpointStatus,
     Parent,
 )
-from timeball.cluster.state.schema.feature_levels import RESUMED_OVERDUE
+from timeball.cluster.state.schema.feature_levels import RESUMED_OVERDUE, RETRIED_OVERDUE
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
 
@@ -152,7 +152,11 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
 
 def _takes_up_stopped(store: Store, child: Execution, failed: Checkpoint) -> bool:
     """Prepare a child that was told to stop for lack of time. Return whether its call keeps it."""
-    if store.level < RESUMED_OVERDUE or child.table is None or not overdue.was_stopped(failed):
+    # The call has the child's first failure if the child has since been retried on its own.
+    was_stopped = overdue.was_stopped(failed) or (
+        store.level >= RETRIED_OVERDUE and child.missed_deadline
+    )
+    if store.level < RESUMED_OVERDUE or child.table is None or not was_stopped:
         return False
     if overdue.can_resume(store.level, store.log_time_ms, child):
         overdue.make_dead(store, child)

@@ -53,6 +53,19 @@ def test_replay_resumes_an_overdue_child_while_a_snapshot_is_written(driver, exp
     assert parent.table.checkpoints["child"].value == b"\x01"
 
 
+def test_replay_resumes_a_dead_child_that_missed_its_deadline_in_its_own_retry(driver):
+    parent = driver.submit()
+    child = driver.call(parent, "child", options=Options(deadline_ms=5_000))
+    driver.fail(child)
+    driver.fail(parent)
+    driver.replay(child)
+    miss_deadline(driver, child)
+    driver.replay(parent)
+    assert parent.table.children == {"child": child.job.id}
+    assert "paid" in child.table.checkpoints
+    driver.check()
+
+
 @pytest.mark.parametrize("has_undone", [False, True])
 def test_overdue_step_resumes_unless_its_cleanup_has_stored_a_step(driver, has_undone):
     driver.create("a", a={"options": Options(deadline_ms=5_000, cleanup_timeout_ms=9_000)})
