@@ -28,6 +28,8 @@ BOUND_S = 60.0
 """Each job must finish this soon after the first attempt to create it."""
 LENGTH_S = 25.0
 """Jobs are created for this long: until well after the last fault has begun."""
+DRAIN_S = 10 * max(SYNCS_S)
+"""A node may still wait for the slow syncs that it began before their repair."""
 
 
 def draw_lasting_faults(rng: random.Random, majority: list[str], others: list[str]) -> list[Fault]:
@@ -83,6 +85,7 @@ class LivenessCheck(Client):
             run.violated(f"liveness: no job finished in {BOUND_S:g} s: {run.standing()}")
             run.done = True
         self._injector.heal()
+        await asyncio.sleep(DRAIN_S)
 
     async def _pick_majority(self) -> list[str]:
         """Wait until a majority has intact disks. In most runs, the leader is left out of it."""

@@ -304,8 +304,11 @@ def _first_time_after(seen: Timetables, job_id: str, end_ms: float) -> float:
 
     An overdue `after_end` run is due at once, so its nominal time is earlier by its jitter.
     """
-    explained = seen.explained.get(job_id)
-    schedules = () if explained is None else seen.schedules(explained)
+    if (explained := seen.explained.get(job_id)) is not None:
+        schedules = seen.schedules(explained)
+    else:  # the job has ended
+        answers = ((asked, seen.answer(asked)) for asked in seen.asked)
+        schedules = [asked.schedule for asked, one in answers if one and one.job_id == job_id]
     jitters = [one.jitter_ms for one in schedules if getattr(one, "after_end", False)]
     return end_ms - max(jitters, default=0)
 
