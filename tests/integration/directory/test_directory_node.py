@@ -86,7 +86,8 @@ async def test_slow_start_outlasts_the_failover_wait_in_silence(product, caplog)
         threads.submit(lambda: time.sleep(4) or starting.close())
         async with Client(product.url, failover_wait_ms=3_000) as client:
             assert (await client.cluster()).leader == "a"
-    assert caplog.text == ""
+    # An earlier test's create warns after a delay that no worker serves its queue.
+    assert [text for text in caplog.messages if "no worker has ever" not in text] == []
 
 
 def test_node_has_no_port_and_no_variable_or_module_of_its_program(product):
