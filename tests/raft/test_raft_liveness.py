@@ -179,13 +179,17 @@ async def test_leader_low_on_disk_hands_over_only_once_a_majority_has_its_log(se
     for member in behind:
         cluster.isolate(member.name)
         cluster.wire.bytes_per_s[member.name] = 40_000
-    index = old.consensus.append(cluster.rng.randbytes(10_000))
+    for _ in range(100):
+        index = old.consensus.append(cluster.rng.randbytes(2_000))
     await cluster.wait(lambda: low.consensus.applied_index == index)
     cluster.kill(old.name)
     cluster.heal()
     # This node is the first to have the low leader's log, but can win no election.
     for member in behind:
         cluster.wire.cut |= {(member.name, remote.name), (remote.name, member.name)}
+    await cluster.wait(lambda: low.consensus.stats.leaderships)
+    await cluster.wait(lambda: low.consensus.role != "leader")
+    assert any(member.consensus.last_index >= index for member in behind)
     await cluster.wait(lambda: any(member.leads for member in behind), limit_s=20)
 
 
