@@ -205,6 +205,10 @@ def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterato
         return
     schedule = schedules[0]
     first = min(firsts, default=planned_ms + 1)
+    response = seen.answer(seen.maker(explained))
+    if seen.skewed and response is not None and response.status == "created":
+        # The leader's clock may be set back after it has planned, and before it stamps the entry.
+        created_ms = max(created_ms, min(first - 1, response.at_us // 1000))
     due = beats(schedule, created_ms, max(planned_ms, created_ms))
     if firsts and not (asked_ms <= first <= (due[0] if due else first)):
         yield f"{job_id}: its first time is {first}, it was created at {created_ms}: {due[:1]}"
