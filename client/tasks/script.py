@@ -16,7 +16,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 SCRIPTS = ("__main__", "__mp_main__")
-_SERVERS = ("uvicorn", "gunicorn")
+_SERVERS = ("uvicorn", "gunicorn", "granian", "hypercorn.run")
 """Web servers that a script can start with its own name, as in "main:web"."""
 
 _shared: dict[str, ModuleType] = {}

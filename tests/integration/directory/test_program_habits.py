@@ -239,3 +239,20 @@ else:
 """
     product.write("main.py", TASKS % ([],) + main)
     assert product.python("main.py", "--check-config", "main:web") == "live\n"
+
+
+def test_hypercorn_without_processes_loads_its_script_anew(product):
+    main = """
+MODE = os.environ.get("SHOP_MODE", "dev")
+
+async def web(scope, receive, send):
+    print(MODE)
+    os._exit(0)
+
+if __name__ == "__main__":
+    from hypercorn.config import Config
+    from hypercorn.run import run
+    os.environ["SHOP_MODE"] = "live"
+    run(Config.from_mapping(application_path="main:web", bind="127.0.0.1:0", workers=0))
+"""
+    assert run(product, main) == "live\n"
