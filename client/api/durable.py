@@ -20,7 +20,7 @@ from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import InvalidRequest, NotFound, TooLarge
 from timeball.client.messages import Consistency
-from timeball.client.messages.durable import RANDOM_ID_PREFIX
+from timeball.client.messages.durable import RANDOM_ID_PREFIX, PauseHeedingWatch
 from timeball.client.transport import guards
 from timeball.client.transport.flow import HttpCall, Repeat, encode_batches, encode_request
 from timeball.client.transport.sse import NOT_ENDED, follow_stream
@@ -401,12 +401,14 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
     ) -> list[messages.CheckpointResult]:
         """Create checkpoints, or get the stored ones. Returns one result each. For workers."""
         results: list[messages.CheckpointResult] = []
+        prefer = messages.PREFER_STORED
+        if any(isinstance(item.watch, PauseHeedingWatch) for item in items):
+            prefer += ", pause=heed"
         with needing_durable_tasks():
             while len(results) < len(items):  # a response may cover only the start of its batch
                 batch, _ = next(encode_batches(items[len(results) :]))
                 body = encode_request({"items": batch})
                 path = "/v1/executions/checkpoint"
-                prefer = f"{messages.PREFER_STORED}, pause=heed"
                 call = lease_call(path, messages.CheckpointResults, body, prefer)
                 results += (await self._call(call, timeout_ms)).results
         return results

@@ -21,13 +21,8 @@ from timeball.client.durable.record.writers import RunWriter
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
 from timeball.client.handlers.soft_timeout.delivery import IDLE_UNTIL_NOTE
-from timeball.client.messages import (
-    MAX_WATCHED,
-    WATCH_CHECKPOINT,
-    ActivityName,
-    CheckpointWrite,
-    WaitWatch,
-)
+from timeball.client.messages import MAX_WATCHED, WATCH_CHECKPOINT, ActivityName, CheckpointWrite
+from timeball.client.messages.durable import PauseHeedingWatch
 from timeball.client.transport.scopes import current_loop
 
 _FIRST_S, _MAX_S = 0.1, 1.0
@@ -162,7 +157,7 @@ class Idleness:
 
     async def _ask(self, activity: ActivityName | None, blocking: bool) -> None:
         context = self._context
-        watch = WaitWatch(tuple(islice(self._names.copy(), MAX_WATCHED)), activity)
+        watch = PauseHeedingWatch(tuple(islice(self._names.copy(), MAX_WATCHED)), activity)
         item = CheckpointWrite(context.execution_id, context.token, WATCH_CHECKPOINT, watch=watch)
         result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
         self.is_evicted = activity == "idle" and result.suspend

@@ -27,6 +27,7 @@ from timeball.client import (
     task,
 )
 from timeball.client.cli import main
+from timeball.client.messages import WATCH_CHECKPOINT, CheckpointWrite, WaitWatch
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.backup.restore import fence_old_cluster, load_backup
 from timeball.cluster.state.schema import feature_levels
@@ -181,6 +182,23 @@ def test_pause_keeps_a_lease_idle_only_if_its_worker_heeds_it(heeds, expected):
     written = driver.write(run, "$watch", activity=Activity.ACTIVE, heeds_pause=heeds)
     assert written.activity is expected
     driver.check()
+
+
+def test_pause_does_not_hold_the_idle_lease_of_a_worker_of_ones_own():
+    with SyncVirtualCluster() as cluster:
+        client = cluster.client()
+        client.create()
+        (lease,) = client.claim(worker="w", lease_ms=MINUTE).executions
+        hold = lease.execution_id, lease.token
+
+        def is_idle_after(activity):
+            write = CheckpointWrite(*hold, WATCH_CHECKPOINT, watch=WaitWatch(("go",), activity))
+            return client.write_checkpoints([write])[0].idle
+
+        client.write_checkpoints([CheckpointWrite(*hold, "go", "receive")])
+        assert is_idle_after("idle")
+        client.pause_cluster()
+        assert not is_idle_after("active")
 
 
 @pytest.mark.parametrize("overlap", ["allow", "skip", "buffer_one"])
