@@ -29,7 +29,9 @@ from timeball.client import Client, Worker, messages
 from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound
 from timeball.cluster.dispatch import last_resort
 from timeball.cluster.dispatch.recurring import catchup
+from timeball.cluster.state.apply.waits import wait_of
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.schema.durable import Checkpoint
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 STALL_S = 30.0
@@ -256,8 +258,17 @@ class MixedWorkload:
                     yield partial(client.send_message, run.id, SIGNAL)
                 elif wait.until_ms > far_ms:
                     yield partial(client.end_sleep, run.id, wait.name)
-                elif wait.awaited and self._waits_for_key_until(wait.awaited.job) > far_ms:
-                    yield partial(client.cancel, str(wait.awaited.job))
+                elif wait.child is None:
+                    for job_id in self._jobs_behind(wait):
+                        if self._waits_for_key_until(job_id) > far_ms:
+                            yield partial(client.cancel, str(job_id))
+
+    def _jobs_behind(self, call: Checkpoint) -> list[int]:
+        """Return the job whose end or reply a call awaits, and those that it needs in turn."""
+        state = self.checker.state
+        other = wait_of(state._store, call).other
+        needed = [] if other is None else state.needed_by([other])
+        return [one.job.id for one in needed if not one.is_idle]  # no expiry ends an idle lease
 
     def _waits_for_key_until(self, job_id: int) -> int:
         """A cycle through a job that expires is no deadlock, but it may outlast the run."""
