@@ -53,7 +53,11 @@ def new_schedule(rng: random.Random, now_ms: int) -> Timetable:
         common["immediately"] = rng.random() < 0.3
         if roll < 0.45:
             return Every(_interval(rng), anchor=_anchor(rng, now_ms), **common)
-        anchor_ms = now_ms + rng.randint(0, 12_000) - 1_461 * DAY_MS
+        beat_ms = now_ms + rng.randint(0, 12_000)
+        if common["immediately"] and common["start"]:
+            # Such a start only means the present, which `beats` does not know.
+            beat_ms = max(beat_ms, common["start"] + 1)
+        anchor_ms = beat_ms - 1_461 * DAY_MS
         length = rng.choice([{"months": 48}, {"interval_ms": DAY_MS}])
         return Every(anchor=anchor_ms, time_zone="Asia/Tokyo", **length, **common)
     if roll < 0.75:

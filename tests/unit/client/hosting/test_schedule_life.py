@@ -103,6 +103,15 @@ async def test_start_by_the_callers_clock_repeats_no_immediate_run(cluster, lead
     assert bills == ["03-01"]
 
 
+async def test_start_by_a_leading_clock_keeps_a_run_that_is_about_to_come(cluster):
+    every = partial(Every, 10 * DAY, immediately=True)
+    await put(every())
+    await cluster.advance(days=10, seconds=-2)
+    await put(every(start=cluster.now + 4 * SECOND))
+    await cluster.advance(days=1)
+    assert bills == ["03-01", "03-11"]
+
+
 async def test_start_by_a_leading_clock_is_shown_and_repeated_as_it_was_given(cluster):
     schedule = monthly(start=MARCH_1 + SECOND, max_runs=2)
     await put(schedule)
