@@ -29,6 +29,7 @@ YEAR = 364
 BUDGET = 3 * 2**20
 STILL_FILLING = {
     "state._timetables": 4_096,  # a cache
+    "node.group.dispatcher._scheduler.claims._withdrawn": 10_000,  # only the latest are kept
     "archive.statistics": 5 * 366 * 5,  # a row a day for each task and queue, kept for five years
 }
 """The bounds of the collections that take longer to reach them."""
