@@ -20,7 +20,7 @@ from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import InvalidRequest, NotFound, TooLarge
 from timeball.client.messages import Consistency
-from timeball.client.messages.durable import RANDOM_ID_PREFIX, PauseHeedingWatch
+from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.transport import guards
 from timeball.client.transport.flow import HttpCall, Repeat, encode_batches, encode_request
 from timeball.client.transport.sse import NOT_ENDED, follow_stream
@@ -34,6 +34,10 @@ _TRUNCATED = (
     "and 8 MiB in total, or because the cluster had no memory for them; let the task write fewer "
     "items, restart, or continue in another job"
 )
+
+
+class PauseHeedingWatch(messages.WaitWatch, frozen=True, omit_defaults=True):
+    """The watch of a worker that can wait out the cluster's pause, which keeps its lease idle."""
 
 
 class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):

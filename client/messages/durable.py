@@ -71,10 +71,6 @@ class WaitWatch(Request, frozen=True, omit_defaults=True):
     activity: ActivityName | None = None
 
 
-class PauseHeedingWatch(WaitWatch, frozen=True, omit_defaults=True):
-    """The watch of a worker that can wait out the cluster's pause, which keeps its lease idle."""
-
-
 class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     """Creates a checkpoint, or returns the one that has this name. A repeat serves as a poll.
 

@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
 
+from timeball.client.api.durable import PauseHeedingWatch
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
 from timeball.client.handlers.soft_timeout.delivery import IDLE_UNTIL_NOTE
 from timeball.client.messages import MAX_WATCHED, WATCH_CHECKPOINT, ActivityName, CheckpointWrite
-from timeball.client.messages.durable import PauseHeedingWatch
 from timeball.client.transport.scopes import current_loop
 
 _FIRST_S, _MAX_S = 0.1, 1.0
