@@ -406,7 +406,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         """Create checkpoints, or get the stored ones. Returns one result each. For workers."""
         results: list[messages.CheckpointResult] = []
         prefer = messages.PREFER_STORED
-        if any(isinstance(item.watch, PauseHeedingWatch) for item in items):
+        if any(isinstance(getattr(item, "watch", None), PauseHeedingWatch) for item in items):
             prefer += ", pause=heed"
         with needing_durable_tasks():
             while len(results) < len(items):  # a response may cover only the start of its batch
