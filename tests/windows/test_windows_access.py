@@ -24,10 +24,11 @@ def admitted(path):
 def test_new_directory_admits_its_user_by_name_whoever_owns_it(product, monkeypatch):
     """What a run as administrator creates belongs to that group, which the next run is not in."""
     # Wine stores no access lists, and shows the user in each. So also check that one was set.
-    make_private = Mock(wraps=security.make_private)
-    monkeypatch.setattr(security, "make_private", make_private)
+    create_private = Mock(wraps=security.create_private)
+    monkeypatch.setattr(security, "create_private", create_private)
+    monkeypatch.delattr(security, "make_private")  # another program could see that half done
     os.close(open_private(product.jobs))
-    make_private.assert_called_with(product.jobs)
+    create_private.assert_called_with(product.jobs)
     assert users.is_private(product.jobs)
     assert payloads(product.url) == []
     product.wait_until_no_process_is_left()

@@ -69,11 +69,13 @@ def make_private(directory: Path) -> None:
 
 def create_private(directory: Path) -> None:
     """Create a directory for this user alone, and any missing parents. Raises OSError."""
-    directory.mkdir(0o700, parents=True, exist_ok=True)
     if sys.platform == "win32":
-        # That mode admits the owner. In a run as administrator, this is the group Administrators,
-        # so the same user's next run would be locked out.
-        windows.make_private(directory)
+        # The mode 0700 admits the owner. In a run as administrator, this is the group
+        # Administrators, so the same user's next run would be locked out.
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        windows.create_private(directory)
+    else:
+        directory.mkdir(0o700, parents=True, exist_ok=True)
 
 
 def exposure_warning(secret: Path) -> str:

@@ -25,6 +25,7 @@ if sys.platform == "win32":
 
     kernel = ctypes.WinDLL("kernel32", use_last_error=True)
     _declare(kernel, "CreateFileW", HANDLE, LPCWSTR, DWORD, DWORD, pointer, DWORD, DWORD, HANDLE)
+    _declare(kernel, "CreateDirectoryW", BOOL, LPCWSTR, pointer)
     _declare(kernel, "ReOpenFile", HANDLE, HANDLE, DWORD, DWORD, DWORD)
     _declare(kernel, "MoveFileExW", BOOL, LPCWSTR, LPCWSTR, DWORD)
     _declare(kernel, "LockFileEx", BOOL, HANDLE, DWORD, DWORD, DWORD, DWORD, pointer)

@@ -9,7 +9,8 @@ if sys.platform == "win32":
     import errno
     import functools
     import os
-    from contextlib import ExitStack
+    from collections.abc import Iterator
+    from contextlib import ExitStack, contextmanager
     from ctypes import byref, c_void_p
     from ctypes.wintypes import BOOL, DWORD, HANDLE, LPWSTR
     from pathlib import Path
@@ -25,6 +26,12 @@ if sys.platform == "win32":
     _ALLOWS, _DENIES = 0, 1
     _SID_OFFSET = 8
     """An entry of an access list has its type, flags, size and rights, and then its SID."""
+    _ALREADY_EXISTS = 183
+
+    class _Attributes(ctypes.Structure):
+        """SECURITY_ATTRIBUTES."""
+
+        _fields_ = (("size", DWORD), ("descriptor", c_void_p), ("is_inherited", BOOL))
 
     def owner(path: Path) -> str:
         """Return a file's owner."""
@@ -39,13 +46,17 @@ if sys.platform == "win32":
         admitted = _read(directory)[1] - _trusted()
         return all(each.startswith(_NO_OTHER_USER) for each in admitted)
 
+    def create_private(directory: Path) -> None:
+        """Create a directory together with its access list, unless it exists."""
+        with _private_descriptor() as descriptor:
+            attributes = _Attributes(ctypes.sizeof(_Attributes), descriptor, False)
+            is_created = kernel.CreateDirectoryW(os.fspath(directory), byref(attributes))
+            check(is_created or ctypes.get_last_error() == _ALREADY_EXISTS, directory)
+
     def make_private(directory: Path) -> None:
         """Replace the access list. The files in the directory inherit the new one."""
-        text = "D:P" + "".join(f"(A;OICI;FA;;;{each})" for each in sorted(_trusted()))
-        descriptor, entries = c_void_p(), c_void_p()
-        parse = security.ConvertStringSecurityDescriptorToSecurityDescriptorW
-        check(parse(text, 1, byref(descriptor), None))
-        try:
+        entries = c_void_p()
+        with _private_descriptor() as descriptor:
             security.GetSecurityDescriptorDacl(
                 descriptor, byref(BOOL()), byref(entries), byref(BOOL())
             )
@@ -56,11 +67,21 @@ if sys.platform == "win32":
                 raise error_of(directory, code)
             if not is_private(directory):  # Wine has added the parent's entries again
                 security.SetFileSecurityW(os.fspath(directory), _ACCESS_LIST, descriptor)
-        finally:
-            kernel.LocalFree(descriptor)
         if not is_private(directory):
             reason = "its file system cannot keep other users out; choose a drive with NTFS"
             raise OSError(errno.ENOTSUP, reason, os.fspath(directory))
+
+    @contextmanager
+    def _private_descriptor() -> Iterator[c_void_p]:
+        """Yield a security descriptor that admits only the trusted users, also to new files."""
+        text = "D:P" + "".join(f"(A;OICI;FA;;;{each})" for each in sorted(_trusted()))
+        descriptor = c_void_p()
+        parse = security.ConvertStringSecurityDescriptorToSecurityDescriptorW
+        check(parse(text, 1, byref(descriptor), None))
+        try:
+            yield descriptor
+        finally:
+            kernel.LocalFree(descriptor)
 
     def _read(path: Path) -> tuple[str, set[str]]:
         """Return the owner, and those whom the access list grants any right."""
