@@ -166,6 +166,8 @@ def _serve(serve, *arguments, backlog=100, **options):
     return serve(*arguments, backlog=min(backlog, MAX_BACKLOG), **options)
 
 
+# The kernel of macOS reports POLLHUP for a peer's FIN. Linux has a separate flag for that.
+select.POLLHUP |= getattr(select, "POLLRDHUP", 0)
 for module, prefixes in HIDDEN.items():
     for name in [name for name in dir(module) if name.startswith(prefixes)]:
         delattr(module, name)
