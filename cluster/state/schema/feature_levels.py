@@ -26,7 +26,7 @@ from __future__ import annotations
 from typing import Final
 
 FIRST_LEVEL: Final = 1  # the level of an empty state
-SUPPORTED_LEVEL: Final = 21
+SUPPORTED_LEVEL: Final = 22
 
 RECEIPTS: Final = 2  # of administrative writes
 RESERVED_LEASES: Final = 2
