@@ -40,7 +40,11 @@ def edited(
     new = _anchored(former, new, unanchored, now_ms, max(now_ms, start_ms if is_now else 0))
     begins_ms = new.start_ms
     if is_now and not is_kept and (former is not None or start_ms > now_ms):
-        begins_ms = start_ms + 1 if _has_time(new, start_ms) else min(start_ms, now_ms)
+        if _has_time(new, start_ms):
+            begins_ms = start_ms + 1
+        elif former is not None:
+            # The caller's clock may lead, which must not cost a run that was about to come.
+            begins_ms = min(start_ms, max(now_ms, former.begins_ms))
     if former is not None and former.begins_ms != former.start_ms:
         if is_kept:
             begins_ms = former.begins_ms

@@ -170,4 +170,12 @@ RULES = (
         "<= 0",
         [MODEL],
     ),
+    Mutant(
+        "edited-schedule-runs-before-its-start",
+        "Only a schedule that has begun keeps a run that comes before the start of an edit.",
+        f"{EDITS}::edited",
+        "max(now_ms, former.begins_ms)",
+        "now_ms",
+        ["test_immediate_run_is_the_only_one_before_the_start"],
+    ),
 )

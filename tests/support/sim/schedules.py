@@ -53,11 +53,7 @@ def new_schedule(rng: random.Random, now_ms: int) -> Timetable:
         common["immediately"] = rng.random() < 0.3
         if roll < 0.45:
             return Every(_interval(rng), anchor=_anchor(rng, now_ms), **common)
-        beat_ms = now_ms + rng.randint(0, 12_000)
-        if common["immediately"] and common["start"]:
-            # Such a start only means the present, which `beats` does not know.
-            beat_ms = max(beat_ms, common["start"] + 1)
-        anchor_ms = beat_ms - 1_461 * DAY_MS
+        anchor_ms = now_ms + rng.randint(0, 12_000) - 1_461 * DAY_MS
         length = rng.choice([{"months": 48}, {"interval_ms": DAY_MS}])
         return Every(anchor=anchor_ms, time_zone="Asia/Tokyo", **length, **common)
     if roll < 0.75:
@@ -93,9 +89,17 @@ def has_option(schedule: Timetable, name: str) -> bool:
     return getattr(schedule, name, False)
 
 
+def start_may_mean_now(schedule: Timetable) -> bool:
+    """Whether the immediate run stands for the start, as it does for long intervals."""
+    is_long = getattr(schedule, "time_zone", None) is not None  # as `new_schedule` draws them
+    return is_long and has_option(schedule, "immediately") and schedule.start is not None
+
+
 def beats(schedule: Timetable, after_ms: int, until_ms: int) -> list[int]:
     """The nominal times (epoch ms) that a schedule names in `after_ms` < t <= `until_ms`."""
-    if schedule.start is not None:
+    if start_may_mean_now(schedule):
+        after_ms = max(after_ms, _instant(schedule.start))
+    elif schedule.start is not None:
         after_ms = max(after_ms, _instant(schedule.start) - 1)
     if schedule.until is not None:
         until_ms = min(until_ms, _instant(schedule.until))

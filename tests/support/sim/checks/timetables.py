@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from math import inf
 
+from msgspec.structs import replace
+
 from support.sim.checks.timetable_events import (
     QUEUE,
     Explained,
@@ -18,7 +20,7 @@ from support.sim.checks.timetable_events import (
     Requested,
     Responded,
 )
-from support.sim.schedules import beats, has_option, is_excluded
+from support.sim.schedules import beats, has_option, is_excluded, start_may_mean_now
 from timeball.bench.verify.history import Delivered, Event, FinalState
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import ExecutionView, JobExplained, Timetable
@@ -79,11 +81,11 @@ class Timetables:
     def schedules(self, explained: Explained) -> list[Timetable]:
         """Every schedule that the job may have had."""
         maker = self.maker(explained)
-        if explained.answer.version == 1:
+        found = self._taken_up(explained)
+        if explained.answer.version == 1 and not found:
             assert maker.schedule is not None
             return [maker.schedule]
         unsure = maker.source in self.uncertain | self.unended
-        found: list[Timetable] = []
         for asked in self.asked:
             # A timekeeper starts over when its job has no run ahead. Until the schedule has ended,
             # its next put is still an edit, and the response may name the same job.
@@ -96,7 +98,20 @@ class Timetables:
                 and asked.schedule not in found
             ):
                 found.append(asked.schedule)
+        if len(found) > 1:
+            # An edit keeps a run just before such a start, because the caller's clock may lead.
+            found += [replace(one, start=None) for one in found if start_may_mean_now(one)]
         return found
+
+    def _taken_up(self, explained: Explained) -> list[Timetable]:
+        """The name's earlier schedules that may have waited for their `until`. A put edits one."""
+        maker = self.maker(explained)
+        earlier = [
+            asked.schedule
+            for asked in self.asked
+            if maker.named and asked.source == maker.source and asked.line < maker.line
+        ]
+        return [one for one in earlier if one and (one.until or 0) >= explained.created_ms]
 
     @cached_property
     def executions(self) -> dict[str, list[ExecutionView]]:

@@ -112,6 +112,16 @@ async def test_start_by_a_leading_clock_keeps_a_run_that_is_about_to_come(cluste
     assert bills == ["03-01", "03-11"]
 
 
+@pytest.mark.parametrize("puts", [1, 2], ids=["new", "put again with a later start"])
+async def test_immediate_run_is_the_only_one_before_the_start(cluster, puts):
+    for _ in range(puts):
+        start = cluster.now + 9 * SECOND
+        await put(Every(DAY, immediately=True, start=start, anchor=MARCH_1 + 6 * SECOND))
+        await cluster.advance(SECOND)
+    await cluster.advance(days=1, hours=1)
+    assert bills == ["03-01", "03-02"]
+
+
 async def test_start_by_a_leading_clock_is_shown_and_repeated_as_it_was_given(cluster):
     schedule = monthly(start=MARCH_1 + SECOND, max_runs=2)
     await put(schedule)
