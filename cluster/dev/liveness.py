@@ -24,6 +24,8 @@ class Liveness:
         self._dispatcher = services.dispatcher
         self._holds = services.declaration_holds
         self._holds.on_confirm = lambda subject: _CONFIRMED.get(set()).add(subject)
+        # A reused result would confirm nothing for its own worker.
+        services.recent_declarations.is_enabled = False
         self._kept: dict[Presence, WorkerRegistry] = {}
 
     @contextmanager
@@ -43,7 +45,7 @@ class Liveness:
         """Keep a worker listed in all its queues."""
         registry = self._dispatcher.workers()
         for presence in registry.of_worker(name):
-            presence.until_ms = _FOREVER_MS
+            registry.set_expiry(presence, _FOREVER_MS)
             self._kept[presence] = registry
 
     def release(self) -> None:
@@ -51,7 +53,7 @@ class Liveness:
         while self._holds.kept:
             self._holds.confirm(self._holds.kept.pop())
         for presence, registry in self._kept.items():
-            presence.until_ms = 0
+            registry.set_expiry(presence, 0)
             registry.heard(presence.worker, presence.queue, 0)
         self._kept.clear()
 

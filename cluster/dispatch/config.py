@@ -25,7 +25,7 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     max_batch_wait_ms: int = MAX_DURATION_MS
     """0 for tasks that a test runs inline: a batch is then whatever is due."""
     max_waiting_claims: int = 10_000
-    """Across all queues. Further claims are rejected."""
+    """Across all queues. Further claims are rejected, unless work is due for them."""
     max_offers: int = 10_000
     """Distinct tag sets among the claims waiting on one queue."""
     max_executions_per_claim: int = 1_000

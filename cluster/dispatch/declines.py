@@ -146,7 +146,7 @@ class Declines:
     def _has_other_worker(self, cause: _Cause) -> bool:
         tags = tuple(sorted([*cause.needs[0], *(UNLIKE_TAG + code for code in cause.codes)]))
         needs = self._ready.unpinned_needs(cause.queue, (tags, cause.needs[1]), cause.app)
-        return any(self._rosters.able(cause.queue, needs))
+        return self._rosters.mismatch(cause.queue, needs) is None
 
     def _forget(self, execution: Execution) -> None:
         wait = self.waits.pop(execution)

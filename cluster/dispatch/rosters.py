@@ -54,13 +54,24 @@ class Rosters:
         """The queues whose due executions may not require the tags of their apps yet."""
         self._known: dict[str, dict[str | None, list[Profile]]] = {}
         """By queue and tag; None has all profiles of the queue."""
+        self._built: dict[str, tuple[Sequence[Profile], Roster]] = {}
+        """By queue, the latest roster and the registry's profiles that it was built from."""
+        self._harmless: dict[str, set[tuple[frozenset[str], Tasks]]] = {}
+        """By queue, the apps and tasks whose workers have just been found to change no filing."""
         self._check_ms = 0
 
     def of(self, queue: str) -> Roster:
         """Return a queue's roster as it is now."""
-        current = [x.profile for x in self._workers.of_queue(queue) if x.profile is not UNKNOWN]
+        profiles = self._workers.profiles(queue)
+        built = self._built.get(queue)
+        if built is not None and built[0] is profiles:
+            return built[1]
+        current = [one for one in profiles if one is not UNKNOWN]
         stored = self._stored.get(queue, ())
-        return Roster(current, stored, self._state.draining_versions, self._latest)
+        roster = Roster(current, stored, self._state.draining_versions, self._latest)
+        if current:
+            self._built[queue] = profiles, roster
+        return roster
 
     def known(self, queue: str, tag: str | None = None) -> Sequence[Profile]:
         """Return what a queue's workers can run, also those that have stopped or are draining.
@@ -68,37 +79,27 @@ class Rosters:
         With a tag, return only the profiles that have it.
         """
         if (by_tag := self._known.get(queue)) is None:
-            current, roster = [x.profile for x in self._workers.of_queue(queue)], self.of(queue)
+            current, roster = self._workers.profiles(queue), self.of(queue)
             by_tag = self._known[queue] = {}
             for profile in {*current, *roster.active, *roster.draining}:
                 for key in (None, *profile.tags):
                     by_tag.setdefault(key, []).append(profile)
         return by_tag.get(tag, ())
 
-    def able(self, queue: str, needs: Needs) -> list[Presence]:
-        """Return the current workers that take an execution, without the quiet ones."""
-        roster = self._filed_by.get(queue, self._plain)
-        return [one for one in self._claiming(queue) if roster.takes(one.profile, needs)]
-
-    def by_profile(self, queue: str) -> dict[Profile, list[Presence]]:
-        """Return the current workers, without the quiet ones."""
-        found: dict[Profile, list[Presence]] = {}
-        for one in self._claiming(queue):
-            found.setdefault(one.profile, []).append(one)
-        return found
+    def claiming(self, queue: str) -> Sequence[Profile]:
+        """Return the profiles of the current workers, without the quiet ones."""
+        if not self._state.instructions:
+            return self._workers.profiles(queue)
+        entries = self._workers.one_per_profile(queue, self._state.instructions)
+        return [one.profile for one in entries]
 
     def in_effect(self, queue: str) -> Roster:
         """Return the roster by which a queue's due executions are filed."""
         return self._filed_by.get(queue, self._plain)
 
     def mismatch(self, queue: str, needs: Needs) -> Mismatch | None:
-        """Return why no worker is `able`, or None."""
-        return self.in_effect(queue).mismatch(needs, self.by_profile(queue))
-
-    def _claiming(self, queue: str) -> list[Presence]:
-        return [
-            x for x in self._workers.of_queue(queue) if x.worker not in self._state.instructions
-        ]
+        """Return why no `claiming` worker takes an execution, or None."""
+        return self.in_effect(queue).mismatch(needs, self.claiming(queue))
 
     def offer(self, presence: Presence) -> tuple[frozenset[str], Tasks]:
         """Return the tags and tasks for a worker's next claim."""
@@ -115,20 +116,28 @@ class Rosters:
         if (roster := self._filed_by.get(presence.queue)) is not None:
             if profile not in roster.current:
                 self._refresh(presence.queue)
-        elif profile.app_names:
+        elif profile.app_names and not self._is_harmless(presence.queue, profile):
             self._refresh(presence.queue)
+
+    def _is_harmless(self, queue: str, profile: Profile) -> bool:
+        """Each worker of a fleet may have a tag of its own, and they all come to a new leader."""
+        if profile.is_draining(self._state.draining_versions):
+            return False
+        return (profile.apps, profile.tasks) in self._harmless.get(queue, ())
 
     def reload(self) -> None:
         """Read the stored profiles and the draining versions, which have changed."""
         draining = set(self._state.draining_versions)
         changed, self._draining = draining ^ self._draining, draining
         self._stored, self._latest = {}, {}
+        self._built.clear()
+        self._harmless.clear()
         for stored in self._state.worker_profiles:
             self._stored.setdefault(stored.queue, []).append(profile := _from_stored(stored))
             if not profile.is_draining(draining):
                 self._latest.update(dict.fromkeys(profile.app_names, profile))
-        served = self._workers.by_version() if changed else {}
-        affected = [one.queue for version in changed for one in served.get(version, ())]
+        served = self._workers.queues_by_version() if changed else {}
+        affected = [queue for version in changed for queue in served.get(version, ())]
         for queue in sorted({*self._stored, *self._filed_by, *affected}):
             self._refresh(queue)
         if changed:
@@ -139,8 +148,10 @@ class Rosters:
         if monotonic_ms >= self._check_ms:
             self._check_ms = monotonic_ms + _EXPIRY_CHECK_MS
             self._known.clear()
+            self._harmless.clear()
+            self._built.clear()
             for queue, roster in list(self._filed_by.items()):
-                if roster.current != {one.profile for one in self._workers.of_queue(queue)}:
+                if roster.current != set(self._workers.profiles(queue)):
                     self._refresh(queue)
 
     def refiled(self, queue: str) -> None:
@@ -151,8 +162,11 @@ class Rosters:
 
     def _refresh(self, queue: str) -> None:
         old, new = self._filed_by.pop(queue, self._plain), self.of(queue)
+        self._harmless.pop(queue, None)
         if new.replaced or new.shared_tasks:
             self._filed_by[queue] = new
+        elif not new.draining:
+            self._harmless[queue] = {(one.apps, one.tasks) for one in new.current}
         if old.owners != new.owners:
             if self._refile(queue):
                 self._misfiled.add(queue)

@@ -14,7 +14,6 @@ from typing import Final
 
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
-from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.worker_registry import UNKNOWN
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
@@ -57,24 +56,22 @@ class SlotCount:
             return 0
         if not (counts.leased and (counts.batch_jobs or self._version)):
             return counts.leased_to_workers
-        profiles = {
-            one.worker: one.profile for one in self._scheduler.workers.of_queue(self._queue)
-        }
         calls: Counter[tuple[str, int, str, int]] = Counter()
         for one in self._state.leased.values():
             if one.job.queue != self._queue or one.is_idle or one.job.options.workflow is not None:
                 continue
             attempt = one.latest
-            if self._is_own(profiles.get(attempt.worker, UNKNOWN), one):
+            if not self._version or self._is_own(one):
                 size = max(batch_size(one), 1)
                 calls[attempt.worker, attempt.claimed_ms, one.job.options.task, size] += 1
         return sum(ceil(count / call[-1]) for call, count in calls.items())
 
-    def _is_own(self, holder: Profile, leased: Execution) -> bool:
+    def _is_own(self, leased: Execution) -> bool:
         """Whether a lease counts for the version. A new leader may not know its holder yet."""
-        if self._version and holder is UNKNOWN:
+        holder = self._scheduler.workers.entry(leased.latest.worker, self._queue)
+        if holder is None or holder.profile is UNKNOWN:
             return self._version_takes(self._scheduler.ready.needs(leased))
-        return not self._version or self._version in holder.versions
+        return self._version in holder.profile.versions
 
     def startable(self) -> int:
         """Count the slots of the due jobs that could start. Call either this or `awaits`, once."""
@@ -133,9 +130,10 @@ class SlotCount:
         waited_ms = self._now_ms - (sets.oldest_due_of(*needs) or 0)
         if waited_ms < _ABSENT_FLEET_MS and roster.able(needs, roster.active):
             return True
+        if roster.current:
+            return False
         seen_ms = workers.last_seen_ms(self._queue)
-        is_unseen = seen_ms is None or waited_ms <= workers.monotonic_ms() - seen_ms
-        return is_unseen and not roster.current
+        return seen_ms is None or waited_ms <= workers.monotonic_ms() - seen_ms
 
     def _groups(self, is_wanted: Callable[[Needs], bool]) -> Iterator[tuple[int, int]]:
         """Yield numbers of jobs that keys and named limits allow, and how many share a slot."""

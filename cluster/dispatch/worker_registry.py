@@ -3,6 +3,9 @@
 The registry is in the leader's memory only. Claims, heartbeats and the descriptions that workers
 send refresh it, so a new leader's registry fills within seconds. Each entry is one worker in one
 queue, so an API key that is limited to some queues sees and changes only their entries.
+
+The workers of a fleet are alike, so a queue's entries are grouped by their profile. A question
+about what the workers can run looks at one entry of each group, whatever the size of the fleet.
 """
 
 # Compiled with mypyc.
@@ -10,18 +13,17 @@ queue, so an API key that is limited to some queues sees and changes only their 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 from timeball.cluster.dispatch.claims.roster import Profile
-from timeball.wheel import Tasks
 
 LISTED_MS: Final = 30_000
 """How long a worker is listed after its next request could be expected."""
 CAPACITY = 500_000
 """The limit on the total weight of all entries. The least recently seen are dropped first."""
 _ENTRY_WEIGHT: Final = 20
-"""An entry weighs this much, plus one for each task that it names."""
+"""An entry weighs this much, plus one for each task. Tasks that entries share count once."""
 _EXPIRED_AT_ONCE: Final = 8
 _MAX_STORE_PROBLEMS: Final = 2_000
 _MAX_VACATED: Final = 10_000
@@ -48,6 +50,19 @@ class Presence:
         self.own_queues: dict[str, str] | None = None
         """See `ServedQueue`. None until it has described itself in this term."""
         self.reports_own_queues = False
+        self.group: _Group | None = None
+
+
+class _Group:
+    """The entries of one queue that have one profile.
+
+    `members` has every current entry, and may have expired ones until a search meets them. The
+    entry with the latest claim is last.
+    """
+
+    def __init__(self, profile: Profile) -> None:
+        self.profile: Final = profile
+        self.members: Final[OrderedDict[Presence, None]] = OrderedDict()
 
 
 class WorkerRegistry:
@@ -59,6 +74,12 @@ class WorkerRegistry:
         self._by_queue: dict[str, dict[str, Presence]] = {}
         self._by_worker: dict[str, dict[str, Presence]] = {}
         self._by_age: OrderedDict[Presence, None] = OrderedDict()
+        self._groups: dict[str, dict[Profile | None, _Group]] = {}
+        """By queue and profile. None stands for `UNKNOWN`, which equals a real profile."""
+        self._profiles: dict[str, tuple[int, list[Profile]]] = {}
+        """By queue, until when a result of `profiles` holds, and that result."""
+        self._sharers: dict[tuple[str, int, int], int] = {}
+        """How many entries have the same objects as their tasks and `own_queues`."""
         self._weight = 0
         self._vacated_ms: dict[str, int] = {}
         """By queue, until when the workers of its dropped entries were running."""
@@ -79,17 +100,42 @@ class WorkerRegistry:
         presence = None if workers is None else workers.get(worker)
         if presence is None:
             presence = self._add(worker, queue, now_ms)
-        elif presence.seen_ms != now_ms:
+        else:
             self._by_age.move_to_end(presence)
         presence.seen_ms = now_ms
+        if presence.group is None:
+            self._join(presence)
         presence.until_ms = max(presence.until_ms, now_ms + next_within_ms + LISTED_MS)
+        return presence
+
+    def claimed(self, worker: str, queue: str, wait_ms: int) -> Presence:
+        """Record a claim that may wait for `wait_ms`."""
+        presence = self.heard(worker, queue, wait_ms)
+        presence.claimed_ms = presence.seen_ms
+        if presence.group is not None:
+            presence.group.members.move_to_end(presence)
         return presence
 
     def set_profile(self, presence: Presence, profile: Profile) -> None:
         """Record what a worker can run. Only `Rosters` calls this."""
-        self._weight += _count(profile.tasks) - _count(presence.profile.tasks)
+        self._weigh_tasks(presence, -1)
+        self._leave(presence)
         presence.profile = profile
+        self._join(presence)
+        self._weigh_tasks(presence, 1)
         self._make_room()
+
+    def set_own_queues(self, presence: Presence, own_queues: dict[str, str]) -> None:
+        """Record the queues that a worker's code gives its tasks. Entries may share the value."""
+        self._weigh_tasks(presence, -1)
+        presence.own_queues = own_queues
+        self._weigh_tasks(presence, 1)
+        self._make_room()
+
+    def set_expiry(self, presence: Presence, until_ms: int) -> None:
+        """Change until when an entry is current."""
+        presence.until_ms = until_ms
+        self._profiles.pop(presence.queue, None)
 
     def last_seen_ms(self, queue: str) -> int | None:
         """Return when a queue last had a worker, if it has had one in this term."""
@@ -100,9 +146,11 @@ class WorkerRegistry:
 
     def remove(self, presence: Presence) -> None:
         """Drop an entry."""
+        self._weigh_tasks(presence, -1)
+        self._leave(presence)
         del self._by_age[presence]
         self._store_problems.pop(presence, None)
-        self._weight -= _ENTRY_WEIGHT + _count(presence.profile.tasks)
+        self._weight -= _ENTRY_WEIGHT
         vacated, now_ms = self._vacated_ms, self.monotonic_ms()
         if len(vacated) >= _MAX_VACATED:
             vacated.clear()
@@ -137,25 +185,103 @@ class WorkerRegistry:
         now_ms = self.monotonic_ms()
         return [] if queues is None else [one for one in queues.values() if one.until_ms > now_ms]
 
+    def entry(self, worker: str, queue: str) -> Presence | None:
+        """Return a worker's entry in a queue, if it is current."""
+        workers = self._by_queue.get(queue)
+        presence = None if workers is None else workers.get(worker)
+        if presence is None or presence.until_ms <= self.monotonic_ms():
+            return None
+        return presence
+
     def has_worker(self, queue: str) -> bool:
         """Return whether a queue has a current worker, whatever its tasks."""
-        workers, now_ms = self._by_queue.get(queue), self.monotonic_ms()
-        return workers is not None and any(one.until_ms > now_ms for one in workers.values())
+        return bool(self.profiles(queue))
+
+    def profiles(self, queue: str) -> Sequence[Profile]:
+        """Return the profiles of a queue's current entries, which may include `UNKNOWN`.
+
+        While the result is the same object, they have not changed.
+        """
+        known = self._profiles.get(queue)
+        if known is not None and self.monotonic_ms() < known[0]:
+            return known[1]
+        entries = self.one_per_profile(queue)
+        if not entries:
+            return ()
+        profiles = [one.profile for one in entries]
+        self._profiles[queue] = min([one.until_ms for one in entries]), profiles
+        return profiles
+
+    def one_per_profile(self, queue: str, excluded: Container[str] = ()) -> list[Presence]:
+        """For each of a queue's profiles, return the current entry with the latest claim."""
+        groups, now_ms = self._groups.get(queue), self.monotonic_ms()
+        found: list[Presence] = []
+        if groups is None:
+            return found
+        expired: list[Presence] = []
+        for group in groups.values():
+            for presence in reversed(group.members):
+                if presence.until_ms <= now_ms:
+                    expired.append(presence)
+                elif presence.worker not in excluded:
+                    found.append(presence)
+                    break
+        for presence in expired:
+            self._leave(presence)
+        return found
 
     def of_queue(self, queue: str) -> list[Presence]:
         """Return a queue's current entries."""
         workers, now_ms = self._by_queue.get(queue), self.monotonic_ms()
         return [] if workers is None else [one for one in workers.values() if one.until_ms > now_ms]
 
-    def by_version(self) -> dict[str, list[Presence]]:
-        """Return the current entries of the workers that have a version, by version."""
-        found: dict[str, list[Presence]] = {}
-        now_ms = self.monotonic_ms()
-        for presence in self._by_age:
-            if presence.profile.tags and presence.until_ms > now_ms:
-                for version in presence.profile.versions:
-                    found.setdefault(version, []).append(presence)
+    def queues_by_version(self) -> dict[str, set[str]]:
+        """Return the queues in which each version has a current worker."""
+        found: dict[str, set[str]] = {}
+        for queue in list(self._groups):
+            for profile in self.profiles(queue):
+                for version in profile.versions:
+                    found.setdefault(version, set()).add(queue)
         return found
+
+    def _join(self, presence: Presence) -> None:
+        groups = self._groups.setdefault(presence.queue, {})
+        key = _group_key(presence.profile)
+        group = groups.get(key)
+        if group is None:
+            group = _Group(presence.profile)
+            groups[key] = group
+            self._profiles.pop(presence.queue, None)
+        presence.group = group
+        group.members[presence] = None
+        if presence.claimed_ms != presence.seen_ms:
+            group.members.move_to_end(presence, last=False)
+
+    def _leave(self, presence: Presence) -> None:
+        group = presence.group
+        if group is None:
+            return
+        presence.group = None
+        del group.members[presence]
+        self._profiles.pop(presence.queue, None)
+        if not group.members:
+            groups = self._groups[presence.queue]
+            del groups[_group_key(group.profile)]
+            if not groups:
+                del self._groups[presence.queue]
+
+    def _weigh_tasks(self, presence: Presence, change: int) -> None:
+        """Add (1) or remove (-1) an entry's share of its tasks. Equal copies count each."""
+        tasks = presence.profile.tasks
+        if tasks is None:
+            return
+        key = presence.queue, id(tasks), id(presence.own_queues)
+        before = self._sharers.pop(key, 0)
+        after = before + change
+        if after:
+            self._sharers[key] = after
+        if not (before and after):
+            self._weight += change * len(tasks)
 
     def _add(self, worker: str, queue: str, now_ms: int) -> Presence:
         for _ in range(min(_EXPIRED_AT_ONCE, len(self._by_age))):
@@ -176,8 +302,8 @@ class WorkerRegistry:
             self.remove(next(iter(self._by_age)))
 
 
-def _count(tasks: Tasks) -> int:
-    return 0 if tasks is None else len(tasks)
+def _group_key(profile: Profile) -> Profile | None:
+    return None if profile is UNKNOWN else profile
 
 
 def _delete(index: dict[str, dict[str, Presence]], outer: str, inner: str) -> None:

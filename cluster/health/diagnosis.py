@@ -18,7 +18,6 @@ from timeball.cluster.dispatch.claims.lanes import Lane, Needs
 from timeball.cluster.dispatch.claims.roster import Mismatch, Profile
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import undecided_occurrence
-from timeball.cluster.dispatch.worker_registry import Presence
 from timeball.cluster.health.wait_causes import NOTICEABLE_MS, Cause
 from timeball.cluster.state.indexes import named_limits
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
@@ -123,7 +122,7 @@ class Diagnosis:
         self._scheduler = dispatcher.scheduler
         self._now_ms = now_ms
         self._finds_stalls = finds_stalls
-        self._workers: dict[str, dict[Profile, list[Presence]]] = {}
+        self._workers: dict[str, dict[Profile, int | None]] = {}
         self.examined = 0
         """The groups so far, for callers that work in slices."""
         self.partial_queues: set[str] = set()
@@ -327,12 +326,9 @@ class Diagnosis:
         at_limit = self._at_queue_limit(queue, waited_ms)
         if waited_ms < noticeable_ms:
             return at_limit
-        if queue not in self._workers:
-            self._workers[queue] = self._scheduler.rosters.by_profile(queue)
-        roster, workers = self._scheduler.rosters.in_effect(queue), self._workers[queue]
+        roster, workers = self._scheduler.rosters.in_effect(queue), self._latest_claims(queue)
         if (mismatch := roster.mismatch(needs, workers)) is None:
-            able = [one for profile in roster.able(needs, workers) for one in workers[profile]]
-            return at_limit or self._of_workers(queue, able, waited_ms)
+            return at_limit or self._of_workers(queue, roster.able(needs, workers), waited_ms)
         # A scaler starts no workers for jobs that a limit stops.
         if at_limit is not None and mismatch.reason in ("no_worker", "version"):
             return at_limit
@@ -362,34 +358,48 @@ class Diagnosis:
             Delay(Cause.QUEUE_LIMIT, waited_ms, "rate limit") if "rate_limit" in reasons else None
         )
 
-    def _of_workers(self, queue: str, able: list[Presence], waited_ms: int) -> Delay:
+    def _of_workers(self, queue: str, able: list[Profile], waited_ms: int) -> Delay:
         """Judge executions that these workers would take. One with a free slot keeps claiming."""
         now_ms, counts = self._scheduler.workers.monotonic_ms(), self._state.queues[queue]
-        claims_ms = [now_ms - one.claimed_ms for one in able if one.claimed_ms is not None]
-        silent_ms = min([waited_ms, *claims_ms])
+        claims_ms = self._latest_claims(queue)
+        times_ms = [claims_ms[profile] for profile in able]
+        silent_ms = min([waited_ms, *(now_ms - x for x in times_ms if x is not None)])
         is_idle = not (counts.leased or self._scheduler.claims.waiters.depth(queue))
         if is_idle and (silent_ms >= NOTICEABLE_MS or not able):
             return Delay(Cause.NO_WORKER, silent_ms)
-        if stalled_ms := self._stalled_ms(queue, [one.worker for one in able], silent_ms):
+        if stalled_ms := self._stalled_ms(queue, able, silent_ms):
             return Delay(Cause.WORKERS_STALLED, stalled_ms, Cause.WORKERS_BUSY.text)
         return Delay(Cause.WORKERS_BUSY, waited_ms)
 
-    def _stalled_ms(self, queue: str, workers: list[str], max_ms: int) -> int:
+    def _latest_claims(self, queue: str) -> dict[Profile, int | None]:
+        """Return when the workers of each profile last claimed, without the quiet ones."""
+        if queue not in self._workers:
+            entries = self._scheduler.workers.one_per_profile(queue, self._state.instructions)
+            entries.sort(key=lambda one: one.claimed_ms or 0)  # `UNKNOWN` may equal another profile
+            self._workers[queue] = {one.profile: one.claimed_ms for one in entries}
+        return self._workers[queue]
+
+    def _stalled_ms(self, queue: str, workers: list[Profile], max_ms: int) -> int:
         """Return for how long these workers (none: all) have started nothing; 0 if not for long."""
         if max_ms < STALLED_MS or not self._finds_stalls:
             return 0
         starts = self._latest_starts.get(queue, {})
-        latest_ms = max((starts.get(name, 0) for name in workers or starts), default=0)
+        latest_ms = max((starts.get(profile, 0) for profile in workers or starts), default=0)
         stalled_ms = min(self._now_ms - latest_ms, max_ms)
         return stalled_ms if latest_ms and stalled_ms >= STALLED_MS else 0
 
     @cached_property
-    def _latest_starts(self) -> dict[str, dict[str, int]]:
-        """The time of the newest lease, by queue and worker."""
-        found: dict[str, dict[str, int]] = {}
+    def _latest_starts(self) -> dict[str, dict[Profile | None, int]]:
+        """The time of the newest lease, by queue and profile. None: its worker is gone or quiet."""
+        found: dict[str, dict[Profile | None, int]] = {}
         for execution in self._state.leased.values():
-            starts, attempt = found.setdefault(execution.job.queue, {}), execution.latest
-            starts[attempt.worker] = max(starts.get(attempt.worker, 0), attempt.claimed_ms)
+            queue, attempt = execution.job.queue, execution.latest
+            holder = self._scheduler.workers.entry(attempt.worker, queue)
+            profile = None
+            if holder is not None and holder.worker not in self._state.instructions:
+                profile = holder.profile
+            starts = found.setdefault(queue, {})
+            starts[profile] = max(starts.get(profile, 0), attempt.claimed_ms)
         self.examined += len(self._state.leased) // 10
         return found
 

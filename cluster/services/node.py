@@ -35,6 +35,7 @@ from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.services.barriers import Barriers
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.services.inbox_waits import InboxWaits
+from timeball.cluster.services.recent_declarations import RecentDeclarations
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, Subject
@@ -142,6 +143,7 @@ class Services:
     cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
     inbox_waits: InboxWaits = field(default_factory=InboxWaits)
     declaration_holds: Holds = field(default_factory=Holds)
+    recent_declarations: RecentDeclarations = field(default_factory=RecentDeclarations)
     unapplied: dict[Subject, tuple[Finding, bool, float]] = field(default_factory=dict)
     """See `api.writes.declarations.unapplied`."""
     rivals: dict[Subject, tuple[str, float, float]] = field(default_factory=dict)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from itertools import chain, islice
 
 from timeball.client.messages import VersionView
+from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.services.leftovers import ByVersion
 from timeball.cluster.services.node import Services
 from timeball.cluster.wire.ids import encode_execution_id
@@ -18,19 +19,21 @@ def versions_of(
     may_use: Callable[[str], bool],
     leftovers: ByVersion | None = None,
     in_charge: Collection[str] = (),
+    *,
+    names_workers: bool = True,
 ) -> list[VersionView]:
     """Render the versions as far as they concern the allowed queues. Raises NotServing."""
-    state, served = services.state, services.dispatcher.workers().by_version()
+    state, registry = services.state, services.dispatcher.workers()
+    served = registry.queues_by_version()
     views, leftovers = [], leftovers or {}
     for name in sorted({*served, *leftovers, *state.durable.pinned, *in_charge}):
-        entries = [entry for entry in served.get(name, ()) if may_use(entry.queue)]
+        with_workers = set(filter(may_use, served.get(name, ())))
         pinned = state.durable.pinned.get(name, {})
         counts = {queue: len(pinned[queue]) for queue in sorted(pinned) if may_use(queue)}
         left = {queue: each for queue, each in leftovers.get(name, {}).items() if may_use(queue)}
         counts |= {queue: counts.get(queue, 0) + each.count for queue, each in left.items()}
-        if not (entries or counts or name in in_charge):
+        if not (with_workers or counts or name in in_charge):
             continue
-        with_workers = {entry.queue for entry in entries}
         stuck_first = sorted(counts, key=with_workers.__contains__)
         held = [
             chain(pinned.get(x, ()), left[x].examples if x in left else ()) for x in stuck_first
@@ -44,9 +47,15 @@ def versions_of(
                 runs=sum(counts.values()),
                 unpinned=sum(each.count for each in left.values()),
                 queues=counts,
-                workers=sorted({entry.worker for entry in entries})[:_WORKERS_SHOWN],
+                workers=_workers_of(registry, name, with_workers) if names_workers else [],
                 stuck={queue: n for queue, n in counts.items() if queue not in with_workers},
                 examples=[encode_execution_id(str(x.job.id), x.nominal_ms) for x in examples],
             )
         )
     return views
+
+
+def _workers_of(registry: WorkerRegistry, version: str, queues: set[str]) -> list[str]:
+    entries = chain.from_iterable(map(registry.of_queue, queues))
+    names = {entry.worker for entry in entries if version in entry.profile.versions}
+    return sorted(names)[:_WORKERS_SHOWN]

@@ -247,6 +247,25 @@ def _apply_scoped(store: Store, scoped: operations.Scoped) -> object:
     return result
 
 
+def _apply_counted(rule: Rule, store: Store, operation: object) -> object:
+    store.declaration_changes += 1
+    return rule(store, operation)
+
+
+DECLARING: Final = (
+    operations.DeclareJob,
+    operations.DeclareTask,
+    operations.DeclareQueue,
+    operations.DeclareLimit,
+    operations.RecordVersion,
+    operations.DrainVersion,
+    operations.ConfigureQueue,
+    operations.ConfigureLimit,
+    operations.DeleteLimit,
+    operations.RaiseLevel,
+)
+"""The operations after which the same declaration may get another result."""
+
 _RULES: Final[dict[type, Rule]] = {
     operations.CreateJobs: jobs.create_jobs,
     operations.CancelJobs: jobs.cancel_jobs,
@@ -306,6 +325,7 @@ _RULES: Final[dict[type, Rule]] = {
 for _feature in FEATURES:
     _RULES.update(_feature.rules)
     _RULES.update({kind: partial(rule, _RULES) for kind, rule in _feature.wrappers.items()})
+_RULES.update({kind: partial(_apply_counted, _RULES[kind]) for kind in DECLARING})
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)

@@ -218,6 +218,11 @@ class StateReader:
         return self._store.roster_changes
 
     @property
+    def declaration_changes(self) -> int:
+        """Rises whenever a declaration, a version, or a queue's or limit's settings may change."""
+        return self._store.declaration_changes
+
+    @property
     def backlog(self) -> int:
         """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
         return self._store.backlog

@@ -169,6 +169,8 @@ class Store:
         self.worker_profiles = WorkerProfiles()
         self.roster_changes = 0
         """Counts the changes of the profiles and the draining versions. It is not stored."""
+        self.declaration_changes = 0
+        """Counts the operations in `machine.DECLARING`. It is not stored."""
         self.draining_versions: dict[str, None] = {}
         """The versions whose workers get only their pinned runs, oldest first."""
         self.api_keys = ApiKeys()

@@ -136,8 +136,11 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     now_ms = services.now_ms()
     dead = await read(group_dead, limit=MAX_FINDINGS, died_after=now_ms - _HOUR_MS)
     handled = await _count_handled(call, now_ms - _HOUR_MS)
+    versions = []
+    if _knows_workers(call):
+        versions = versions_of(services, call.may_use, names_workers=False)
     return [
-        *check_versions(versions_of(services, call.may_use) if _knows_workers(call) else []),
+        *check_versions(versions),
         *_with_waiting_runs(call, await _check_queues(call)),
         *_check_limits(call),
         *_check_declarations(call),

@@ -196,7 +196,7 @@ _declare_state_change(
 
 
 def _warnings(call: ApiCall, version: str) -> list[str]:
-    entries = call.services.dispatcher.workers().by_version().get(version, ())
-    if any(call.may_use(entry.queue) for entry in entries):
+    queues = call.services.dispatcher.workers().queues_by_version().get(version, ())
+    if any(map(call.may_use, queues)):
         return []
     return [f"no current worker has the version {version}. See `timeball versions list`"]

@@ -19,7 +19,7 @@ from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.endpoints.reports import annotate
 from timeball.cluster.api.errors.problems import cluster_full
-from timeball.cluster.api.parsing.tasks import task_set
+from timeball.cluster.api.parsing.offered_tasks import decode_description
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.api.writes.task_schedules.lookups import declared
 from timeball.cluster.dispatch.claims.roster import Profile
@@ -221,26 +221,23 @@ async def await_cancellations(call: ApiCall) -> messages.Cancellations:
 )
 async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
     """Optional: claims alone list a worker, but without its host, version and concurrency."""
-    body: messages.WorkerDescription = call.body()
+    body, offers = decode_description(call)
     name = _parse_name(call.request)
     for place, served in enumerate(body.queues):
         call.require_access(served.queue)
         call.services.require_queue(served.queue, f"queues[{place}].")
     registry, problem = call.services.dispatcher.workers(), body.store_problem
     rosters, entries = call.services.dispatcher.rosters(), []
-    for served in body.queues:
-        tasks = task_set(served.tasks) if served.tasks else None
+    for served, offered in zip(body.queues, offers, strict=True):
         entries.append(entry := registry.heard(name, served.queue, 0))
         entry.host, entry.version = body.host, body.version
         entry.concurrency = served.concurrency or 0
-        own_queues = served.own_queues or {}
-        entry.own_queues = {x: own_queues[x] for x in served.tasks if x in own_queues}
-        entry.reports_own_queues = served.own_queues is not UNSET
+        registry.set_own_queues(entry, offered.own_queues)
+        entry.reports_own_queues = offered.reports_own_queues
         known = entry.profile  # a worker of an earlier release says the rest only in its claims
         tags, apps = frozenset(served.tags) or known.tags, frozenset(served.apps) or known.apps
-        if (
-            profile := Profile(tasks, tags, apps, served.code or known.code)
-        ) != known or known is UNKNOWN:
+        profile = Profile(offered.tasks, tags, apps, served.code or known.code)
+        if profile != known or known is UNKNOWN:
             rosters.set_profile(entry, profile)
         registry.set_store_problem(entry, (problem.store, problem.detail) if problem else None)
     if problem is not None:

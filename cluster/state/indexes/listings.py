@@ -60,6 +60,8 @@ class RecurringJobs:
         """How many jobs each queue has."""
         self.defined: list[int] = []
         """Only within one entry: the ids of the tasks' schedules that it has created or changed."""
+        self.changes = 0
+        """Rises whenever one of the jobs is added, redefined or removed. It is not stored."""
 
     @property
     def has_task_schedules(self) -> bool:
@@ -77,6 +79,8 @@ class RecurringJobs:
 
     def count_home(self, job: Job, one: int) -> None:
         """Remove (-1) a job before its options change, and add (1) it afterwards."""
+        if job.recurrence is not None:
+            self.changes += 1
         if home := home_of(job):
             add_count(self._homes.setdefault(job.options.task, {}), home, one)
             if one > 0:

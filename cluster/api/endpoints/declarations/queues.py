@@ -7,8 +7,9 @@ from timeball.client.errors import Conflict, NotFound
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.writes.declarations.confirmations import declare
 from timeball.cluster.api.writes.declarations.limits import reconcile_limits
-from timeball.cluster.api.writes.declarations.unapplied import Subjects, reports_unapplied
+from timeball.cluster.api.writes.declarations.unapplied import Subjects
 
 endpoints = Endpoints("queues")
 
@@ -26,9 +27,7 @@ def _subjects(body: messages.QueueDeclarations) -> Subjects:
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each queue.")},
     problems=(NotFound, Conflict),
 )
-@reports_unapplied(_subjects)
-async def declare_queues(
-    call: ApiCall, body: messages.QueueDeclarations
-) -> messages.SchedulesDeclared:
+async def declare_queues(call: ApiCall) -> messages.SchedulesDeclared:
     """Any of these roles may confirm a declaration. Only `admin` may change a queue."""
-    return messages.SchedulesDeclared(await reconcile_limits(call, body))
+    reconciled = await declare(call, reconcile_limits, _subjects)
+    return messages.SchedulesDeclared(reconciled.results)

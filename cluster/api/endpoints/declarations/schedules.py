@@ -9,8 +9,9 @@ from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.parsing.repeated_steps import require_unique_names
 from timeball.cluster.api.writes.declarations.code_reconciler import reconcile_schedules
+from timeball.cluster.api.writes.declarations.confirmations import declare
 from timeball.cluster.api.writes.declarations.reconciler import Reconciler, check_jobs
-from timeball.cluster.api.writes.declarations.unapplied import reports_unapplied
+from timeball.cluster.api.writes.declarations.unapplied import Subjects
 
 endpoints = Endpoints("timetables")
 
@@ -69,8 +70,10 @@ async def apply_schedules(call: ApiCall) -> messages.SchedulesApplied:
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each job.")},
     problems=(NotFound, Conflict),
 )
-@reports_unapplied(lambda body: {x.name: ("schedule", x.name, x.job.queue) for x in body.jobs})
-async def declare_schedules(
-    call: ApiCall, body: messages.ScheduleDeclaration
-) -> messages.SchedulesDeclared:
-    return messages.SchedulesDeclared(await reconcile_schedules(call, body))
+async def declare_schedules(call: ApiCall) -> messages.SchedulesDeclared:
+    reconciled = await declare(call, reconcile_schedules, _subjects, reads_jobs=True)
+    return messages.SchedulesDeclared(reconciled.results)
+
+
+def _subjects(body: messages.ScheduleDeclaration) -> Subjects:
+    return {one.name: ("schedule", one.name, one.job.queue) for one in body.jobs}

@@ -76,7 +76,7 @@ def _no_record(version: str) -> str:
 
 def _successor(call: ApiCall, drained: str) -> str | None:
     """Return the latest active version, but not an old one that stopped without a drain."""
-    state, served = call.services.state, call.services.dispatcher.workers().by_version()
+    state, served = call.services.state, call.services.dispatcher.workers().queues_by_version()
     known = state.declarations.versions
     for version in known.order[app_of(drained)]:
         is_recent = known.rank(version) <= known.rank(drained) + 1

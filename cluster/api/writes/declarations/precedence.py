@@ -164,9 +164,8 @@ class Precedence:
         """
         if self._versions:
             return all(map(self._is_draining, self._versions.values()))
-        served = [
-            x for x in self.call.services.dispatcher.workers().by_version() if app_of(x) == app
-        ]
+        versions = self.call.services.dispatcher.workers().queues_by_version()
+        served = [x for x in versions if app_of(x) == app]
         pinned = (x for x in self._state.durable.pinned if app_of(x) == app)
         return (
             all(map(self._is_draining, served)) if served else any(map(self._is_draining, pinned))

@@ -8,21 +8,20 @@ meant to be in effect, so they are left out.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from functools import wraps
-from typing import Any, Final
+from collections.abc import Awaitable
+from typing import Final
 
 from timeball.client.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
-from timeball.client.messages import Finding, SchedulesDeclared, Severity, clip
+from timeball.client.messages import DeclarationResult, Finding, Severity, clip
 from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.writes.declarations.precedence import Declarations
 from timeball.cluster.services.declarations import may_use_subject
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.schema.declarations import Subject
 
 Subjects = dict[str, Subject]
 """By the name of each one's result."""
-_Handler = Callable[[ApiCall], Awaitable[SchedulesDeclared]]
-_WithBody = Callable[[ApiCall, Any], Awaitable[SchedulesDeclared]]
+_Results = list[DeclarationResult]
 
 MAX_UNAPPLIED: Final = 1_000
 _SEVERITIES: Final[dict[str, Severity]] = {
@@ -33,30 +32,24 @@ _SEVERITIES: Final[dict[str, Severity]] = {
 _PAGES: Final = {"queue": "queues", "limit": "limits", "schedule": "schedules", "task": "workers"}
 
 
-def reports_unapplied(subjects_of: Callable[[Any], Subjects]) -> Callable[[_WithBody], _Handler]:
-    """Decorate a handler of declarations. Both it and `subjects_of` get the decoded body."""
-
-    def decorate(handler: _WithBody) -> _Handler:
-        @wraps(handler)
-        async def declare(call: ApiCall) -> SchedulesDeclared:
-            body = call.body()
-            draining = call.services.state.draining_versions
-            is_draining = body.versions and all(one in draining for one in body.versions)
-            subjects = {} if body.dry_run or is_draining else subjects_of(body)
-            try:
-                declared = await handler(call, body)
-            except (Conflict, InvalidRequest, NotFound, PermissionDenied) as error:
-                for subject in () if body.force else subjects.values():
-                    _note(call, subject, "refused", f"its request was rejected: {error.detail}")
-                raise
-            for result in declared.results:
-                if result.name in subjects:
-                    _note(call, subjects[result.name], result.status, result.detail)
-            return declared
-
-        return declare
-
-    return decorate
+async def noting_unapplied(
+    call: ApiCall, body: Declarations, subjects: Subjects, reconciling: Awaitable[_Results]
+) -> _Results:
+    """Return the results of a declaration, and remember those that are not in effect."""
+    draining = call.services.state.draining_versions
+    is_draining = body.versions and all(one in draining for one in body.versions)
+    if body.dry_run or is_draining:
+        subjects = {}
+    try:
+        results = await reconciling
+    except (Conflict, InvalidRequest, NotFound, PermissionDenied) as error:
+        for subject in () if body.force else subjects.values():
+            _note(call, subject, "refused", f"its request was rejected: {error.detail}")
+        raise
+    for result in results:
+        if result.name in subjects:
+            _note(call, subjects[result.name], result.status, result.detail)
+    return results
 
 
 def _note(call: ApiCall, subject: Subject, status: str, detail: str) -> None:

@@ -58,6 +58,16 @@ async def test_claim_beyond_the_waiting_claim_limit_is_rejected(world):
     assert not third.done()
 
 
+async def test_claim_beyond_the_waiting_claim_limit_gets_a_due_job_but_does_not_wait(world):
+    await world.lead(2, max_waiting_claims=2)
+    idle = [world.start_claim("other"), world.start_claim("other")]
+    await world.job()
+    claims = [world.start_claim(), world.start_claim()]
+    await world.pass_ms(200)
+    assert sorted(len(claim.result()) for claim in claims) == [0, 1]
+    assert world.dispatcher.waiting_claims() == len(idle)
+
+
 async def test_disconnected_waiting_claims_leave_no_state_behind(world):
     """They disconnect before there is a job, and the count of waiting claims returns to 0."""
     tasks = [world.start_claim(request_id=f"r{place % 7_000}") for place in range(10_000)]

@@ -1,0 +1,46 @@
+"""Serves a declaration from code, with the recent result of an equal one if there is any."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from timeball.client import messages
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.writes.declarations.precedence import Declarations
+from timeball.cluster.api.writes.declarations.unapplied import Subjects, noting_unapplied
+from timeball.cluster.services.node import Services
+from timeball.cluster.services.recent_declarations import Reconciled
+
+
+async def declare(
+    call: ApiCall,
+    reconcile: Callable[[ApiCall, Any], Awaitable[list[messages.DeclarationResult]]],
+    subjects_of: Callable[[Any], Subjects],
+    *,
+    reads_jobs: bool = False,
+) -> Reconciled:
+    """Both functions get the decoded body. With `reads_jobs`, results describe recurring jobs."""
+    services, request = call.services, call.request
+    key = call.principal, request.path, request.body_format, request.body
+    recent = services.recent_declarations.find(key)
+    if recent is not None and recent.changes == _changes(services, reads_jobs):
+        await services.confirm_leadership()
+        return recent
+    body: Declarations = call.body()
+    # Counted first, so that the result of a declaration that changes something is never reused.
+    changes = _changes(services, reads_jobs)
+    results = await noting_unapplied(call, body, subjects_of(body), reconcile(call, body))
+    reconciled = Reconciled(results, changes)
+    if isinstance(body, messages.TaskDeclarations):
+        reconciled = reconciled._replace(watched=frozenset(body.watched or ()))
+    is_submit = isinstance(body, messages.ScheduleDeclaration) and body.submit
+    if not (body.force or body.prune or body.dry_run or is_submit):
+        services.recent_declarations.add(key, reconciled)
+    return reconciled
+
+
+def _changes(services: Services, reads_jobs: bool) -> tuple[int, ...]:
+    state = services.state
+    of_jobs = state.recurring.changes if reads_jobs else 0
+    return services.replica.term, state.declaration_changes, of_jobs
