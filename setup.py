@@ -311,7 +311,7 @@ class BuildCore(build_ext):
     def _command(self, source: Path) -> list[str]:
         """Return the compiler and its flags. Only mypyc's runtime, which is small, keeps -O2."""
         command = [*self.compiler.compiler_so, *self._library.extra_compile_args, "-fno-plt"]
-        command.append("-fwrapv")  # `partition_of_numbers` relies on products that wrap around
+        command.append("-fwrapv")  # mypyc's fixed-width integers wrap around
         if source.name.startswith("__native") or source.is_relative_to(GENERATED / "timeball"):
             command += ["-O1", "-w", *(GCC_FLAGS if self._is_gcc else ())]
             if source != NAME_DECLARATIONS:  # a precompiled header has to come first

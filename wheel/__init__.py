@@ -1,17 +1,22 @@
-"""Timing data structures: a hierarchical timing wheel, time buckets and ready queues.
+"""Timing data structures: a hierarchical timing wheel, time buckets and the ready queue.
 
 Nothing here uses a clock, randomness or I/O. The current time is always an argument, in epoch
 milliseconds.
 
 An execution passes through three structures. `TimeBuckets` holds every scheduled execution by its
-due second. `TimingWheel` holds those due soon, to the millisecond. `ReadyQueue` holds those that
-are due, in the order in which claims take them. `TaskQueues` combines one ready queue per task,
-and `ReadySets` one of those per set of required worker tags.
+due second. `TimingWheel` holds those due soon, to the millisecond. `fair_queue.FairQueue` holds
+those that are due, in the order in which claims take them. It is internal, and not exported here.
 """
 
-from timeball.wheel.ready_queue import PRIORITIES, ReadyQueue, partition_of, partition_of_numbers
-from timeball.wheel.ready_sets import NOTHING, ReadySets
-from timeball.wheel.task_queues import TaskQueues, Tasks
+from timeball.wheel.fair_queue import PRIORITIES
+from timeball.wheel.released import (
+    ReadyQueue,
+    ReadySets,
+    TaskQueues,
+    partition_of,
+    partition_of_numbers,
+)
+from timeball.wheel.tag_sets import NOTHING, Tasks
 from timeball.wheel.time_buckets import TimeBuckets
 from timeball.wheel.timing_wheel import Timer, TimingWheel
 

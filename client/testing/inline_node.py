@@ -66,7 +66,7 @@ class InlineJob(NamedTuple):
 
 
 class OrderedCluster(VirtualCluster):
-    """Does not spread jobs over partitions, which would make their order depend on the time."""
+    """Runs jobs in the order in which they were enqueued, whatever their keys."""
 
     _IN_ORDER = True
     _STARTS_NOW = True

@@ -115,7 +115,7 @@ class EmbeddedNode(Node):
             archive=Location(InlineLink()),
             dispatch=replace(
                 DISPATCH,
-                partitions=1 if in_order else DISPATCH.partitions,
+                keys_take_turns=not in_order,
                 max_batch_wait_ms=0 if in_order else DISPATCH.max_batch_wait_ms,
                 lookahead_ms=0,
                 lookahead_span_ms=0,

@@ -20,8 +20,8 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
     max_sleep_ms: int = 1_000
     """The longest sleep between ticks, so that a step of the wall clock is noticed."""
-    partitions: int = 16
-    """Partitions per ready queue."""
+    keys_take_turns: bool = True
+    """False for tasks that a test runs inline: jobs then start in order, whatever their keys."""
     max_batch_wait_ms: int = MAX_DURATION_MS
     """0 for tasks that a test runs inline: a batch is then whatever is due."""
     max_waiting_claims: int = 10_000
@@ -69,7 +69,7 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     def validate(self) -> None:
         """Raise ValueError if a setting is out of range or inconsistent with another."""
         for name in self.__struct_fields__:
-            least = 0 if name.startswith(("lookahead_", "max_batch_wait")) else 1
+            least = 0 if name.startswith(("lookahead_", "max_batch_wait", "keys_take")) else 1
             if getattr(self, name) < least:
                 raise ValueError(f"{name} must be at least {least}")
         if self.lookahead_span_max_ms < self.lookahead_span_ms:

@@ -127,7 +127,7 @@ class SlotCount:
         sets = self._scheduler.ready.sets_of(self._queue)
         if sets is None or _needs_version(needs):
             return False
-        waited_ms = self._now_ms - (sets.oldest_due_of(*needs) or 0)
+        waited_ms = self._now_ms - sets.oldest_due_of(*needs)
         if waited_ms < _ABSENT_FLEET_MS and roster.able(needs, roster.active):
             return True
         if roster.current:

@@ -227,7 +227,7 @@ class Diagnosis:
                     yield delay
                 else:
                     jobs += lane.size
-            due_ms = sets.oldest_due_of(*needs) or 0
+            due_ms = sets.oldest_due_of(*needs)
             if jobs <= 0 or not (delay := self._of_ready(queue, needs, due_ms)):
                 continue
             # Only a claim moves jobs into the lane of their key.

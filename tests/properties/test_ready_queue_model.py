@@ -128,9 +128,6 @@ class QueueAgainstPlainList(RuleBasedStateMachine):
         if self.names == 0:
             return
         assert len(self.queue) == len(self.waiting)
-        # If the count were too high, every discard would sweep; if too low, none would.
-        lanes = [lane for lanes in self.queue._lanes for lane in lanes if lane is not None]
-        assert self.queue._entries == sum(map(len, lanes))
         assert all(one.name in self.queue for one in self.waiting)
 
 

@@ -118,6 +118,6 @@ def test_empty_ready_sets_are_evicted_and_nonempty_ones_are_kept() -> None:
     for number in range(1_000):
         sets.of((f"host-{number}",)).push(number, 0, 5, 1, number)
         assert sets.take(2, frozenset({f"host-{number}"})) == [number]
-    assert len(sets._sets) == len(sets._prefixes) == len(sets._arrivals) == 1
+    assert len(sets._sets) == len(sets._arrivals) == 1
     assert len(sets._idle) <= 64
     assert sets.take(1, frozenset({"kept", "more"})) == [-1]

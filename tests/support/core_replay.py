@@ -21,7 +21,8 @@ from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.backoff import backoff_ms, jitter_offset
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.definitions import BACKOFFS, RetryPolicy
-from timeball.wheel import ReadySets, TimeBuckets, TimingWheel, partition_of, partition_of_numbers
+from timeball.wheel import TimeBuckets, TimingWheel
+from timeball.wheel.fair_queue import FairQueue, TurnClock
 
 DIGEST_EVERY = 20
 MAX_TEXT = 20_000
@@ -180,14 +181,11 @@ def compute(rng: random.Random) -> list[str]:
             delays_ms=tuple(rng.choices(NUMBERS, k=rng.randint(1, 4))),
         )
         one, other, attempt = (rng.choice(NUMBERS) for _ in range(3))
-        partitions = rng.choice([1, 2, 16, 17])
         trace.append(
             repr(
                 (
                     backoff_ms(policy, one, -other, attempt),
                     jitter_offset(one, other),
-                    partition_of_numbers(one, -other, partitions),
-                    partition_of(rng.choice([one, str(other), "é\ud800", b"\xff"]), partitions),
                     short_fingerprint(rng.randbytes(rng.choice([0, 1, 7, 8, 9, 32]))),
                 )
             )
@@ -224,13 +222,12 @@ def _buckets(rng: random.Random) -> Iterable[str]:
 
 
 def _ready(rng: random.Random) -> Iterable[str]:
-    partitions = rng.choice([1, 4, 70])
-    ready: ReadySets[int] = ReadySets(partitions)
+    ready: FairQueue[int] = FairQueue(TurnClock())
     for item in range(400):
-        requires = rng.choice([(), (), ("a",), ("a", "b")])
+        needs = rng.choice([(), (), ("a",), ("a", "b")]), rng.choice(["", "x", "y"])
         due_ms = rng.choice([-1, 1]) * rng.choice(NUMBERS)
-        place = (rng.randrange(partitions), rng.randrange(10))
-        ready.of(requires).push(item, *place, due_ms, rng.choice(NUMBERS))
+        key = rng.choice(["", "k", "l", "m"])
+        ready.push(item, needs, key, not key, rng.choice([0, 9]), due_ms, rng.choice(NUMBERS))
         offered = frozenset(rng.choice([(), ("a",), ("b", "a")]))
         if rng.random() < 0.4:
             yield repr(ready.take(rng.randint(0, 3), offered))

@@ -24,6 +24,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, limits_of
 from timeball.cluster.state.schema.named_limits import LimitKey, LimitUse, Uses
+from timeball.wheel.rotation import TurnPosition
 
 NO_GATES: Final[dict[str, Gate]] = {}
 
@@ -36,6 +37,8 @@ class GateTable:
         self.named: dict[str, dict[str, Gate]] = {}
         self.keyed: dict[str, dict[str, Gate]] = {}
         """The gates by key: for each named limit, and for each queue."""
+        self._partitions: dict[str, Gate] = {}
+        """By partition key. No lane waits at these gates: they are only homes."""
         self.bound: dict[Execution, list[tuple[Gate, int]]] = {}
         self._bound_uses: dict[str, int] = {}
         """By limit, the shares in `bound`. Each may add a key to the state."""
@@ -76,6 +79,16 @@ class GateTable:
         lane.key_gate, lane.batch = key_gate, batch
         return lane
 
+    def move_home(self, lane: Lane, partition_key: str) -> None:
+        """Let a new lane share its turns with the other lanes of a partition key."""
+        home = self._partitions.get(partition_key)
+        if home is None:
+            home = self._partitions[partition_key] = Gate(
+                "", partition_key, False, self.next_number()
+            )
+        home.lanes += 1
+        lane.home = home
+
     def new_ticket(self, execution: Execution, name: str, uses: Uses) -> Lane:
         """Like `new_lane`, for an `ACQUIRE` of a running lease."""
         lane, limits = self.new_lane(name, ((), ""), None, uses, ""), self._state.limits
@@ -86,7 +99,11 @@ class GateTable:
         return lane
 
     def drop_lane(self, lane: Lane) -> None:
-        """Undo `new_lane`."""
+        """Undo `new_lane` and `move_home`."""
+        if self._partitions.get(lane.home.key) is lane.home:
+            lane.home.lanes -= 1
+            if not lane.home.lanes:
+                del self._partitions[lane.home.key]
         for gate in lane.gates if lane.key_gate is None else [*lane.gates, lane.key_gate]:
             gate.lanes -= 1
             self.drop_if_unused(gate)
@@ -105,10 +122,12 @@ class GateTable:
         self._count += 1
         return self._count
 
-    def note_served(self, entry: LaneEntry) -> None:
+    def note_served(self, entry: LaneEntry, turn: TurnPosition) -> None:
         """Let the lanes of other homes go before those of this entry's."""
         home = entry.lane.home
-        home.last_served, home.served_uses = self.next_number(), entry.uses
+        home.last_served = self.next_number()
+        home.served_uses = entry.uses
+        home.turn = turn
 
     def waiting_by_key(self, limit: str) -> dict[str, int]:
         """Count the executions that wait at each key of a limit."""

@@ -11,9 +11,9 @@ from the more specific ones while it waits.
 
 A concurrency key makes no reservations, and neither does a limit's memory: see `wake_lines`.
 
-After priority, the lanes' most specific keys take turns, so one customer's old backlog does not get
-all of a shared limit. A waiting lane loses its turn only to a job that uses that gate. A cost that
-can never fit waits aside, and blocks no lane.
+After priority, partition keys take turns, or else the lanes' most specific keys. So one customer's
+old backlog does not get all of a shared limit. A waiting lane loses its turn only to a job that
+uses that gate. A cost that can never fit waits aside, and blocks no lane.
 """
 
 # Compiled with mypyc.
@@ -47,7 +47,7 @@ from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.records import Execution, definition_of, options_of, timeout_of
 from timeball.cluster.state.schema.durable import FOREVER_MS, CheckpointStatus
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
-from timeball.wheel import TimingWheel, partition_of
+from timeball.wheel import TimingWheel
 
 EARLIER_JOBS: Final = "earlier_jobs"
 """The reason for a wait whose share fits, but is kept for others."""
@@ -118,8 +118,8 @@ class Gatekeeper:
         self._to_review: OrderedDict[Gate, None] = OrderedDict()
         self._sweeps: deque[list[Gate]] = deque()
         """More gates to review, after a change of a whole limit or queue."""
-        self._offers: dict[Execution, None] = {}
-        """The heads that `run` is about to add to the ready queues."""
+        self._offers: dict[Execution, Lane | None] = {}
+        """What `run` is about to add to the ready queues, each with the lane that it heads."""
         self.max_batch_wait_ms = FOREVER_MS
 
     @property
@@ -143,12 +143,15 @@ class Gatekeeper:
         """
         job, table = execution.job, execution.table
         needs, key = self._ready.needs(execution), job.options.concurrency_key
-        partition, size, batch = -1, batch_size(execution), options_of(execution).batch
+        size = batch_size(execution)
+        batch = options_of(execution).batch
         shared = None if size == 1 else (batch, size, timeout_of(execution))
-        if shared is not None:
+        partition = job.partition_key
+        if batch is not None and size > 1:
             key = key if by_key else ""
-        elif uses and job.partition_key:  # so that partitions still take turns in the ready queue
-            partition = partition_of(job.partition_key, self._ready.partitions)
+            partition = batch.key  # a lane for each partition key would make the batches small
+        if not self._ready.keys_take_turns:
+            partition = ""
         places = uses if by_cost else tuple([(use.limit, use.key) for use in uses])
         resumes = is_resumption(execution)
         is_urgent = resumes and not any(use.cost for use in uses)
@@ -162,6 +165,10 @@ class Gatekeeper:
             gathering = None if batch is None or size == 1 else Gathering(size, batch.wait_ms)
             lane = self._lanes[kind] = self.table.new_lane(kind, needs, queue, uses, key, gathering)
             lane.is_urgent, lane.has_one_cost = is_urgent, by_cost
+            _name_lane(lane, partition or key, uses)
+            if partition:
+                self.table.move_home(lane, partition)
+        self._ready.clock.arrive(execution.due_ms, execution.sequence)
         order = (-definition_of(execution).priority, execution.due_ms, execution.sequence)
         entry = self.entries[execution] = LaneEntry(execution, lane, order, uses)
         if table is not None and table.awaited_acquire(now_ms) is not None:
@@ -203,7 +210,27 @@ class Gatekeeper:
         lane.is_offered = False
         queue.withdraw(lane)
         queue.claimed.add(lane.needs)
+        self._settle_turn(lane, entry, now_ms)
         return self._passes(lane, None, now_ms) and self.bind(entry, now_ms)
+
+    def _settle_turn(self, lane: Lane, head: LaneEntry, now_ms: int) -> None:
+        """Withdraw the reservations that would let a key go twice while another waits.
+
+        A reservation goes to the first lane in line. But a lane that was offered while the gate was
+        open is in no line, and a key can have several lanes, of which one has been served since.
+        """
+        for place, gate in enumerate(lane.gates):
+            if not gate.reserved:
+                continue
+            if lane in gate.reserved:
+                if gate.has_served(lane.home, gate.reserved[lane]) and gate.has_earlier(lane):
+                    self._withdraw_reservation(lane)
+                continue
+            while gate.reserved and self.table.obstacle(lane, gate, head.uses[place], now_ms):
+                latest = next(reversed(gate.reserved))
+                if latest.queue is None or not latest.is_offered or latest.rank() < lane.rank():
+                    break
+                self._withdraw_reservation(latest)
 
     def follower(self, lane: Lane, now_ms: int) -> LaneEntry | None:
         """Return the next head of a lane if it fits into the batch of the previous one.
@@ -221,7 +248,7 @@ class Gatekeeper:
         is_bound = lane.key_gate is not None or self._may_pass_key(execution)
         if is_bound and entry.uses:
             self.table.bind(execution, lane.gates, entry.uses)
-        self.table.note_served(entry)
+        self.table.note_served(entry, self._ready.clock.end())
         lane.moves = lane.lapses = 0
         self.remove(execution)
         if not is_bound:
@@ -278,7 +305,7 @@ class Gatekeeper:
         for name, entry in list(self.tickets[execution].items()):
             known = None if table is None else table.checkpoints.get(name)
             if known is not None and known.status is not CheckpointStatus.PENDING:
-                self.table.note_served(entry)
+                self.table.note_served(entry, self._ready.clock.end())
                 self._remove(entry)
             elif execution.state not in HELD:
                 self._remove(entry)
@@ -350,7 +377,12 @@ class Gatekeeper:
             else:
                 break
         offers, self._offers = self._offers, {}
-        return self._ready.push(offers, as_heads=True) if offers else ()
+        for execution, offering in offers.items():
+            if offering is None:
+                self._ready.push((execution,))
+            else:
+                self._ready.push_head(offering)
+        return {execution.job.queue: None for execution in offers}
 
     def _review(self, gate: Gate, now_ms: int) -> bool:
         """Let the next lane leave a gate, and return True. If none can, set the gate's timer."""
@@ -415,7 +447,7 @@ class Gatekeeper:
                 lane.reserved_shares += reserve(lane.gates, lane.head.uses)
         if lane.queue is not None:
             lane.queue.offer(lane)
-            self._offers[lane.head.execution] = None
+            self._offers[lane.head.execution] = lane
 
     def _gathers(self, lane: Lane, now_ms: int) -> bool:
         """Make a lane wait for more of its batch, unless that is ready."""
@@ -535,6 +567,9 @@ class Gatekeeper:
     ) -> None:
         if gates:
             lane.reserved_shares = reserve(gates, uses)
+            for gate in gates:
+                gate.reserved = gate.reserved or {}
+                gate.reserved[lane] = lane.home.last_served
             lasts_ms = RESERVATION_MS
             if lane.queue is not None and lane.queue.first_reserved is None:
                 lane.queue.first_reserved = lane
@@ -547,6 +582,9 @@ class Gatekeeper:
             if lane.queue is not None and lane.queue.first_reserved is lane:
                 lane.queue.first_reserved = None
             shares, lane.reserved_shares, lane.lapse = lane.reserved_shares, [], None
+            for gate, _ in shares:
+                if gate.reserved:
+                    gate.reserved.pop(lane, None)
             self._free(shares)
 
     def _free(self, shares: list[tuple[Gate, int]]) -> None:
@@ -591,3 +629,20 @@ class Gatekeeper:
         self._lanes.clear()
         self._lines.clear()
         self.entries.clear()
+
+
+def _name_lane(lane: Lane, key: str, uses: Uses) -> None:
+    """Choose the key under which the heads of a new lane take turns in the ready queue.
+
+    A lane without any key takes turns with the other keyless jobs, under the name of its limit or
+    batch task. In due order with them, its backlog would hold up jobs that it has no part in.
+    """
+    for use in uses:
+        key = key or use.key
+    lane.is_keyless = not key
+    if key:
+        lane.key = key
+    elif uses:
+        lane.key = "limit " + uses[0].limit
+    else:
+        lane.key = "batch " + lane.needs[1]

@@ -20,6 +20,7 @@ from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
 from timeball.wheel import Timer
+from timeball.wheel.fair_queue import NO_TURN
 
 Needs: TypeAlias = tuple[tuple[str, ...], str]
 """The tags that a claim must offer, and the task that it must have."""
@@ -56,7 +57,7 @@ class Gate:
 
     __slots__ = (
         *("aside", "aside_above", "cost", "is_named", "key", "lanes", "line", "name", "places"),
-        *("served_uses", "stale", "timer", "last_served", "waiting"),
+        *("served_uses", "stale", "timer", "last_served", "waiting", "turn", "reserved"),
     )
 
     def __init__(self, name: str, key: str, is_named: bool, last_served: int) -> None:
@@ -68,10 +69,14 @@ class Gate:
         """Increases whenever a lane whose home this is has been served."""
         self.served_uses: Uses = ()
         """The uses that were served then. Only at their gates was that its turn."""
+        self.turn = NO_TURN
+        """The end of the ready queues' rounds at that time, where the next head joins them."""
         self.lanes = 0
         """How many lanes pass it."""
         self.places = self.cost = 0
         """What is reserved for lanes, or bound to claims in flight."""
+        self.reserved: dict[Lane, int] | None = None
+        """The lanes with a reservation here, the latest last, each with its `last_served` then."""
         self.line: list[tuple[Rank, int, Lane]] = []
         """A heap of the lanes that wait their turn, with the `Lane.stay` of each."""
         self.stale = 0
@@ -91,7 +96,7 @@ class Gate:
             if lane.stay != stay:
                 heappop(line)
                 self.stale -= 1
-            elif rank[2] != lane.home.last_served and self._is_among(lane.home.served_uses):
+            elif self.has_served(lane.home, rank[2]):
                 heapreplace(line, (lane.rank(), stay, lane))
             else:
                 return lane
@@ -101,8 +106,11 @@ class Gate:
         """Return whether a lane that waits here goes before this one."""
         return self.first() is not None and self.line[0][0] < lane.rank()
 
-    def _is_among(self, uses: Uses) -> bool:
-        return (self.name, self.key) in [(use.limit, use.key) for use in uses]
+    def has_served(self, home: Gate, last_served: int) -> bool:
+        """Return whether a home has had a turn here since its `last_served` was this number."""
+        if home.last_served == last_served:
+            return False
+        return (self.name, self.key) in [(use.limit, use.key) for use in home.served_uses]
 
     def forget(self, lane: Lane) -> None:
         """Note that a lane has stopped waiting here, and so has changed its `stay`."""
@@ -220,10 +228,12 @@ class Lane:
             "has_one_cost",
             "head",
             "home",
+            "is_keyless",
             "is_offered",
             "is_urgent",
         ),
         *(
+            "key",
             "key_gate",
             "kind",
             "lapse",
@@ -249,7 +259,12 @@ class Lane:
         self.key_gate: Gate | None = None
         self.batch: Gathering | None = None
         self.home = home
-        """Its most specific gate. Lanes of one home go in due order, and homes take turns."""
+        """The gate of its partition key, or else its most specific one. Lanes of one home go in due
+        order, and homes take turns.
+        """
+        self.key = ""
+        self.is_keyless = True
+        """Under what its head is filed in the ready queue; see `FairQueue.push`."""
         self.head: LaneEntry | None = None
         self.size = 0
         self.is_urgent = False
@@ -335,3 +350,4 @@ class Lane:
         self._entries.clear()
         for gate in self.gates:
             gate.line, gate.aside = [], None
+            gate.reserved = None

@@ -20,7 +20,8 @@ from typing import TypeAlias
 
 from timeball.cluster.dispatch.claims.waiters import Waiter
 from timeball.cluster.state.model.records import Execution
-from timeball.wheel import NOTHING, ReadySets
+from timeball.wheel import NOTHING
+from timeball.wheel.fair_queue import FairQueue
 
 _Tags: TypeAlias = tuple[str, ...]
 _Line: TypeAlias = "OrderedDict[Waiter, None]"
@@ -64,7 +65,7 @@ class OfferIndex:
         lines: list[Collection[Waiter]] = [self._by_tag.get(tag, ()) for tag in requires]
         return min(lines, key=len, default=self.line)
 
-    def first(self, ready: ReadySets[Execution]) -> Waiter | None:
+    def first(self, ready: FairQueue[Execution]) -> Waiter | None:
         """Return the first claim that can take work. The line must not be empty."""
         if ready.holds((), NOTHING):  # work that any claim can take
             return next(iter(self.line))
@@ -80,7 +81,7 @@ class OfferIndex:
             del self._unchecked[waiter]
         return matched
 
-    def _first_matched(self, ready: ReadySets[Execution]) -> Waiter | None:
+    def _first_matched(self, ready: FairQueue[Execution]) -> Waiter | None:
         while self._heap:
             place, requires = self._heap[0]
             match = self._matches.get(requires)
@@ -97,10 +98,10 @@ class OfferIndex:
                 self._match(requires, ready)
         return None
 
-    def _match(self, requires: _Tags, ready: ReadySets[Execution]) -> None:
+    def _match(self, requires: _Tags, ready: FairQueue[Execution]) -> None:
         """Enter a ready set under the first claim that satisfies it, if there is one."""
         for waiter in self.candidates(requires):
-            ready.searched += 1
+            ready.tag_sets.lookups += 1
             request = waiter.request
             if request.offered.issuperset(requires) and ready.holds(requires, request.tasks):
                 if self._matches.get(requires) != (waiter.place, waiter):

@@ -33,7 +33,8 @@ from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.settings import PAUSED
-from timeball.wheel import ReadySets, Timer, TimingWheel
+from timeball.wheel import Timer, TimingWheel
+from timeball.wheel.fair_queue import FairQueue
 
 HELD_BACK_BY: Final = ("paused", "max_concurrency", "rate_limit", "max_concurrency_per_key")
 """The settings that can keep due executions from claims."""
@@ -246,7 +247,7 @@ class QueueLimits:
             self._hold(limiter, now_ms)
         return room
 
-    def resumable(self, limiter: QueueLimiter) -> ReadySets[Execution] | None:
+    def resumable(self, limiter: QueueLimiter) -> FairQueue[Execution] | None:
         """Return a queue's ready resumptions, if it has any and its limits allow one."""
         sets = self._ready.sets_of(limiter.queue, only_resumptions=True)
         return sets if sets and limiter.room_for_resumptions() else None
@@ -287,7 +288,8 @@ class QueueLimits:
                 entry = self.gates.entries.get(execution)
                 count = 1 if entry is None else entry.lane.batch_count
                 if request.batches and taken and count > 1 and looked + count - 1 > looks:
-                    self._ready.push((execution,), as_heads=True)  # for a claim that takes it whole
+                    assert entry is not None
+                    self._ready.push_head(entry.lane)  # for a claim that takes it whole
                     return taken, looked
                 if not self.gates.admit(execution, now_ms):
                     continue

@@ -1,4 +1,7 @@
-"""The leader's due executions, by queue, required tags and task."""
+"""The leader's due executions, in one `FairQueue` for each queue.
+
+This module says under which key and needs an execution is filed. `FairQueue` has the order.
+"""
 
 # Compiled with mypyc.
 
@@ -7,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from timeball.cluster.dispatch.claims.lanes import Needs, QueueLanes
+from timeball.cluster.dispatch.claims.lanes import Lane, Needs, QueueLanes
 from timeball.cluster.dispatch.claims.needs import needs_of
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.claims.roster import Roster
@@ -17,7 +20,9 @@ from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, definition_of, payload_of
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.wheel import NOTHING, ReadyQueue, ReadySets, Tasks, partition_of, partition_of_numbers
+from timeball.wheel import NOTHING, Tasks
+from timeball.wheel.fair_queue import NO_TURN, FairQueue, TurnClock
+from timeball.wheel.rotation import TurnPosition
 
 MAX_CLAIM_BYTES: Final = 1024 * 1024
 """A claim gets no further execution once its payloads and checkpoints have reached this size."""
@@ -31,11 +36,12 @@ _IDLE_QUEUES_KEPT: Final = 256
 class ReadyWork:
     """Due executions by queue, in the order in which claims take them."""
 
-    def __init__(self, partitions: int, without_room: RoomBlocked) -> None:
+    def __init__(self, without_room: RoomBlocked, keys_take_turns: bool) -> None:
         self.without_room = without_room
-        self.partitions = partitions
-        self._queues: dict[str, ReadySets[Execution]] = {}
-        self._resumptions: dict[str, ReadySets[Execution]] = {}
+        self.keys_take_turns = keys_take_turns
+        self.clock = TurnClock()
+        self._queues: dict[str, FairQueue[Execution]] = {}
+        self._resumptions: dict[str, FairQueue[Execution]] = {}
         """The resumptions of `_queues` once more, for claims on a queue at its rate limit."""
         self._with_large: set[str] = set()
         """The queues that have had a table or a large payload since they were last empty."""
@@ -65,50 +71,53 @@ class ReadyWork:
         roster = self.rosters.get(queue)
         return own if roster is None else roster.needs(own, app)
 
-    def push(self, executions: Iterable[Execution], as_heads: bool = False) -> Iterable[str]:
-        """Add due executions that are not ready yet, and return the names of their queues."""
-        partitions = self.partitions
-        plain: dict[str, ReadyQueue[Execution]] = {}
-        demanding: dict[str, None] = {}
-        latest_key, latest_partition = "", 0
+    def push(self, executions: Iterable[Execution]) -> Iterable[str]:
+        """Add due executions that are in no lane, and return the names of their queues."""
+        queues: dict[str, None] = {}
         for execution in executions:
             job = execution.job
-            name, key, one_shot = job.queue, job.partition_key, job.recurrence is None
-            is_plain = job.options is NO_OPTIONS and execution.table is None
-            requires, task = _NO_NEEDS if is_plain else self.needs(execution)
-            if task or requires:
-                demanding[name] = None
-                queue = self._queue_named(name).of(requires, task)
-            elif (known := plain.get(name)) is not None:
-                queue = known
-            else:
-                queue = plain[name] = self._queue_named(name).of(())
-            payload = job.payload if one_shot else payload_of(execution)
-            if execution.table is not None or len(payload) > _USUAL_BYTES:
-                self._with_large.add(name)
-            if not key and job.options is not NO_OPTIONS:
-                key = job.options.concurrency_key  # so that the jobs of one key keep their order
-                for use in () if key else job.options.limits:
-                    key = key or use.key
-            if not key:
-                # The occurrences of a timetable keep their order.
-                number = execution.nominal_ms if one_shot else 0
-                partition = partition_of_numbers(job.id, number, partitions)
-            elif key == latest_key:
-                partition = latest_partition
-            else:
-                latest_key = key
-                latest_partition = partition = partition_of(key, partitions)
-            priority = job.priority if one_shot else definition_of(execution).priority
-            queue.push(execution, partition, priority, execution.due_ms, execution.sequence)
-            if not (is_plain or as_heads) and job.options.concurrency_key:
-                self._count_key(execution, (requires, task))
-            if is_resumption(execution):
-                if name not in self._resumptions:
-                    self._resumptions[name] = ReadySets(partitions)
-                queue = self._resumptions[name].of(requires, task)
-                queue.push(execution, partition, priority, execution.due_ms, execution.sequence)
-        return dict.fromkeys((*plain, *demanding)) if demanding else plain
+            queues[job.queue] = None
+            if job.options is NO_OPTIONS and execution.table is None:
+                self._add(execution, _NO_NEEDS, job.partition_key, not job.partition_key, NO_TURN)
+                continue
+            needs = self.needs(execution)
+            key = job.partition_key or job.options.concurrency_key
+            self._add(execution, needs, key, not key, NO_TURN)
+            if job.options.concurrency_key:
+                self._count_key(execution, needs)
+        return queues
+
+    def push_head(self, lane: Lane) -> None:
+        """Add the head of a lane. Its key waits for a turn from when it was last served."""
+        assert lane.head is not None
+        execution = lane.head.execution
+        self._add(execution, self.needs(execution), lane.key, lane.is_keyless, lane.home.turn)
+
+    def _add(
+        self,
+        execution: Execution,
+        needs: Needs,
+        key: str,
+        is_keyless: bool,
+        not_before: TurnPosition,
+    ) -> None:
+        if not self.keys_take_turns:
+            key = ""
+            is_keyless = True
+            not_before = NO_TURN
+        name = execution.job.queue
+        priority = definition_of(execution).priority
+        due_ms = execution.due_ms
+        sequence = execution.sequence
+        ready = self._queue_named(name)
+        ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, not_before)
+        if execution.table is not None or len(payload_of(execution)) > _USUAL_BYTES:
+            self._with_large.add(name)
+        if is_resumption(execution):
+            if name not in self._resumptions:
+                self._resumptions[name] = FairQueue(self.clock)
+            ready = self._resumptions[name]
+            ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, not_before)
 
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not ready."""
@@ -116,8 +125,7 @@ class ReadyWork:
             return True
         job = execution.job
         ready = self._queues.get(job.queue)
-        requires, task = self.needs(execution)
-        if ready is None or not ready.discard(execution, requires, task):
+        if ready is None or not ready.discard(execution):
             return False
         self._discard_from(self._resumptions.get(job.queue), (execution,))
         self._uncount_keys((execution,))
@@ -143,7 +151,7 @@ class ReadyWork:
         taken: list[Execution] = []
         largest = MAX_CLAIM_BYTES if queue in self._with_large else _USUAL_BYTES
         while len(taken) < limit and max_bytes > 0:
-            # Only as many as are sure to fit: putting some back would cost partitions their turn.
+            # Only as many as are sure to fit: putting some back would cost keys their turn.
             step = min(limit - len(taken), (max_bytes - 1) // largest + 1)
             found = ready.take(step, offered, tasks)
             taken += found
@@ -157,12 +165,14 @@ class ReadyWork:
         self._drop_if_idle(queue, everything)
         return taken
 
-    def sets_of(self, queue: str, only_resumptions: bool = False) -> ReadySets[Execution] | None:
+    def sets_of(self, queue: str, only_resumptions: bool = False) -> FairQueue[Execution] | None:
         """Return a queue's ready executions without the blocked ones, or None."""
         return (self._resumptions if only_resumptions else self._queues).get(queue)
 
     def clear(self) -> None:
         """Drop everything now, because the garbage collector rarely visits old reference cycles."""
+        for ready in [*self._queues.values(), *self._resumptions.values()]:
+            ready.clear()
         self._queues.clear()
         self._resumptions.clear()
         self.lanes.clear()
@@ -218,13 +228,13 @@ class ReadyWork:
                 if not by_needs:
                     del self.keyed[queue]
 
-    def _queue_named(self, name: str) -> ReadySets[Execution]:
+    def _queue_named(self, name: str) -> FairQueue[Execution]:
         queue = self._queues.get(name)
         if queue is None:
-            queue = self._queues[name] = ReadySets(self.partitions)
+            queue = self._queues[name] = FairQueue(self.clock)
         return queue
 
-    def _drop_if_idle(self, name: str, ready: ReadySets[Execution]) -> None:
+    def _drop_if_idle(self, name: str, ready: FairQueue[Execution]) -> None:
         if self._with_large and not ready:
             self._with_large.discard(name)
         if len(self._queues) > _IDLE_QUEUES_KEPT and not ready:
@@ -232,9 +242,8 @@ class ReadyWork:
             self._resumptions.pop(name, None)
 
     def _discard_from(
-        self, ready: ReadySets[Execution] | None, executions: Iterable[Execution]
+        self, ready: FairQueue[Execution] | None, executions: Iterable[Execution]
     ) -> None:
         if ready:
             for execution in executions:
-                requires, task = self.needs(execution)
-                ready.discard(execution, requires, task)
+                ready.discard(execution)

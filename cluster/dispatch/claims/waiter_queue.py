@@ -14,7 +14,8 @@ from typing import Final, TypeAlias
 from timeball.cluster.dispatch.claims.offers import OfferIndex
 from timeball.cluster.dispatch.claims.waiters import Listener, Waiter
 from timeball.cluster.state.model.records import Execution
-from timeball.wheel import ReadySets, TimingWheel
+from timeball.wheel import TimingWheel
+from timeball.wheel.fair_queue import FairQueue
 
 _Group: TypeAlias = OrderedDict[Waiter, None]
 """The claims on one queue that have the same tags and tasks, in order."""
@@ -85,7 +86,7 @@ class WaiterQueue:
         """Return the distinct offers of a queue's waiting claims."""
         return self._queues.get(queue, _NO_GROUPS).keys()
 
-    def first(self, queue: str, ready: ReadySets[Execution] | None) -> Waiter | None:
+    def first(self, queue: str, ready: FairQueue[Execution] | None) -> Waiter | None:
         """Return the first claim in line that can take something from `ready`."""
         if ready is None:
             return None
@@ -93,7 +94,7 @@ class WaiterQueue:
             return self._indexes[queue].first(ready)
         return self.first_without_index(queue, ready)
 
-    def first_without_index(self, queue: str, ready: ReadySets[Execution]) -> Waiter | None:
+    def first_without_index(self, queue: str, ready: FairQueue[Execution]) -> Waiter | None:
         """Like `first`, for a part of the queue's ready work. The index follows only the whole."""
         first: Waiter | None = None
         for waiters in self._queues.get(queue, _NO_GROUPS).values():
@@ -115,7 +116,7 @@ class WaiterQueue:
         return islice(self._in_order(queue), count)
 
     def one_per_worker(
-        self, queue: str, count: int, ready: ReadySets[Execution] | None = None
+        self, queue: str, count: int, ready: FairQueue[Execution] | None = None
     ) -> list[Waiter]:
         """Return the first claim of up to `count` workers, in order.
 

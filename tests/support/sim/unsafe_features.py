@@ -135,9 +135,9 @@ FEATURE_BUGS = (
     Mutant(
         "task-goes-to-any-claim",
         "A claim that names tasks gets no other task.",
-        "wheel/task_queues.py::TaskQueues._select",
-        "if tasks is None or task in tasks:",
-        "if True:",
+        "wheel/fair_queue.py::_Reader.can_take",
+        "needs.task in self.tasks",
+        "True",
     ),
     Mutant(
         "lost-batch-uses-every-attempt",

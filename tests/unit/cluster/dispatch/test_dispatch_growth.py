@@ -32,6 +32,7 @@ async def test_jobs_with_the_same_requirements_reach_every_waiting_capable_claim
 async def test_claims_that_match_many_requirement_sets_are_spread_over_entries(world):
     tags = [f"t{bit}" for bit in range(10)]
     sets = [tuple(tag for bit, tag in enumerate(tags) if n >> bit & 1) for n in range(1, 1_000)]
+    sets += [(f"worker-{number}",) for number in range(100)]  # so that the claims share no search
     claims = [world.start_claim(offered=(*tags, f"worker-{number}")) for number in range(100)]
     await world.settle()
     await world.create(*(job(requires=requires) for requires in sets))

@@ -339,7 +339,7 @@ def sizes(world):
         "due times": len(wheel._groups) + len(wheel._slots) + len(wheel._blocks),
         "late": len(wheel._late),
         "blocks": len(wheel._block_numbers),
-        "ready": 0 if ready is None else len(ready) + ready._plain.plain._entries,
+        "ready": 0 if ready is None else len(ready) + len(ready._needs),
         "looks": len(scheduler.leases._groups),
     }
 

@@ -1,0 +1,424 @@
+"""The ready queue: the order in which the claims on one named queue get its due items."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Final, Generic, TypeVar
+
+from timeball.wheel.due_order import DueEntry, DueOrder
+from timeball.wheel.rotation import (
+    KeyPartition,
+    Rotation,
+    Shelf,
+    ShelfView,
+    TurnHolder,
+    TurnPosition,
+    attach_shelf,
+    detach_shelf,
+)
+from timeball.wheel.tag_sets import NOTHING, SortedTags, TagSets, Tasks
+
+T = TypeVar("T", bound=Hashable)
+
+PRIORITIES: Final = 10
+"""Priorities are the integers from 0 to 9; 9 goes first."""
+KEYLESS_SHARE: Final = 16
+"""How many items without a key may go while a key waits for its turn, unless they alternate."""
+NO_TURN: Final[TurnPosition] = (-(1 << 60), 0, 0)
+"""A position before all others."""
+
+_MAX_READERS: Final = 8
+
+
+class TurnClock:
+    """Knows the end of the rounds: behind every item that has arrived, and every turn so far."""
+
+    def __init__(self) -> None:
+        self._due_ms = NO_TURN[0]
+        self._sequence = 0
+        self._number = 0
+
+    def arrive(self, due_ms: int, sequence: int) -> int:
+        """Note an item. Return a number that is higher than all before it."""
+        if due_ms > self._due_ms or (due_ms == self._due_ms and sequence > self._sequence):
+            self._due_ms = due_ms
+            self._sequence = sequence
+        self._number += 1
+        return self._number
+
+    def end(self) -> TurnPosition:
+        """Return a position behind all others."""
+        self._number += 1
+        return self._due_ms, self._sequence, self._number
+
+
+class _Needs:
+    """The items that require the same tags and task."""
+
+    def __init__(self, requires: SortedTags, task: str) -> None:
+        self.requires: Final = requires
+        self.task: Final = task
+        self.shelves: Final[dict[int, _NeedsShelf]] = {}
+        """By level."""
+        self.by_due: Final = DueOrder()
+        """All entries once more, to find the oldest without a look at each key."""
+
+
+class _NeedsShelf(Shelf):
+    """Those of one level."""
+
+    __slots__ = ("level", "needs", "rotation")
+
+    def __init__(self, needs: _Needs, level: int, rotation: Rotation) -> None:
+        super().__init__()
+        self.needs: Final = needs
+        self.level: Final = level
+        self.rotation: Final = rotation
+
+
+class _Reader:
+    """What the claims with the same tags and tasks can take."""
+
+    def __init__(self, offered: frozenset[str], tasks: Tasks) -> None:
+        self.offered: Final = offered
+        self.tasks: Final = tasks
+        self.views: Final[dict[int, ShelfView]] = {}
+        """By level. None is empty."""
+        self.last_used = 0
+
+    def can_take(self, needs: _Needs) -> bool:
+        has_task = self.tasks is None or not needs.task or needs.task in self.tasks
+        return has_task and self.offered.issuperset(needs.requires)
+
+
+class FairQueue(Generic[T]):
+    """Due items, each with a key, a priority, and the tags and task that a claim must have.
+
+    Of the items that it can take, a claim gets the next by these rules:
+
+    1. A higher priority goes first.
+    2. Keys take turns, one item each. A key joins the round at the due time of the item that brings
+       it, and goes to the end whenever it has been served. A key without items is forgotten.
+    3. The items of one key go by (due time, sequence).
+    4. Items without a key have a round of their own. Normally its only member is the key "", so
+       they go first in, first out. A caller can set some of them apart under another name.
+    5. While both rounds wait, they alternate. Beyond that, an item without a key goes before a turn
+       that is later than its due time, until `KEYLESS_SHARE` have gone during that key's wait.
+
+    So a flood of one key gets one turn in 17 from a backlog without keys, and 1,000 keys get every
+    second. Example with one priority, where p1 and p2 have no key:
+
+    ================== ================== ===================================================
+    pushed             taken              why
+    ================== ================== ===================================================
+    a1 a2 a3 b1        a1 b1 a2 a3        `a` goes to the end, behind `b`
+    a1 p1 b1 p2        a1 p1 b1 p2        without a backlog, all goes by due time
+    a1 a2 b1 c1 p1 p2  a1 p1 b1 p2 c1 a2  the rounds alternate
+    p1 … p99 a1 b1     p1 … p16 a1 p17 b1 the share runs out for `a` and `b` together
+    ================== ================== ===================================================
+
+    Each round of each priority is a `Rotation`, at the *level* 2 * priority, plus 1 if it has keys.
+    The queue keeps the views of the latest few kinds of claims up to date. For those, a push or a
+    take costs O(log n) at most, however many keys and tasks wait. Any other claim first builds its
+    views, in time that grows with the tasks and sets of tags that it can take.
+    """
+
+    def __init__(self, clock: TurnClock) -> None:
+        """Start empty. Queues that share a clock can compare their positions."""
+        self._clock: Final = clock
+        self._entries: Final[dict[T, DueEntry]] = {}
+        self._needs: Final[dict[SortedTags, dict[str, _Needs]]] = {}  # by tags and task; none empty
+        self._rotations: Final[dict[int, Rotation]] = {}  # by level; none is empty
+        self._readers: Final[dict[tuple[frozenset[str], Tasks], _Reader]] = {}
+        self._reads = 0
+        self._keyless_taken: Final = [0] * PRIORITIES
+        self._arrivals: Final[dict[SortedTags, None]] = {}
+        self.tag_sets: Final = TagSets()
+        """The keys of `_needs`. Callers only read and reset its `lookups`."""
+
+    def __len__(self) -> int:
+        """Return the number of items."""
+        return len(self._entries)
+
+    def __bool__(self) -> bool:
+        """Whether any item waits."""
+        return len(self._entries) > 0
+
+    # Adding and removing.
+
+    def push(
+        self,
+        item: T,
+        needs: tuple[SortedTags, str],
+        key: str,
+        is_keyless: bool,
+        priority: int,
+        due_ms: int,
+        sequence: int,
+        not_before: TurnPosition = NO_TURN,
+    ) -> None:
+        """Add `item`, which must not be in the queue already.
+
+        Args:
+            item: Any hashable object.
+            needs: The sorted tags that a claim must offer, and the task that it must have, or "".
+            key: The member of the round that the item belongs to.
+            is_keyless: Whether that is the round of the items without a key.
+            priority: 0 to 9; higher goes first.
+            due_ms: The due time in epoch milliseconds.
+            sequence: Breaks ties between equal due times. Remaining ties are first in, first out.
+            not_before: For the head of a backlog that is kept elsewhere, the end of the round when
+                its key was last served. By its due time alone, it would always be first.
+        """
+        assert 0 <= priority < PRIORITIES
+        assert item not in self._entries
+        number = self._clock.arrive(due_ms, sequence)
+        shelf = self._shelf(needs[0], needs[1], 2 * priority if is_keyless else 2 * priority + 1)
+        partition = shelf.holders.get(key)
+        if not isinstance(partition, KeyPartition):
+            position = (due_ms, sequence, number)
+            if due_ms <= not_before[0] and (due_ms < not_before[0] or sequence <= not_before[1]):
+                position = not_before
+            taken = self._keyless_taken[priority]
+            partition = shelf.rotation.add_partition(key, shelf, position, taken)
+        entry = DueEntry(due_ms, sequence, number, item, partition)
+        self._entries[item] = entry
+        shelf.needs.by_due.add(entry)
+        shelf.rotation.add(partition, entry)
+
+    def discard(self, item: T) -> bool:
+        """Remove `item`, for example on cancellation. Return False if it is not queued."""
+        entry = self._entries.get(item)
+        if entry is None:
+            return False
+        self._remove(entry)
+        return True
+
+    def clear(self) -> None:
+        """Break the reference cycles, which the garbage collector cannot see, before the end."""
+        for entry in self._entries.values():
+            entry.make_stale()
+        for rotation in self._rotations.values():
+            rotation.clear()
+        for by_task in self._needs.values():
+            for needs in by_task.values():
+                for shelf in needs.shelves.values():
+                    shelf.clear()
+                needs.shelves.clear()
+
+    def _remove(self, entry: DueEntry) -> T:
+        item: T = entry.value
+        partition: KeyPartition = entry.owner
+        shelf = partition.shelf
+        assert isinstance(shelf, _NeedsShelf)
+        del self._entries[item]
+        entry.make_stale()
+        shelf.needs.by_due.note_stale()
+        shelf.rotation.remove(partition)
+        if not shelf.holders:
+            self._drop_shelf(shelf)
+        return item
+
+    # Taking.
+
+    def take(self, limit: int, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> list[T]:
+        """Remove and return the next items for a claim, at most `limit`."""
+        assert limit >= 0
+        views = self._reader(offered, tasks).views
+        taken: list[T] = []
+        while views and len(taken) < limit:
+            level = max(views)
+            has_keys = level % 2 == 1
+            if has_keys and level - 1 in views:
+                level = self._choose_round(level, views[level], views[level - 1])
+                self._serve(level, views[level], 1, taken)
+            else:
+                self._serve(level, views[level], limit - len(taken), taken)
+        return taken
+
+    def _serve(self, level: int, view: ShelfView, count: int, taken: list[T]) -> None:
+        """Take `count` items from one round, or all that the view has."""
+        rotation = self._rotations[level]
+        priority = level // 2
+        left = min(count, view.size)
+        while left:
+            holders = rotation.holders_in(view, view.turns.first().owner)
+            # A key that is alone gets every turn, so it needs only the last one.
+            run = left if len(holders) == 1 and rotation.count_keys() == 1 else 1
+            taken += [self._remove(_first_of(holders)) for _ in range(run)]
+            left -= run
+            if level % 2 == 0:
+                self._keyless_taken[priority] += run
+            if len(holders) > 1 or holders[0].turn is not None:
+                rotation.move_turns(holders, self._clock.end(), self._keyless_taken[priority])
+
+    def _choose_round(self, level: int, keyed: ShelfView, keyless: ShelfView) -> int:
+        """Return `level` if the next key goes, and `level - 1` if the next keyless item does.
+
+        The rounds alternate because the item that was passed more often goes. A flag of the queue
+        would not do: the claims for other tasks could keep flipping it.
+        """
+        turn = keyed.turns.first()
+        holder: TurnHolder = turn.owner
+        with_key = _first_of(self._rotations[level].holders_in(keyed, holder))
+        rotation = self._rotations[level - 1]
+        without_key = _first_of(rotation.holders_in(keyless, keyless.turns.first().owner))
+        has_share = self._keyless_taken[level // 2] - holder.keyless_taken < KEYLESS_SHARE
+        if with_key.passes == without_key.passes:
+            key_goes = not has_share or turn < without_key
+        else:
+            key_goes = with_key.passes > without_key.passes
+        if key_goes:
+            without_key.passes += 1
+            return level
+        if not has_share:
+            with_key.passes += 1
+        return level - 1
+
+    # Questions.
+
+    def holds(self, requires: SortedTags, tasks: Tasks = None) -> bool:
+        """Whether a claim with these tasks can take an item that requires exactly these tags."""
+        by_task = self._needs.get(requires)
+        if by_task is None:
+            return False
+        if tasks is None or "" in by_task:
+            return True
+        if len(by_task) <= len(tasks):
+            return not tasks.isdisjoint(by_task)
+        return not by_task.keys().isdisjoint(tasks)
+
+    def has(self, offered: frozenset[str], tasks: Tasks = None) -> bool:
+        """Whether a claim with these tags and tasks can take any item."""
+        if self.holds((), tasks):
+            return True
+        if offered and self._needs:
+            for requires in self.tag_sets.satisfied_by(offered):
+                if self.holds(requires, tasks):
+                    return True
+        return False
+
+    def count(self, offered: frozenset[str], tasks: Tasks = None) -> int:
+        """Count the items that a claim with these tags and tasks can take."""
+        count = 0
+        for view in self._reader(offered, tasks).views.values():
+            count += view.size
+        return count
+
+    def by_needs(self) -> list[tuple[tuple[SortedTags, str], int]]:
+        """Count the items of each set of required tags and task ("": none)."""
+        return [
+            ((requires, task), needs.by_due.size)
+            for requires, by_task in self._needs.items()
+            for task, needs in by_task.items()
+        ]
+
+    def oldest_due_ms(self) -> int | None:
+        """Return the earliest due time of all items, or None if there are none."""
+        times = [self.oldest_due_of(requires, task) for (requires, task), _ in self.by_needs()]
+        return min(times) if times else None
+
+    def oldest_due_of(self, requires: SortedTags, task: str) -> int:
+        """Return the earliest due time in one of the groups that `by_needs` has returned."""
+        return self._needs[requires][task].by_due.first().due_ms
+
+    def take_arrivals(self) -> list[SortedTags]:
+        """Return the sets of tags in which a task got its first item since the last call."""
+        arrivals = list(self._arrivals)
+        self._arrivals.clear()
+        return arrivals
+
+    # Shelves and readers.
+
+    def _shelf(self, requires: SortedTags, task: str, level: int) -> _NeedsShelf:
+        """Return a shelf, and create it if necessary. The caller must put an item on it."""
+        by_task = self._needs.get(requires)
+        if by_task is None:
+            by_task = self._needs[requires] = {}
+            self.tag_sets.add(requires)
+        needs = by_task.get(task)
+        if needs is None:
+            needs = by_task[task] = _Needs(requires, task)
+            if requires or task:
+                self._arrivals[requires] = None
+        shelf = needs.shelves.get(level)
+        if shelf is not None:
+            return shelf
+        if level not in self._rotations:
+            self._rotations[level] = Rotation()
+        shelf = needs.shelves[level] = _NeedsShelf(needs, level, self._rotations[level])
+        for reader in self._readers.values():
+            if reader.can_take(needs):
+                if level not in reader.views:
+                    reader.views[level] = ShelfView()
+                attach_shelf(shelf, reader.views[level])
+        return shelf
+
+    def _drop_shelf(self, shelf: _NeedsShelf) -> None:
+        """Forget a shelf that has run empty, and whatever is empty without it."""
+        needs = shelf.needs
+        level = shelf.level
+        detach_shelf(shelf)
+        for reader in self._readers.values():
+            if level in reader.views and not reader.views[level].shelves:
+                del reader.views[level]
+        if not shelf.rotation.count_keys():
+            del self._rotations[level]
+        del needs.shelves[level]
+        if needs.shelves:
+            return
+        by_task = self._needs[needs.requires]
+        del by_task[needs.task]
+        if not by_task:
+            del self._needs[needs.requires]
+            self._arrivals.pop(needs.requires, None)
+            self.tag_sets.remove(needs.requires)
+        if not self._entries:
+            self._entries.clear()  # deleting from a dict does not shrink it
+
+    def _reader(self, offered: frozenset[str], tasks: Tasks) -> _Reader:
+        # Tags that no item requires are left out, so hosts that differ in those share a reader.
+        offered = self.tag_sets.relevant(offered)
+        reader = self._readers.get((offered, tasks))
+        if reader is None:
+            if len(self._readers) == _MAX_READERS:
+                self._drop_reader(min(self._readers.values(), key=_last_used))
+            reader = self._readers[offered, tasks] = self._new_reader(offered, tasks)
+        self._reads += 1
+        reader.last_used = self._reads
+        return reader
+
+    def _new_reader(self, offered: frozenset[str], tasks: Tasks) -> _Reader:
+        reader = _Reader(offered, tasks)
+        by_level: dict[int, list[Shelf]] = {}
+        for requires in self.tag_sets.satisfied_by(offered):
+            self.tag_sets.lookups += len(self._needs[requires])
+            for needs in self._needs[requires].values():
+                if reader.can_take(needs):
+                    for level, shelf in needs.shelves.items():
+                        by_level.setdefault(level, []).append(shelf)
+        for level, shelves in by_level.items():
+            reader.views[level] = ShelfView()
+            self._rotations[level].add_view(reader.views[level], shelves)
+        return reader
+
+    def _drop_reader(self, reader: _Reader) -> None:
+        del self._readers[reader.offered, reader.tasks]
+        for level, view in reader.views.items():
+            self._rotations[level].remove_view(view)
+
+
+def _last_used(reader: _Reader) -> int:
+    return reader.last_used
+
+
+def _first_of(holders: list[TurnHolder]) -> DueEntry:
+    """Return the entry of the first item that one key has in these places."""
+    first = holders[0].first()
+    for index in range(1, len(holders)):
+        entry = holders[index].first()
+        if entry < first:
+            first = entry
+    return first
