@@ -26,8 +26,8 @@ PRIORITIES: Final = 10
 """Priorities are the integers from 0 to 9; 9 goes first."""
 KEYLESS_SHARE: Final = 16
 """How many items without a key may go while a key waits for its turn, unless they alternate."""
-NO_TURN: Final[TurnPosition] = (-(1 << 60), 0, 0)
-"""A position before all others."""
+NO_TURN: Final[TurnPosition] = (0, 0, 0)
+"""No position: the number of a real one is at least 1."""
 
 _MAX_READERS: Final = 8
 
@@ -36,7 +36,7 @@ class TurnClock:
     """Knows the end of the rounds: behind every item that has arrived, and every turn so far."""
 
     def __init__(self) -> None:
-        self._due_ms = NO_TURN[0]
+        self._due_ms = 0
         self._sequence = 0
         self._number = 0
 
@@ -157,7 +157,7 @@ class FairQueue(Generic[T]):
         priority: int,
         due_ms: int,
         sequence: int,
-        not_before: TurnPosition = NO_TURN,
+        turn: TurnPosition = NO_TURN,
     ) -> None:
         """Add `item`, which must not be in the queue already.
 
@@ -169,8 +169,8 @@ class FairQueue(Generic[T]):
             priority: 0 to 9; higher goes first.
             due_ms: The due time in epoch milliseconds.
             sequence: Breaks ties between equal due times. Remaining ties are first in, first out.
-            not_before: For the head of a backlog that is kept elsewhere, the end of the round when
-                its key was last served. By its due time alone, it would always be first.
+            turn: Where its key joins the round, if not at the item's due time. The head of a
+                backlog that is kept elsewhere needs this, or it would always be first.
         """
         assert 0 <= priority < PRIORITIES
         assert item not in self._entries
@@ -178,11 +178,10 @@ class FairQueue(Generic[T]):
         shelf = self._shelf(needs[0], needs[1], 2 * priority if is_keyless else 2 * priority + 1)
         partition = shelf.holders.get(key)
         if not isinstance(partition, KeyPartition):
-            position = (due_ms, sequence, number)
-            if due_ms <= not_before[0] and (due_ms < not_before[0] or sequence <= not_before[1]):
-                position = not_before
+            if turn == NO_TURN:
+                turn = (due_ms, sequence, number)
             taken = self._keyless_taken[priority]
-            partition = shelf.rotation.add_partition(key, shelf, position, taken)
+            partition = shelf.rotation.add_partition(key, shelf, turn, taken)
         entry = DueEntry(due_ms, sequence, number, item, partition)
         self._entries[item] = entry
         shelf.needs.by_due.add(entry)
@@ -223,19 +222,32 @@ class FairQueue(Generic[T]):
 
     # Taking.
 
-    def take(self, limit: int, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> list[T]:
-        """Remove and return the next items for a claim, at most `limit`."""
+    def take(
+        self,
+        limit: int,
+        offered: frozenset[str] = NOTHING,
+        tasks: Tasks = None,
+        turns: list[TurnPosition] | None = None,
+    ) -> list[T]:
+        """Remove and return the next items for a claim, at most `limit`.
+
+        A caller that may make some of them wait passes `turns`, which gets the turn of each.
+        """
         assert limit >= 0
         views = self._reader(offered, tasks).views
         taken: list[T] = []
         while views and len(taken) < limit:
             level = max(views)
+            count = limit - len(taken)
             has_keys = level % 2 == 1
             if has_keys and level - 1 in views:
                 level = self._choose_round(level, views[level], views[level - 1])
-                self._serve(level, views[level], 1, taken)
-            else:
-                self._serve(level, views[level], limit - len(taken), taken)
+                count = 1
+            if turns is not None:
+                turn = views[level].turns.first()
+                turns.append((turn.due_ms, turn.sequence, turn.number))
+                count = 1
+            self._serve(level, views[level], count, taken)
         return taken
 
     def _serve(self, level: int, view: ShelfView, count: int, taken: list[T]) -> None:

@@ -54,7 +54,7 @@ class GateTable:
             gates = by_name[name] = {}
         gate = gates.get(key)
         if gate is None:
-            gate = gates[key] = Gate(name, key, is_named, self.next_number())
+            gate = gates[key] = Gate(name, key, is_named)
         return gate
 
     def new_lane(
@@ -83,11 +83,10 @@ class GateTable:
         """Let a new lane share its turns with the other lanes of a partition key."""
         home = self._partitions.get(partition_key)
         if home is None:
-            home = self._partitions[partition_key] = Gate(
-                "", partition_key, False, self.next_number()
-            )
+            home = self._partitions[partition_key] = Gate("", partition_key, False)
         home.lanes += 1
         lane.home = home
+        lane.has_partition = True
 
     def new_ticket(self, execution: Execution, name: str, uses: Uses) -> Lane:
         """Like `new_lane`, for an `ACQUIRE` of a running lease."""
@@ -100,7 +99,7 @@ class GateTable:
 
     def drop_lane(self, lane: Lane) -> None:
         """Undo `new_lane` and `move_home`."""
-        if self._partitions.get(lane.home.key) is lane.home:
+        if lane.has_partition:
             lane.home.lanes -= 1
             if not lane.home.lanes:
                 del self._partitions[lane.home.key]
@@ -125,9 +124,9 @@ class GateTable:
     def note_served(self, entry: LaneEntry, turn: TurnPosition) -> None:
         """Let the lanes of other homes go before those of this entry's."""
         home = entry.lane.home
-        home.last_served = self.next_number()
         home.served_uses = entry.uses
         home.turn = turn
+        entry.lane.note_turns()
 
     def waiting_by_key(self, limit: str) -> dict[str, int]:
         """Count the executions that wait at each key of a limit."""

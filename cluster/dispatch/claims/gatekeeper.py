@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
-from heapq import heappush
 from typing import Final
 
 from timeball.cluster.dispatch.claims.gate_table import NO_GATES, GateTable, reserve
@@ -48,6 +47,8 @@ from timeball.cluster.state.model.records import Execution, definition_of, optio
 from timeball.cluster.state.schema.durable import FOREVER_MS, CheckpointStatus
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
 from timeball.wheel import TimingWheel
+from timeball.wheel.fair_queue import NO_TURN
+from timeball.wheel.rotation import TurnPosition
 
 EARLIER_JOBS: Final = "earlier_jobs"
 """The reason for a wait whose share fits, but is kept for others."""
@@ -136,10 +137,12 @@ class Gatekeeper:
         now_ms: int,
         by_cost: bool = False,
         by_key: bool = False,
+        turn: TurnPosition = NO_TURN,
     ) -> None:
         """Put a due execution in its lane; with `by_cost`, in one that has only the same costs.
 
         A batch mixes concurrency keys. Its job gets a lane `by_key` once its key has stopped it.
+        `turn` is the one at which a claim took it from the ready queue, and which it could not use.
         """
         job, table = execution.job, execution.table
         needs, key = self._ready.needs(execution), job.options.concurrency_key
@@ -168,7 +171,7 @@ class Gatekeeper:
             _name_lane(lane, partition or key, uses)
             if partition:
                 self.table.move_home(lane, partition)
-        self._ready.clock.arrive(execution.due_ms, execution.sequence)
+        self._join_round(lane, execution.due_ms, execution.sequence, turn)
         order = (-definition_of(execution).priority, execution.due_ms, execution.sequence)
         entry = self.entries[execution] = LaneEntry(execution, lane, order, uses)
         if table is not None and table.awaited_acquire(now_ms) is not None:
@@ -188,6 +191,13 @@ class Gatekeeper:
             if is_older or gathering.is_full(lane.size):
                 self._restart(lane)
 
+    def _join_round(self, lane: Lane, due_ms: int, sequence: int, turn: TurnPosition) -> None:
+        """Note an arrival. If it is the first of its home, give that a place in the round."""
+        number = self._ready.clock.arrive(due_ms, sequence)
+        if lane.home.turn == NO_TURN:
+            lane.home.turn = (due_ms, sequence, number) if turn == NO_TURN else turn
+        lane.note_turns()
+
     def remove(self, execution: Execution) -> bool:
         """Take an execution out of its lane and the ready queue. Return False if it has no lane."""
         entry = self.entries.pop(execution, None)
@@ -195,13 +205,13 @@ class Gatekeeper:
             self._remove(entry)
         return entry is not None
 
-    def admit(self, execution: Execution, now_ms: int) -> bool:
+    def admit(self, execution: Execution, turn: TurnPosition, now_ms: int) -> bool:
         """Bind an execution that a claim has taken from the ready queue, or make it wait."""
         entry = self.entries.get(execution)
         if entry is None:
             if self._may_pass_key(execution):
                 return True
-            self.add(execution, (), now_ms, by_key=True)
+            self.add(execution, (), now_ms, by_key=True, turn=turn)
             return False
         lane, queue = entry.lane, entry.lane.queue
         assert queue is not None
@@ -223,12 +233,13 @@ class Gatekeeper:
             if not gate.reserved:
                 continue
             if lane in gate.reserved:
-                if gate.has_served(lane.home, gate.reserved[lane]) and gate.has_earlier(lane):
+                if gate.reserved[lane] != lane.turn_at(gate) and gate.has_earlier(lane):
                     self._withdraw_reservation(lane)
                 continue
             while gate.reserved and self.table.obstacle(lane, gate, head.uses[place], now_ms):
                 latest = next(reversed(gate.reserved))
-                if latest.queue is None or not latest.is_offered or latest.rank() < lane.rank():
+                is_offered = latest.queue is not None and latest.is_offered
+                if not is_offered or latest.rank(gate) < lane.rank(gate):
                     break
                 self._withdraw_reservation(latest)
 
@@ -296,6 +307,7 @@ class Gatekeeper:
             order = (-definition_of(execution).priority, now_ms, execution.sequence)
             tickets[name] = LaneEntry(execution, lane, order, uses)
             lane.add(tickets[name])
+            self._join_round(lane, now_ms, execution.sequence, NO_TURN)
             self._to_move.append(lane)
         return tickets[name].lane
 
@@ -503,7 +515,7 @@ class Gatekeeper:
             if self.table.lacks_memory(head.uses[place]):
                 gate.aside_above = -1  # so that any change of this key moves the lane too
                 self._wait(lane, gate, aside=True)
-                source = self._full_limits.setdefault(gate.name, Gate(gate.name, "", False, 0))
+                source = self._full_limits.setdefault(gate.name, Gate(gate.name, "", False))
                 self._lines.add(lane, source)
                 self._to_review[source] = None  # for its timer
                 return False
@@ -529,7 +541,7 @@ class Gatekeeper:
             gate.aside = gate.aside or {}
             gate.aside[lane] = None
         else:
-            heappush(gate.line, (lane.rank(), lane.stay, lane))
+            gate.enter(lane)
             if gate.first() is lane:
                 self._to_review[gate] = None  # for its timer
 
@@ -569,7 +581,7 @@ class Gatekeeper:
             lane.reserved_shares = reserve(gates, uses)
             for gate in gates:
                 gate.reserved = gate.reserved or {}
-                gate.reserved[lane] = lane.home.last_served
+                gate.reserved[lane] = lane.turn_at(gate)
             lasts_ms = RESERVATION_MS
             if lane.queue is not None and lane.queue.first_reserved is None:
                 lane.queue.first_reserved = lane

@@ -21,13 +21,14 @@ from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
 from timeball.wheel import Timer
 from timeball.wheel.fair_queue import NO_TURN
+from timeball.wheel.rotation import TurnPosition
 
 Needs: TypeAlias = tuple[tuple[str, ...], str]
 """The tags that a claim must offer, and the task that it must have."""
 Order: TypeAlias = tuple[int, int, int]
 """The negated priority, the due time and the sequence number. Lower goes first."""
-Rank: TypeAlias = tuple[int, int, int, int, int]
-"""The order of a lane at a gate; see `Lane.rank`."""
+Rank: TypeAlias = tuple[int, int, TurnPosition, int, int]
+"""The order of a lane in a `LaneLine`; see `Lane.rank`."""
 _STALE_ALLOWED: Final = 64
 MAX_BATCH_BYTES: Final = 1024 * 1024
 """A batch gets no further job once its payloads have reached this size."""
@@ -57,29 +58,29 @@ class Gate:
 
     __slots__ = (
         *("aside", "aside_above", "cost", "is_named", "key", "lanes", "line", "name", "places"),
-        *("served_uses", "stale", "timer", "last_served", "waiting", "turn", "reserved"),
+        *("served_uses", "timer", "waiting", "turn", "reserved"),
     )
 
-    def __init__(self, name: str, key: str, is_named: bool, last_served: int) -> None:
+    def __init__(self, name: str, key: str, is_named: bool) -> None:
         self.name = name
         """That of the limit if `is_named`, or else that of the queue."""
         self.key = key
         self.is_named = is_named
-        self.last_served = last_served
-        """Increases whenever a lane whose home this is has been served."""
+        self.turn = NO_TURN
+        """For the home of lanes, its place in the round: at gates, and in the ready queue.
+
+        It begins as that of its first job, and moves to the end whenever a lane has been served.
+        """
         self.served_uses: Uses = ()
         """The uses that were served then. Only at their gates was that its turn."""
-        self.turn = NO_TURN
-        """The end of the ready queues' rounds at that time, where the next head joins them."""
         self.lanes = 0
         """How many lanes pass it."""
         self.places = self.cost = 0
         """What is reserved for lanes, or bound to claims in flight."""
-        self.reserved: dict[Lane, int] | None = None
-        """The lanes with a reservation here, the latest last, each with its `last_served` then."""
-        self.line: list[tuple[Rank, int, Lane]] = []
-        """A heap of the lanes that wait their turn, with the `Lane.stay` of each."""
-        self.stale = 0
+        self.reserved: dict[Lane, TurnPosition] | None = None
+        """The lanes with a reservation here, the latest last, each with its turn here then."""
+        self.line: LaneLine | None = None
+        """The lanes that wait their turn; None if there are none."""
         self.aside: dict[Lane, None] | None = None
         """The lanes that wait without holding up those behind them."""
         self.aside_above = 0
@@ -90,38 +91,92 @@ class Gate:
 
     def first(self) -> Lane | None:
         """Return the lane whose turn it is."""
-        line = self.line
-        while line:
-            rank, stay, lane = line[0]
-            if lane.stay != stay:
-                heappop(line)
-                self.stale -= 1
-            elif self.has_served(lane.home, rank[2]):
-                heapreplace(line, (lane.rank(), stay, lane))
-            else:
-                return lane
-        return None
+        return None if self.line is None else self.line.first(self)
 
     def has_earlier(self, lane: Lane) -> bool:
         """Return whether a lane that waits here goes before this one."""
-        return self.first() is not None and self.line[0][0] < lane.rank()
+        first = self.first()
+        return first is not None and first.rank(self) < lane.rank(self)
 
-    def has_served(self, home: Gate, last_served: int) -> bool:
-        """Return whether a home has had a turn here since its `last_served` was this number."""
-        if home.last_served == last_served:
-            return False
-        return (self.name, self.key) in [(use.limit, use.key) for use in home.served_uses]
+    def enter(self, lane: Lane) -> None:
+        """Put a lane in line that has just begun to wait here."""
+        if self.line is None:
+            self.line = LaneLine(takes_turns=True)
+        self.line.add(lane, self)
 
     def forget(self, lane: Lane) -> None:
         """Note that a lane has stopped waiting here, and so has changed its `stay`."""
         if self.aside is not None and lane in self.aside:
             del self.aside[lane]
             return
-        self.stale += 1
-        if self.stale == len(self.line) or self.stale > len(self.line) // 2 + _STALE_ALLOWED:
-            self.line = [each for each in self.line if each[2].stay == each[1]]
-            heapify(self.line)
-            self.stale = 0
+        assert self.line is not None
+        self.line.remove(lane, self)
+        if not self.line.size:
+            self.line = None
+
+
+class LaneLine:
+    """Waiting lanes in the order of their ranks. Each method gets the gate that they wait for.
+
+    A turn changes the rank of all lanes of a home, which may be one for each of 500 tasks. So each
+    home has its own heap, and only the first lane of that competes with the other homes. An item
+    in a heap is stale if its lane has another `stay` by now.
+    """
+
+    __slots__ = ("_by_home", "_firsts", "_takes_turns", "size")
+
+    def __init__(self, takes_turns: bool) -> None:
+        """Without `takes_turns`, the lanes go in the order of their heads, whatever their homes."""
+        self.size = 0
+        self._takes_turns = takes_turns
+        self._by_home: dict[Gate, list[tuple[bool, Order, int, Lane]]] = {}  # no top is stale
+        self._firsts: list[tuple[Rank, int, Lane]] = []
+
+    def add(self, lane: Lane, gate: Gate) -> None:
+        """Add a lane that has just begun to wait."""
+        assert lane.head is not None
+        self.size += 1
+        own = self._by_home.setdefault(self._home(lane, gate), [])
+        heappush(own, (not lane.is_urgent, lane.head.order, lane.stay, lane))
+        if own[0][3] is lane:
+            self._compete(lane, gate)
+
+    def remove(self, lane: Lane, gate: Gate) -> None:
+        """Note that a lane has stopped waiting, and so has changed its `stay`."""
+        self.size -= 1
+        home = self._home(lane, gate)
+        own = self._by_home[home]
+        if own[0][3] is not lane:
+            if len(own) > 2 * self.size + _STALE_ALLOWED:
+                own[:] = [each for each in own if each[3].stay == each[2]]
+                heapify(own)
+            return
+        while own and own[0][3].stay != own[0][2]:
+            heappop(own)
+        if own:
+            self._compete(own[0][3], gate)
+        else:
+            del self._by_home[home]
+
+    def first(self, gate: Gate) -> Lane:
+        """Return the lane whose turn it is. There must be one."""
+        while True:
+            rank, stay, lane = self._firsts[0]
+            if lane.stay != stay or self._by_home[self._home(lane, gate)][0][3] is not lane:
+                heappop(self._firsts)
+            elif rank[2] != lane.turn_at(gate):
+                heapreplace(self._firsts, (lane.rank(gate), stay, lane))
+            else:
+                return lane
+
+    def _home(self, lane: Lane, gate: Gate) -> Gate:
+        return lane.home if self._takes_turns else gate
+
+    def _compete(self, lane: Lane, gate: Gate) -> None:
+        heappush(self._firsts, (lane.rank(gate), lane.stay, lane))
+        if len(self._firsts) > 2 * len(self._by_home) + _STALE_ALLOWED:
+            firsts = [own[0][3] for own in self._by_home.values()]
+            self._firsts = sorted([(one.rank(gate), one.stay, one) for one in firsts])
 
 
 class Gathering:
@@ -134,7 +189,7 @@ class Gathering:
         self.wait_ms = wait_ms
         self.bytes = 0
         """Of all of the lane's entries."""
-        self.gate = Gate("", "", False, 0)
+        self.gate = Gate("", "", False)
         self.until_ms = 0
         """When the present wait at `gate` ends."""
 
@@ -222,10 +277,12 @@ class Lane:
             "_added",
             "_entries",
             "_heap",
+            "_turns",
             "batch",
             "gate",
             "gates",
             "has_one_cost",
+            "has_partition",
             "head",
             "home",
             "is_keyless",
@@ -262,6 +319,7 @@ class Lane:
         """The gate of its partition key, or else its most specific one. Lanes of one home go in due
         order, and homes take turns.
         """
+        self.has_partition = False
         self.key = ""
         self.is_keyless = True
         """Under what its head is filed in the ready queue; see `FairQueue.push`."""
@@ -281,6 +339,8 @@ class Lane:
         self.lapse: Timer | None = None
         self.moves = self.lapses = 0
         """How often it has moved between gates, or lost a reservation, since it was served."""
+        self._turns: list[TurnPosition] = []
+        """For each of `gates`, the `home.turn` after the latest job that used it."""
         self._added = 0
         self._heap: list[tuple[Order, int]] = []
         """The entries behind the head. Those that are not in `_entries` have been removed."""
@@ -296,11 +356,31 @@ class Lane:
         """Whether a worker will probably take its head as soon as that is offered."""
         return self.queue is None or self.needs in self.queue.claimed
 
-    def rank(self) -> Rank:
-        """Return its place at a gate: by urgency, priority, `home.last_served` and due time."""
+    def rank(self, gate: Gate) -> Rank:
+        """Return its place at a gate: by urgency, priority, turn and due time."""
         assert self.head is not None
         priority, due_ms, sequence = self.head.order
-        return 0 if self.is_urgent else 1, priority, self.home.last_served, due_ms, sequence
+        return 0 if self.is_urgent else 1, priority, self.turn_at(gate), due_ms, sequence
+
+    def turn_at(self, gate: Gate) -> TurnPosition:
+        """Return the place of its home in the round at a gate.
+
+        A customer's jobs that do not use a shared limit cost it no turn there.
+        """
+        if not gate.is_named:
+            return self.home.turn
+        self.note_turns()
+        return self._turns[self.gates.index(gate)]
+
+    def note_turns(self) -> None:
+        """Note the latest job that its home was served."""
+        home = self.home
+        if not self._turns:
+            self._turns = [home.turn] * len(self.gates)
+        for use in home.served_uses:
+            for place, gate in enumerate(self.gates):
+                if gate.name == use.limit and gate.key == use.key:
+                    self._turns[place] = home.turn
 
     def use_of(self, gate: Gate) -> LimitUse:
         """Return what its head needs of one of its `gates`."""
@@ -349,5 +429,6 @@ class Lane:
         self.batch = None
         self._entries.clear()
         for gate in self.gates:
-            gate.line, gate.aside = [], None
+            gate.line = None
+            gate.aside = None
             gate.reserved = None

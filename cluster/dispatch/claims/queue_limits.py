@@ -35,6 +35,7 @@ from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.settings import PAUSED
 from timeball.wheel import Timer, TimingWheel
 from timeball.wheel.fair_queue import FairQueue
+from timeball.wheel.rotation import TurnPosition
 
 HELD_BACK_BY: Final = ("paused", "max_concurrency", "rate_limit", "max_concurrency_per_key")
 """The settings that can keep due executions from claims."""
@@ -280,18 +281,21 @@ class QueueLimits:
             wanted = 1 if self.behind_offers(queue) else limit - len(taken)
             wanted = min(wanted, self._room(limiter, only_resumptions, now_ms))
             step = min(wanted, looks - looked)
-            found = self._ready.take(queue, step, offered, tasks, free_bytes, only_resumptions)
+            turns: list[TurnPosition] = []
+            found = self._ready.take(
+                queue, step, offered, tasks, free_bytes, only_resumptions, turns
+            )
             if not found:
                 break
             looked += len(found)
-            for execution in found:
+            for place, execution in enumerate(found):
                 entry = self.gates.entries.get(execution)
                 count = 1 if entry is None else entry.lane.batch_count
                 if request.batches and taken and count > 1 and looked + count - 1 > looks:
                     assert entry is not None
                     self._ready.push_head(entry.lane)  # for a claim that takes it whole
                     return taken, looked
-                if not self.gates.admit(execution, now_ms):
+                if not self.gates.admit(execution, turns[place], now_ms):
                     continue
                 most = self._room(limiter, only_resumptions, now_ms)
                 most = min(most, count, count if request.batches else limit - len(taken))

@@ -99,25 +99,25 @@ class ReadyWork:
         needs: Needs,
         key: str,
         is_keyless: bool,
-        not_before: TurnPosition,
+        turn: TurnPosition,
     ) -> None:
         if not self.keys_take_turns:
             key = ""
             is_keyless = True
-            not_before = NO_TURN
+            turn = NO_TURN
         name = execution.job.queue
         priority = definition_of(execution).priority
         due_ms = execution.due_ms
         sequence = execution.sequence
         ready = self._queue_named(name)
-        ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, not_before)
+        ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, turn)
         if execution.table is not None or len(payload_of(execution)) > _USUAL_BYTES:
             self._with_large.add(name)
         if is_resumption(execution):
             if name not in self._resumptions:
                 self._resumptions[name] = FairQueue(self.clock)
             ready = self._resumptions[name]
-            ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, not_before)
+            ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, turn)
 
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not ready."""
@@ -140,10 +140,12 @@ class ReadyWork:
         tasks: Tasks = None,
         max_bytes: int = MAX_CLAIM_BYTES,
         only_resumptions: bool = False,
+        turns: list[TurnPosition] | None = None,
     ) -> list[Execution]:
         """Remove and return the next executions of a queue for these tags and tasks.
 
         Stops after `limit` executions, or after the one whose payload reaches `max_bytes` in total.
+        See `FairQueue.take` for `turns`.
         """
         ready = self.sets_of(queue, only_resumptions)
         if ready is None:
@@ -153,7 +155,7 @@ class ReadyWork:
         while len(taken) < limit and max_bytes > 0:
             # Only as many as are sure to fit: putting some back would cost keys their turn.
             step = min(limit - len(taken), (max_bytes - 1) // largest + 1)
-            found = ready.take(step, offered, tasks)
+            found = ready.take(step, offered, tasks, turns)
             taken += found
             if len(found) < step:
                 break

@@ -10,30 +10,24 @@ line, of which only as many are awake as fit. If one cannot use its turn, the ne
 from __future__ import annotations
 
 from collections.abc import Callable
-from heapq import heapify, heappop, heappush
-from typing import Final
 
-from timeball.cluster.dispatch.claims.lanes import Gate, Lane, Order
+from timeball.cluster.dispatch.claims.lanes import Gate, Lane, LaneLine
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.records import Execution
 
-_STALE_ALLOWED: Final = 64
-
 
 class _Line:
-    """Lanes that wait for one source, in the order of their heads."""
+    """Lanes that wait for one source."""
 
-    __slots__ = ("awake", "common", "heap", "kind", "size", "source")
+    __slots__ = ("awake", "common", "kind", "lanes", "source")
 
-    def __init__(self, source: Gate, kind: object, common: list[Gate]) -> None:
+    def __init__(self, source: Gate, kind: object, common: list[Gate], takes_turns: bool) -> None:
         self.source = source
         self.kind = kind
         self.common = common
         """The gates that all of its lanes pass."""
-        self.heap: list[tuple[Order, int, Lane]] = []
-        """With the `Lane.stay` of each. A lane whose stay has changed has left."""
-        self.size = 0
+        self.lanes = LaneLine(takes_turns)
         self.awake: dict[Lane, None] = {}
         """The lanes that have their turn, and rank before all that wait."""
 
@@ -51,16 +45,18 @@ class WakeLines:
         assert lane.head is not None
         head = lane.head.execution
         rights = key_right(head), head.job.options.hold_key, is_resumption(head), lane.is_urgent
-        kind = (lane.queue, lane.needs, rights)
+        # Partition keys that share a concurrency key take turns, unless `hold_key` orders the jobs.
+        is_shared = source is lane.key_gate and lane.has_partition
+        takes_turns = is_shared and not head.job.options.hold_key
+        kind = (lane.queue, lane.needs, rights, takes_turns)
         lines = self.by_source.setdefault(source, {})
         line = lines.get(kind)
         if line is None:
-            line = lines[kind] = _Line(source, kind, lane.gates)
+            line = lines[kind] = _Line(source, kind, lane.gates, takes_turns)
         else:
             line.common = [gate for gate in line.common if gate in lane.gates]
             line.awake.clear()
-        heappush(line.heap, (lane.head.order, lane.stay, lane))
-        line.size += 1
+        line.lanes.add(lane, source)
         self._waiting[lane] = line
 
     def discard(self, lane: Lane) -> None:
@@ -68,22 +64,17 @@ class WakeLines:
         line = self._waiting.pop(lane, None)
         if line is None:
             return
-        line.size -= 1
-        if not line.size:
+        line.lanes.remove(lane, line.source)
+        if not line.lanes.size:
             del self.by_source[line.source][line.kind]
             if not self.by_source[line.source]:
                 del self.by_source[line.source]
-        elif len(line.heap) > 2 * line.size + _STALE_ALLOWED:
-            line.heap = [each for each in line.heap if each[2].stay == each[1]]
-            heapify(line.heap)
 
     def begin_turns(self, source: Gate, capacity: Callable[[Execution], int]) -> list[Lane]:
         """Return the first lane of each line that fits beside those that are awake."""
         woken: list[Lane] = []
         for line in self.by_source[source].values():
-            while line.heap[0][2].stay != line.heap[0][1]:
-                heappop(line.heap)
-            lane = line.heap[0][2]
+            lane = line.lanes.first(source)
             assert lane.head is not None
             if len(line.awake) < capacity(lane.head.execution):
                 line.awake[lane], self._awake[lane] = None, line
@@ -100,7 +91,7 @@ class WakeLines:
             return None
         del self._awake[lane]
         line.awake.pop(lane, None)
-        return line.source if line.size else None
+        return line.source if line.lanes.size else None
 
     def clear(self) -> None:
         """Drop all lanes."""

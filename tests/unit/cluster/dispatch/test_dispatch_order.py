@@ -1,0 +1,351 @@
+"""Keys take turns, and jobs without a key go first in, first out: with many keys and features."""
+
+from __future__ import annotations
+
+import gc
+from collections import Counter
+from random import Random
+
+import pytest
+
+from support.fair_order import Due, FairOrder
+from timeball.cluster.state.schema import operations as op
+from timeball.cluster.state.schema.definitions import Batch, Options
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
+from timeball.cluster.state.schema.settings import QueueChange, RateLimit
+
+API = (LimitUse("api"),)
+CUSTOMERS = [f"customer-{number}" for number in range(2, 42)]
+LONG_LEASE_MS = 3_600_000
+
+
+@pytest.fixture(autouse=True)
+async def _at_the_newest_level(world):
+    await world.write(op.RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
+
+
+async def declare(world, places=0, rate=None, name="api"):
+    await world.write(op.DeclareLimit(name, "", Allowance(places, rate), None))
+
+
+def job(key="", priority=5, **options):
+    chosen = Options(**options) if options else None
+    return op.NewJob("q", b"\xc0", partition_key=key, priority=priority, options=chosen)
+
+
+async def run(world, count, slots=1, **claim):
+    """Return the next jobs that a worker with these slots starts."""
+    started = []
+    while len(started) < count:
+        waiting = world.start_claim(n=min(slots, count - len(started)), **claim)
+        await world.settle()
+        while not waiting.done():
+            await world.pass_ms(100)
+        assert waiting.result(), "no job came for a minute"
+        for lease in waiting.result():
+            started.append(lease.execution.job)
+            await world.succeed(lease)
+    return started
+
+
+def keys_of(jobs):
+    return [one.partition_key or one.options.concurrency_key for one in jobs]
+
+
+def ids_of(holds):
+    return [job_id for job_id, _ in holds]
+
+
+SHARED = {
+    "nothing": ({}, None),
+    "places": ({"limits": API}, Allowance(1, None)),
+    "few places": ({"limits": API}, Allowance(3, None)),
+    "roomy limit": ({"limits": API}, Allowance(1_000, None)),
+    "rate": ({"limits": API}, Allowance(0, RateLimit(10, 1_000, 0))),
+    "rate with a burst": ({"limits": API}, Allowance(0, RateLimit(10, 1_000, 5))),
+    "concurrency key": ({"concurrency_key": "database"}, None),
+}
+
+
+@pytest.mark.parametrize("shared", SHARED)
+@pytest.mark.parametrize("tasks", [1, 7])
+@pytest.mark.parametrize("slots", [1, 8])
+@pytest.mark.parametrize("head_start", [0, 13])
+async def test_flood_delays_each_other_customer_by_one_job(world, shared, tasks, slots, head_start):
+    options, allowance = SHARED[shared]
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    if allowance is not None:
+        await world.write(op.DeclareLimit("api", "", allowance, None))
+    flood = await world.create(*[job("flood", task=f"t{n % tasks}", **options) for n in range(300)])
+    earlier = await run(world, head_start, slots)
+    await world.create(*[job(key, task="t0", **options) for key in CUSTOMERS])
+    started = await run(world, len(CUSTOMERS) + 1, slots)
+    assert sorted(keys_of(started)) == sorted([*CUSTOMERS, "flood"])
+    started = earlier + started + await run(world, 20, slots)
+    of_flood = [one.id for one in started if one.partition_key == "flood"]
+    assert of_flood == ids_of(flood)[: len(of_flood)]
+    assert world.seen.refused == 0
+
+
+@pytest.mark.parametrize("shared", SHARED)
+async def test_several_floods_get_equal_parts_whatever_their_tasks(world, shared):
+    options, allowance = SHARED[shared]
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    if allowance is not None:
+        await world.write(op.DeclareLimit("api", "", allowance, None))
+    for key, tasks in {"a": 1, "b": 30, "c": 4}.items():
+        await world.create(*[job(key, task=f"t{n % tasks}", **options) for n in range(60)])
+    started = keys_of(await run(world, 90, slots=5))
+    assert all(sorted(started[at : at + 3]) == ["a", "b", "c"] for at in range(0, 90, 3)), started
+
+
+async def test_flood_that_requires_a_tag_takes_turns_and_keeps_its_order(world):
+    flood = await world.create(*[job("flood", requires=("gpu",) * (n % 5 > 0)) for n in range(300)])
+    await world.create(*[job(key) for key in CUSTOMERS])
+    started = await run(world, 60, offered=["gpu"])
+    assert keys_of(started)[:41] == ["flood", *CUSTOMERS]
+    assert [one.id for one in started if one.partition_key == "flood"] == ids_of(flood)[:20]
+
+
+async def test_workers_of_one_task_do_not_starve_a_keys_jobs_of_another(world):
+    await world.create(*[job("a", task="fast")] * 50)
+    await world.create(*[job(key, task="slow") for key in "ab" * 5])
+    started = []
+    for _ in range(6):
+        await run(world, 3, tasks=["fast"])
+        started += keys_of(await run(world, 1, tasks=["slow"]))
+    assert started == list("ababab")
+
+
+async def test_busy_accounts_that_hold_their_keys_do_not_delay_new_ones(world):
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    busy = [job(concurrency_key=f"busy-{n}", hold_key=True) for n in range(20)]
+    await world.create(*busy * 30)
+    await run(world, 50, slots=30)
+    await world.create(*[job(concurrency_key=key, hold_key=True) for key in CUSTOMERS])
+    started = Counter(keys_of(await run(world, 60)))
+    assert set(started.values()) == {1}
+
+
+async def test_jobs_that_hold_one_key_keep_their_order_across_partitions(world):
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    holds = await world.create(*[job(key, concurrency_key="k", hold_key=True) for key in "aaabcab"])
+    assert [one.id for one in await run(world, 7, slots=3)] == ids_of(holds)
+
+
+async def test_priority_goes_before_turns(world):
+    await world.create(*[job(key) for key in CUSTOMERS], job(), *[job("flood", priority=6)] * 30)
+    assert keys_of(await run(world, 30)) == ["flood"] * 30
+
+
+async def test_costly_job_gets_its_turn_among_the_cheap_ones_of_many_customers(world):
+    await declare(world, rate=RateLimit(10, 1_000, 10))
+    await world.create(*[job(key, limits=API) for key in CUSTOMERS] * 5)
+    await run(world, 15)
+    await world.create(job("costly", limits=(LimitUse("api", "", 10),)))
+    assert "costly" in keys_of(await run(world, len(CUSTOMERS) + 1))
+
+
+@pytest.mark.parametrize("tasks", [1, 7])
+async def test_jobs_without_a_key_start_by_due_time_and_then_by_creation(world, tasks):
+    later = await world.create(op.NewJob("q", b"\xc0", delay_ms=50))
+    holds = await world.create(*[job(task=f"t{n % tasks}") for n in range(100)])
+    await world.pass_ms(50)
+    assert [one.id for one in await run(world, 101)] == ids_of(holds + later)
+
+
+@pytest.mark.parametrize("options", [{}, {"limits": API}])
+async def test_keyless_flood_gets_its_share_and_no_more(world, options):
+    await declare(world, places=1_000)
+    await world.create(*[job(**options)] * 300)
+    await world.create(*[job(key) for key in CUSTOMERS])
+    started = keys_of(await run(world, 16 + 2 * len(CUSTOMERS)))
+    assert started[:16] == [""] * 16
+    assert (started[16::2], set(started[17::2])) == (CUSTOMERS, {""})
+
+
+@pytest.mark.parametrize("flood", [{"key": "flood"}, {"key": "flood", "limits": API}])
+async def test_keyless_traffic_that_needs_most_workers_is_not_held_up_by_a_flood(world, flood):
+    """Ten slots finish a job each second, and eight keyless jobs arrive."""
+    await declare(world, places=1_000)
+    await world.create(*[job(**flood)] * 300)
+    for _ in range(30):
+        arrived = await world.create(*[job()] * 8)
+        started = await run(world, 10, slots=10)
+        assert [one.id for one in started if not one.partition_key] == ids_of(arrived)
+        await world.pass_ms(1_000)
+
+
+@pytest.mark.parametrize("options", [{"limits": API}, {"task": "t", "batch": Batch(2)}])
+async def test_plain_job_starts_at_once_behind_a_keyless_flood_in_a_lane(world, options):
+    await declare(world, places=1_000)
+    await world.create(*[job(**options)] * 300)
+    await run(world, 10)
+    (plain,) = ids_of(await world.create(job()))
+    assert plain in [one.id for one in await run(world, 2)]
+
+
+async def test_keyless_jobs_with_a_limit_get_their_share_beside_a_key_for_each_order(world):
+    await declare(world, places=1_000)
+    await world.create(*[job(concurrency_key=f"order-{n}") for n in range(300)])
+    await world.create(*[job(limits=API)] * 20)
+    assert keys_of(await run(world, 41)).count("") == 20
+
+
+async def test_batch_mixes_partition_keys_but_its_own_keys_take_turns(world):
+    await declare(world, places=10)
+    batch = {"task": "t", "limits": API}
+    await world.create(*[job(key, batch=Batch(10, 0, "flood"), **batch) for key in CUSTOMERS])
+    await world.create(job(batch=Batch(10, 0, "other"), **batch))
+    started = await run(world, 11, slots=10)
+    assert (keys_of(started)[:10], started[10].options.batch.key) == (CUSTOMERS[:10], "other")
+
+
+async def test_new_leader_lets_keys_take_turns_once_it_has_loaded_the_backlog(world):
+    await world.create(*[job("flood")] * 3_000)
+    await world.create(*[job(key) for key in CUSTOMERS])
+    await world.lose_leadership()
+    await world.lead(2)
+    assert keys_of(await run(world, 41)) == ["flood", *CUSTOMERS]
+
+
+@pytest.mark.parametrize("options", [{}, {"limits": API}, {"concurrency_key": "k"}])
+@pytest.mark.parametrize("ending", ["run", "cancel"])
+async def test_emptied_queue_keeps_nothing_of_its_keys(world, options, ending):
+    await declare(world, places=3)
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=2)))
+    holds = await world.create(
+        *[job(key, task=task, **options) for key in CUSTOMERS for task in "xyz"]
+    )
+    await run(world, 120 if ending == "run" else 60, slots=5)
+    await world.write(op.CancelJobs(ids_of(holds)))
+    scheduler = world.dispatcher._scheduler
+    assert not texts_in(scheduler.ready.sets_of("q")) & set(CUSTOMERS)
+    assert not texts_in(scheduler.limits.gates.table._partitions)
+    assert not scheduler.limits.gates._lanes
+
+
+def texts_in(root):
+    """Return the strings that an object refers to, also through others."""
+    seen, stack = {}, [root]
+    while stack:
+        one = stack.pop()
+        if id(one) not in seen and not isinstance(one, type):
+            seen[id(one)] = one
+            stack += [*gc.get_referents(one), *(one if isinstance(one, dict) else ())]
+    return {one for one in seen.values() if isinstance(one, str)}
+
+
+class RandomTraffic:
+    """Draws jobs and claims. `due` has the jobs that wait, as the model knows them."""
+
+    def __init__(self, world, rng, limits, priorities):
+        self.world, self.rng, self.limits, self.priorities = world, rng, limits, priorities
+        self.keys = ["", "", *CUSTOMERS[: rng.choice([2, 8, 40])]]
+        self.due = {}
+
+    async def create(self):
+        rng, key = self.rng, self.rng.choice(self.keys)
+        new = [
+            job(
+                key,
+                rng.choice(self.priorities),
+                task=rng.choice(["", "x", "y", "z"]),
+                requires=rng.choice([(), (), ("gpu",)]),
+                limits=self.limits(key),
+            )
+            for _ in range(rng.choice([1, 1, 2, 15]))
+        ]
+        return [self.note(self.world.execution(hold)) for hold in await self.world.create(*new)]
+
+    def note(self, execution):
+        one, options = execution.job, execution.job.options
+        key = one.partition_key or ("api" if options.limits else "")
+        self.due[one.id] = Due(
+            due_ms=execution.due_ms,
+            sequence=one.id,
+            key=key,
+            is_keyless=not one.partition_key,
+            priority=one.priority,
+            task=options.task,
+            requires=options.requires,
+        )
+        return self.due[one.id]
+
+    async def cancel(self):
+        job_id = self.rng.choice(list(self.due))
+        await self.world.cancel_job(job_id)
+        return self.due.pop(job_id)
+
+    async def claim(self, offered, tasks):
+        size = self.rng.choice([1, 1, 2, 6])
+        leases = await self.world.claim(
+            n=size, offered=offered, tasks=tasks, lease_ms=LONG_LEASE_MS
+        )
+        return size, leases, [self.due.pop(lease.execution.job.id) for lease in leases]
+
+
+CLAIMS = [(("gpu",), None), ((), None), (("gpu",), "xy"), ((), "z")]
+
+
+@pytest.mark.parametrize("seed", range(30))
+async def test_dispatcher_delivers_the_jobs_that_the_model_names(world, seed):
+    rng, model, held = Random(seed), FairOrder(), []
+    traffic = RandomTraffic(world, rng, lambda key: (), rng.choice([[5], [5, 5, 5, 9, 0]]))
+    claims = CLAIMS[: rng.choice([1, 2, 4])]
+    for _ in range(150):
+        action = rng.random()
+        if action < 0.3:
+            await world.pass_ms(rng.choice([0, 1]))
+            for due in await traffic.create():
+                model.push(due)
+        elif action < 0.4 and traffic.due:
+            model.remove(await traffic.cancel())
+        elif action < 0.5 and held:
+            lease = held.pop(rng.randrange(len(held)))
+            await world.release(lease)
+            model.push(traffic.note(lease.execution))
+        else:
+            claim = rng.choice(claims)
+            size, leases, taken = await traffic.claim(*claim)
+            assert taken == list(filter(None, [model.take(*claim) for _ in range(size)]))
+            held += leases
+
+
+@pytest.mark.parametrize("seed", range(40))
+async def test_keys_take_the_models_turns_at_limits(world, seed):
+    """A limit decides when a job starts. Which key goes next must still be as in the model."""
+    rng, held = Random(seed), []
+    places = rng.choice([1, 3, 1_000])
+    await declare(world, places=places)
+    await declare(world, places=1_000, name="tenant")
+    own = rng.choice([0, 1])
+    traffic = RandomTraffic(world, rng, lambda key: API + (LimitUse("tenant", key),) * own, [5])
+    traffic.keys = traffic.keys[2:]
+    model = FairOrder()
+    for _ in range(150):
+        action = rng.random()
+        if action < 0.2:
+            await world.pass_ms(rng.choice([0, 1]))
+            for due in await traffic.create():
+                model.push(of_key(due))
+        elif action < 0.25 and traffic.due:
+            model.remove(of_key(await traffic.cancel()))
+        elif action < 0.3 and held:
+            lease = held.pop(rng.randrange(len(held)))
+            await world.release(lease)
+            model.push(of_key(traffic.note(lease.execution)))
+        elif action < 0.6 and held:
+            await world.succeed(held.pop(rng.randrange(len(held))))
+        else:
+            size, leases, taken = await traffic.claim(*CLAIMS[0])
+            count = min(size, places - len(held))
+            expected = list(filter(None, [model.take() for _ in range(count)]))
+            assert [of_key(due) for due in taken] == expected
+            held += leases
+
+
+def of_key(due):
+    """At a limit, a key has one turn for all of its tasks and tags."""
+    return due._replace(task="", requires=())
