@@ -7,7 +7,9 @@ key and cost. The client does the conversion, so it works with nodes of any rele
 from __future__ import annotations
 
 import functools
+import logging
 import math
+import time
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from itertools import repeat
@@ -19,7 +21,7 @@ from msgspec import UNSET
 
 from timeball.client.definitions.named_limits import Limit
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import After, At, JobOptions, Request
+from timeball.client.messages import After, At, JobOptions, JobPut, Request
 from timeball.client.messages import Duration as Duration
 from timeball.client.messages import Time as Time
 from timeball.client.messages.warnings import (
@@ -30,6 +32,7 @@ from timeball.client.messages.warnings import (
     expression_hint,
     month_day_hint,
 )
+from timeball.client.runtime.local_zone import local_time_zone
 from timeball.client.runtime.mistakes import UsageWarning, warn_of_mistake
 
 T = TypeVar("T")
@@ -71,6 +74,11 @@ def instant(value: Time, field: str) -> str | int:
                 f"the datetime {value.isoformat()} has no time zone; use datetime.now(UTC), "
                 "pass tzinfo=..., or call .astimezone() for local time",
             )
+        if value.tzname() == "LMT":
+            _log_once(
+                f"{field}: the time has the local mean time of {value.tzinfo}, which is off by "
+                "minutes, as with tzinfo=pytz.timezone(...); use a ZoneInfo, or pytz's localize()"
+            )
         try:
             return value.astimezone(UTC).isoformat()
         except OverflowError:
@@ -98,6 +106,13 @@ def zone_name(zone: str | tzinfo, field: str) -> str:
     if isinstance(name, str):
         return name
     offset = zone.utcoffset(None)
+    # `astimezone()` names the offset as this machine does. One that is meant has no such name.
+    if isinstance(zone, timezone) and time.daylight and zone.tzname(None) in time.tzname:
+        _log_once(
+            f"{field}: {zone.tzname(None)} is this machine's present offset from UTC, and not its "
+            "time zone, so local times shift when the clocks change; pass the zone's name, as in "
+            f"{local_time_zone() or 'Europe/Berlin'!r}"
+        )
     if offset == timedelta():
         return "UTC"
     if isinstance(zone, timezone) and offset is not None and not offset % _HOUR:
@@ -105,6 +120,12 @@ def zone_name(zone: str | tzinfo, field: str) -> str:
     raise InvalidRequest.at(
         field, f"{zone!r} has no IANA name; use a ZoneInfo, such as ZoneInfo('Asia/Kolkata')"
     )
+
+
+@functools.lru_cache(maxsize=100)
+def _log_once(text: str) -> None:
+    """A program may put thousands of schedules with the same mistake."""
+    logging.getLogger("timeball.client").warning("%s", text)
 
 
 def normalized(message: T, prefix: str = "") -> T:
@@ -218,12 +239,18 @@ def _nested(value: Any, field: str) -> Any:
     return normalized(value, f"{field}.")
 
 
+def _steps(value: Any, field: str) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {name: _nested(step, f"{field}.{name}") for name, step in value.items()}
+
+
 def _times_within(value: Any, field: str, convert: _Convert = _nested) -> Any:
     """Convert only the timestamps and durations of an inner request, such as a declared job.
 
     Its maker has usually normalized it, and `_nested` would repeat the warnings of that.
     """
-    if isinstance(value, date | timedelta):
+    if isinstance(value, date | timedelta) or convert is _steps:
         return convert(value, field)
     if isinstance(value, _SEQUENCES):
         return [_times_within(item, f"{field}[{at}]", convert) for at, item in enumerate(value)]
@@ -237,7 +264,7 @@ def _times_within(value: Any, field: str, convert: _Convert = _nested) -> Any:
 
 
 def _holds_times(annotation: Any) -> bool:
-    """Whether a field may hold requests with times. Dicts of steps are converted elsewhere."""
+    """Whether a field may hold requests with times. Dicts of steps have their own converters."""
     if isinstance(annotation, type):
         return bool(_time_fields(annotation))
     return get_origin(annotation) is not dict and any(map(_holds_times, get_args(annotation)))
@@ -299,6 +326,8 @@ def _time_fields(kind: type) -> list[tuple[str, _Convert, Any]]:
         convert = _duration if is_duration else _CONVERTERS.get(field.name)
         if field.name == "limits" and issubclass(kind, JobOptions):
             convert = _limit
+        if field.name == "steps" and issubclass(kind, JobPut):
+            convert = _steps
         if convert is None and _holds_times(field.type):
             convert = _times_within
         if convert:

@@ -192,6 +192,11 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                 "return a list instead of yielding"
             )
         is_lenient = only_warns(check_arguments, f"task {self.name!r}")
+        if isinstance(function, Task) and not is_lenient:  # its parameters cannot be checked
+            raise TypeError(
+                f"{self.name!r} is a task already, so it takes no second decorator; to give "
+                "it another schedule, call its declare_schedule(NAME, SCHEDULE)"
+            )
         self._parameters = Parameters(function, self.name, sensitive, is_lenient)
         self._parameters.warn_if_method()
         self.sensitive = self._parameters.sensitive

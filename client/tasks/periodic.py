@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
-from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
+from timeball.client.messages import MAX_BATCH, At, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import ANY_MODULE, app_module
 from timeball.client.tasks.app import App
 from timeball.client.tasks.declared_job import (
@@ -127,6 +127,11 @@ class PeriodicTasks:
             else:
                 module = self._module_name(task.__module__)
                 yield _Entry(task, "", tuple(_own_job(task, module, name) for name in _names(task)))
+        elif isinstance(task.declared_options.get("schedule"), At) and not _needs_arguments(task):
+            self.skipped.append(
+                f"task {task.name!r} is not scheduled by workers: its At(...) is only the default "
+                "time of enqueue; to run it once at that time, call put_schedule(NAME, At(...))"
+            )
         for each in task.declared_schedules:
             named = each._replace(module=self._module_name(each.module))
             yield _Entry(task, each.name, (_declared_job(task, named),))
@@ -223,11 +228,17 @@ def _is_unimported(module: str) -> bool:
     return spec is not None
 
 
-def _why_not_declared(task: Task[..., Any]) -> str:
-    """Such a task's schedule is a default for `submit`, as it was before workers declared jobs."""
+def _needs_arguments(task: Task[..., Any]) -> bool:
     try:
         task.envelope()
     except TypeError:
+        return True
+    return False
+
+
+def _why_not_declared(task: Task[..., Any]) -> str:
+    """Such a task's schedule is a default for `submit`, as it was before workers declared jobs."""
+    if _needs_arguments(task):
         return "it needs arguments; give its parameters defaults, or use declare_schedule"
     if extra := undeclarable(task.declared_options):
         return f"{extra} applies only to submitted jobs; remove it"

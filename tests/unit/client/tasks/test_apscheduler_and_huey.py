@@ -15,6 +15,7 @@ from huey import MemoryHuey, SqliteHuey, crontab
 
 from support.building import ROOT
 from timeball import App, Cron, current_execution
+from timeball.client import At
 from timeball.testing import SyncVirtualCluster
 
 START = datetime(2026, 1, 1, tzinfo=UTC)  # a Thursday
@@ -160,3 +161,15 @@ def test_calling_a_task(timeball_recording):
     huey, task = MemoryHuey(), App("shop").task(double)
     assert (huey.task()(double)(2).get(), len(huey.pending())) == (None, 1)
     assert (task(2), timeball_recording.enqueued()) == (4, [])
+
+
+def test_form_for_the_trigger_date_runs_once_in_a_script_that_starts_three_times():
+    page = (ROOT / "docs/guides/coming-from-apscheduler-or-huey.md").read_text("utf-8")
+    assert '| the trigger `"date"` | | [`task.put_schedule(name, At(…))`]' in page
+    app = shop(None, ran := [])
+    (report,) = app.tasks.values()
+    with SyncVirtualCluster(tasks=app, start=START) as cluster:
+        for _ in range(3):  # twice before the time, and once after it
+            report.put_schedule("launch", At(START + timedelta(days=3)))
+            cluster.advance(days=2)
+    assert ran == ["Sun 00:00"]
