@@ -10,10 +10,11 @@ from msgspec import UNSET
 
 from timeball.client import messages
 from timeball.client.api import facts
-from timeball.client.api.base import job_segment, segment
+from timeball.client.api.base import job_segment, log_warnings, segment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.queues import QueueWarnings
 from timeball.client.definitions.times import Duration, Time
+from timeball.client.errors import NotFound
 from timeball.client.messages import Consistency
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
@@ -95,7 +96,8 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         debounce or `expires_at`.
 
         Args:
-            job_id: The job to copy.
+            job_id: The job to copy. A schedule's run is copied with the schedule's present
+                arguments, whereas `retry_execution` repeats it with its own.
             args: Arguments to add or replace. The worker checks them against the task.
             remove: The names of arguments to leave out.
             payload: A whole new payload, in place of `args` and `remove`.
@@ -107,24 +109,42 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         """
         fields = {"args": args and dict(args), "remove": remove}
         body = encode_request(fields if payload is UNSET else {**fields, "payload": payload})
-        path = f"/v1/jobs/{job_segment(job_id)}/rerun"
-        return await self._create(path, messages.JobCreated, body, request_id)
+
+        async def send(target: str) -> messages.JobCreated:
+            path = f"/v1/jobs/{target}/rerun"
+            return await self._create(path, messages.JobCreated, body, request_id)
+
+        try:
+            created = await send(segment(job_id))
+        except NotFound:
+            if job_segment(job_id) == segment(job_id):
+                raise
+            created = await send(job_segment(job_id))  # an older node takes no execution's id
+        log_warnings(created.warnings)
+        return created
 
     @facts.changes(of_handle=True)
     async def cancel(
-        self, job_id: str, *, force: bool = False, children: bool = False, caller: str = ""
+        self,
+        job_id: str,
+        *,
+        force: bool = False,
+        children: bool = False,
+        caller: str = "",
+        whole_name: bool = False,
     ) -> messages.JobCancelled:
         """Cancel a job. Raises `NotFound`, or `Conflict` for the id of one run of a recurring job.
 
         `force` skips or ends the clean-up of a durable task and of its children. `children` also
         cancels the children of one that has already succeeded or died. `caller` is the id of the
         calling execution: the run of a schedule that it is, or is a child or step of, goes on.
+        `Task.delete_schedule` sets `whole_name`, so that a later job of the name is cancelled too.
 
         If the first response was lost, the retry may return "finished" for a job that it cancelled.
         """
         path = f"/v1/jobs/{segment(await self._job_id_to_change(job_id, 'cancel'))}/cancel"
-        request = messages.JobCancel(force, children, caller)
-        body = encode_request(request) if force or children or caller else None
+        request = messages.JobCancel(force, children, caller, whole_name)
+        body = encode_request(request) if force or children or caller or whole_name else None
         return await self._call(HttpCall("POST", path, messages.JobCancelled, body))
 
     @facts.changes(logged=False)

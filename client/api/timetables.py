@@ -121,8 +121,8 @@ class TimetableCalls(JobCalls, QueueWarnings):
     ) -> messages.JobChanged:
         """Create the recurring job with this name, or update it to match these arguments.
 
-        It is safe to call at every program start: the status is "unchanged" if nothing differs. The
-        name becomes free when its job ends. The job's fields mean the same as in `create`.
+        It is safe to call at every program start: the status is "unchanged" if nothing differs.
+        After the job's end, a put creates another. Its fields mean the same as in `create`.
 
         Args:
             name: 1 to 64 letters, digits, '_', '.' or '-'; unique in the cluster.

@@ -60,7 +60,7 @@ _ITEMS_PER_VALUE = 200
 _EXACT, _CANONICAL, _OTHER = "$exact", "$canonical", "$result"
 """The keys that a stored result has for its other hashes, and for itself if it is no struct."""
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
-_UNHASHED = ("request_id", "of_task", "caller")
+_UNHASHED = ("request_id", "of_task", "caller", "whole_name")
 _FIND = "$find"
 """Stands for a method in the entry of an id that `change_found` has looked up."""
 

@@ -211,6 +211,8 @@ class FoundExecution(ExecutionView, frozen=True, kw_only=True):
     app: str = ""
     """The app that has enqueued it, if the cluster has recorded one."""
     on_end: Reaction | None = None
+    priority: int | None = None
+    """An older node does not report it."""
 
 
 class EndedJob(Answer, frozen=True, kw_only=True):

@@ -330,12 +330,14 @@ class JobCancel(Request, frozen=True, omit_defaults=True):
     `force` skips or ends the clean-ups of the job and its children. `children` also cancels the
     unfinished children of executions that have already succeeded or died. `caller` is the id of the
     execution that makes this request. If that is a run of this schedule, or a child or a step of
-    one, the run goes on, and the job completes with it.
+    one, the run goes on, and the job completes with it. With `whole_name`, all jobs of this
+    schedule's name are cancelled, also one that a put has created meanwhile.
     """
 
     force: bool = False
     children: bool = False
     caller: Annotated[str, Meta(max_length=64)] = ""
+    whole_name: bool = False
 
 
 class JobCancelled(Answer, frozen=True, omit_defaults=True):

@@ -37,7 +37,7 @@ class ScheduleChange(Request, frozen=True, omit_defaults=True):
     of_task: OfTask | None = None
     """If set, the row changes the job that has this schedule when it is sent, under any name."""
     caller: Annotated[str, Meta(max_length=64)] = ""
-    """For a cancel; see `JobCancel`."""
+    """The execution that has written the row; see `JobCancel` and `OfTask`."""
 
 
 class OutboxRow(Request, frozen=True, omit_defaults=True):

@@ -32,5 +32,13 @@ def warning_for_run(action: str, run_id: str, schedule_name: str | None) -> str:
     )
 
 
+def warning_for_rerun(run_id: str) -> str:
+    """Return the warning of a rerun whose schedule was edited after the run."""
+    return (
+        f"this rerun takes the schedule's present arguments, and not those of run {run_id}. To"
+        f" repeat a dead letter with its own arguments, {_FOR_ONE_RUN['retry'].format(run_id)}"
+    )
+
+
 def _advice(action: str, run_id: str) -> str:
     return f"For that run alone, {_FOR_ONE_RUN.get(action, _WITHOUT_OWN_FORM).format(run_id)}"

@@ -15,6 +15,7 @@ class OfTask(Request, frozen=True, omit_defaults=True):
     `queue` is the queue that the caller would put the schedule in, and `task_queue` that of the
     task itself, if it differs. `given` names the options that the caller states for this schedule.
     All others follow the task's declaration. `app_queue` is the default queue of the task's app.
+    In a put, `caller` is the id of the execution that makes it.
     """
 
     task: Annotated[str, Meta(min_length=1)]
@@ -25,6 +26,7 @@ class OfTask(Request, frozen=True, omit_defaults=True):
     task_queue: NamedQueue | None = None
     given: Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=32)] = ()
     app_queue: NamedQueue = "default"
+    caller: Annotated[str, Meta(max_length=64)] = ""
 
 
 class TaskScheduleQuery(Request, frozen=True, omit_defaults=True):
@@ -76,6 +78,8 @@ class SchedulePlace(Answer, frozen=True):
     """The task's job that had the name until its last time. A delete cancels it."""
     needs_delete: bool = False
     """Whether it has ended without a `start`, so that the same put runs only after a delete."""
+    has_unfinished_runs: bool = False
+    """With `ended_job_id`: whether a run of the name has yet to end."""
 
 
 class TaskSchedules(Answer, frozen=True):
@@ -88,3 +92,5 @@ class TaskSchedules(Answer, frozen=True):
     """Of the name, if one was given. If it has no job, `schedules` are its namesakes."""
     follows_tasks: bool = False
     """Whether a put may have `of_task`."""
+    has_rounds: bool = False
+    """With a name: whether `of_task` may have `caller`, and a cancel `whole_name`."""

@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, cast
 
+from msgspec.structs import replace
+
 from timeball.client.api import facts
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
@@ -41,6 +43,7 @@ from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.runtime import django_project
 from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake, warn_of_repeated_put
+from timeball.client.runtime.running import calling_execution
 from timeball.client.runtime.web_requests import is_in_view
 from timeball.client.tasks import schedule_lookups as lookups
 from timeball.client.tasks.declared_job import DECLARABLE, undeclarable, without_pile_up
@@ -132,7 +135,8 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         It uses the current client, and stays until `delete_schedule`. An edit keeps the schedule's
         dates, its count of runs and its pause. Once `until` or `max_runs` has ended it, a repeat
         does nothing, and a changed put begins a new round unless it has the same `start`. An `At`
-        with a future time makes a timer, which the next put moves.
+        with a future time makes a timer, which the next put moves. Once it is due, a put makes
+        another, whose run waits for that one.
 
         It follows the task through deploys, except for the options that `with_options` has set.
         Inside Django's `atomic()`, it returns None, and the change is made if and only if the
@@ -140,7 +144,8 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
 
         Raises:
             TypeError: The arguments do not match, or the schedule is a delay.
-            Conflict: Another task, or a declaration, uses this name in the queue.
+            Conflict: Another task, or a declaration, uses this name in the queue. Or the caller
+                is a run of this schedule that `delete_schedule` has cancelled.
             TimeballError: As for `Client.put_job`.
         """
         _warn_if_bound(self)
@@ -187,7 +192,8 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
     def delete_schedule(self, name: str) -> bool:
         """Cancel a schedule of `put_schedule` and its unfinished runs. Return whether it existed.
 
-        A run may delete its own schedule: that run goes on, with its retries.
+        It exists until its last run has ended. A run may delete its own schedule: that run goes
+        on, with its retries.
 
         Inside Django's `atomic()`, it follows the transaction as a put does, and returns True if
         the cluster cannot be reached. Raises `Conflict` if another task, or a declaration, uses
@@ -282,7 +288,7 @@ def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bo
         adapter.after_commit(waits_for, lambda: _change_now(task, name, job))
     else:  # a transaction without `atomic()` has no hook for its commit
         _change_now(task, name, job)
-    return seen is None or bool(seen.place.job_id)
+    return seen is None or bool(seen.place.job_id) or seen.place.has_unfinished_runs
 
 
 async def _write(
@@ -299,7 +305,7 @@ async def _write(
         seen_job_id=None if seen is None else seen.place.job_id,
         seen_version=0 if seen is None else seen.place.version,
         of_task=lookups.of_task(task, name) if seen is None or seen.follows_tasks else None,
-        caller=_caller() if job is None and (seen is None or seen.follows_tasks) else "",
+        caller=_caller() if seen is None or seen.follows_tasks else "",
     )
     writer = schedule_changes.ScheduleWriter(connection, change).client()
     await (writer.cancel(change.name) if job is None else writer.put_job(change.name, **job))
@@ -364,6 +370,8 @@ def _job(
 async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> JobChanged:
     found = await _find(client, task, name)
     described = lookups.of_task(task, name) if found.follows_tasks else None
+    if described is not None and found.has_rounds:
+        described = replace(described, caller=_caller())
     changed = await client.put_job(found.place.job_name, **job, of_task=described)
     if found.place.needs_delete and changed.status == "unchanged":
         warn_of_repeated_put()
@@ -372,11 +380,15 @@ async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> 
 
 async def _delete(client: Client, task: Any, name: str) -> bool:
     caller = ""
+    whole_name = False
 
     async def find() -> str:
-        nonlocal caller
+        nonlocal caller, whole_name
         found = await _find(client, task, name)
         caller = _caller() if found.follows_tasks else ""
+        whole_name = found.has_rounds  # a run may put its next time before the cancel arrives
+        if found.place.has_unfinished_runs:
+            return found.place.ended_job_id
         if found.place.ended_job_id:
             return _ENDED + found.place.ended_job_id
         if not found.place.job_id and "queue" not in task._given_options:
@@ -390,17 +402,18 @@ async def _delete(client: Client, task: Any, name: str) -> bool:
     async def cancel(job_id: str) -> bool:
         if job_id.startswith(_ENDED):  # so that the same put starts it again
             with suppress(NotFound):
-                await client.cancel(job_id.removeprefix(_ENDED), caller=caller)
+                ended_id = job_id.removeprefix(_ENDED)
+                await client.cancel(ended_id, caller=caller, whole_name=whole_name)
             return False
         if job_id:
-            await client.cancel(job_id, caller=caller)
+            await client.cancel(job_id, caller=caller, whole_name=whole_name)
         return bool(job_id)
 
     return await facts.change_found(("schedule", _job_name(task, name)), find, cancel)
 
 
 def _caller() -> str:
-    running = CURRENT.get(None)
+    running = calling_execution()
     return "" if running is None else running.execution_id
 
 

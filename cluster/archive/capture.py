@@ -23,6 +23,7 @@ from timeball.cluster.state.model.records import (
     Attempt,
     Execution,
     Job,
+    JobRecord,
     JobState,
     Outcome,
     RunDetails,
@@ -43,6 +44,7 @@ _FAILURES: Final = (Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _SUCCEEDED: Final = Outcome.SUCCEEDED
 _STEP_ENDED: Final = EventKind.WORKFLOW_STEP_ENDED
 _NO_LABELS: Final[tuple[str, ...]] = ()
+_PAYLOAD: Final[int] = JobRecord.__struct_fields__.index("payload")
 
 _STEPS_PART_BYTES: Final = 64 * 1024
 _STEP_BYTES: Final = 128
@@ -207,14 +209,23 @@ class Capture:
                     labels += (rows.RETRIED,)
             if last.error is not None:
                 error_type, message = last.error.error_type, last.error.message[:MESSAGE_CHARS]
-        if job.options is not NO_OPTIONS or job.idempotency_key:
+        queue = job.queue
+        tags = _NO_LABELS
+        if job.options is not NO_OPTIONS:
             task = job.options.task
-            labels += _labels_of(job)
-        schedule: object = None
-        if job.recurrence is not None:
+            tags = job.options.tags
+        if job.recurrence is None:
+            fields = job_fields(job, self._keys)
+        else:
             details = self._details_of(execution)
-            schedule = job.recurrence.stored_for_run(execution.nominal_ms, details)
-        fields = job_fields(job, self._keys, schedule)
+            fields = run_fields(execution, details, self._keys)
+            if (kept := details[1]) is not None:
+                queue = kept.queue or queue
+                if kept.task is not None:
+                    task = kept.task
+                    tags = kept.tags
+        if tags or job.idempotency_key:
+            labels += _labels_of(tags, job.idempotency_key)
         body = (fields, None if job.executions is execution else execution.stored())
         step = self._step_of(execution) if self._has_steps else None
         if step is not None:
@@ -225,7 +236,7 @@ class Capture:
             job.id,
             execution.nominal_ms,
             execution.finished_ms,
-            job.queue,
+            queue,
             task,
             job.recurrence is not None,
             worker,
@@ -276,7 +287,10 @@ class Capture:
 
     def _job(self, job: Job) -> None:
         # Encoded at once, because the record refers to collections that may still change.
-        body = rows.as_body((job_fields(job, self._keys), None))
+        # The arguments of its runs are only in their own rows, where an erase finds them.
+        assert job.recurrence is not None
+        schedule = job.recurrence.stored_without_definitions()
+        body = rows.as_body((job_fields(job, self._keys, schedule), None))
         row = rows.Row(
             self._position, rows.JOB, job.id, rows.JOB_NOMINAL_MS, self._time_ms, job.queue
         )
@@ -291,11 +305,22 @@ def _failed_attempts(execution: Execution) -> int:
     return used - (1 if used and counted and counted[-1].outcome not in _FAILURES else 0)
 
 
-def _labels_of(job: Job) -> tuple[str, ...]:
-    """Return the further values by which a job's executions can be found."""
-    labels = [rows.TAG + tag for tag in job.options.tags]
-    if job.idempotency_key:
-        labels.append(rows.KEY + job.idempotency_key)
+def run_fields(run: Execution, details: RunDetails, keys: IdempotencyKeys) -> tuple[Any, ...]:
+    """Return the `JobRecord` fields of a schedule's run, with no payload but the run's own."""
+    job = run.job
+    assert job.recurrence is not None
+    fields = job_fields(job, keys, job.recurrence.stored_for_run(run.nominal_ms, details))
+    kept = details[1]
+    if kept is None:
+        return fields
+    return (*fields[:_PAYLOAD], kept.payload, *fields[_PAYLOAD + 1 :])
+
+
+def _labels_of(tags: tuple[str, ...], idempotency_key: str) -> tuple[str, ...]:
+    """Return the further values by which an execution can be found."""
+    labels = [rows.TAG + tag for tag in tags]
+    if idempotency_key:
+        labels.append(rows.KEY + idempotency_key)
     return tuple(labels)
 
 

@@ -98,7 +98,7 @@ class ConditionObserver:
         assert recurrence is not None
         age_ms = now_ms - (recurrence.succeeded_ms or job.created_ms)
         rules = [one for one in rules if age_ms >= one.definition.condition.for_ms]
-        rules = [one for one in rules if watches(one.definition, job)]
+        rules = [one for one in rules if watches(one.definition, job, job.options)]
         if recurrence.ended or not rules:
             return
         status, cause, succeeded_ms = self._services.schedule_health(job)

@@ -22,7 +22,7 @@ from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.workflows import shown_error
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.model.records import Execution, Job, options_of, payload_of
 from timeball.cluster.state.model.task_schedules import shown_name
 from timeball.cluster.state.model.workflows import DEAD
 from timeball.cluster.state.schema import notifications
@@ -92,7 +92,7 @@ def rewritten_name(job: Job | None) -> str:
 def _arguments(state: StateMachine, execution: Execution) -> str:
     """A crontab's job shows its command, and not its variables, which may be secrets."""
     payload = marked_payload(state, execution)
-    args = arguments_of(payload) if execution.job.options.task == _COMMAND_TASK else None
+    args = arguments_of(payload) if options_of(execution).task == _COMMAND_TASK else None
     command = args.get("command") if isinstance(args, dict) else None
     return _shortened(command) if isinstance(command, str) else summarize(payload)
 
@@ -179,7 +179,7 @@ class Composer:
         message, output = latest_error(state, execution)
         return replace(
             view,
-            task=execution.job.options.task,
+            task=options_of(execution).task,
             arguments=_arguments(state, execution),
             message=message,
             output=output if self._rule.definition.include_output else "",

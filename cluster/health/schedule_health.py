@@ -29,7 +29,7 @@ from timeball.cluster.state.model.records import (
     Runs,
     has_failed,
 )
-from timeball.cluster.state.model.timetables import first_in_line, outcome_of, waits
+from timeball.cluster.state.model.timetables import first_in_line, line_of, outcome_of, waits
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.schema.bounds import MAX_BUFFERED
@@ -172,7 +172,9 @@ class ScheduleJudge:
 
     def _held_up(self, job: Job, recurrence: Recurrence) -> str:
         """Explain that a long run delays or displaces the following ones; "" if none does."""
-        live = list(islice(recurrence.live.values(), _EXAMINED))
+        runs = recurrence.live.values()
+        line = runs if recurrence.allows_overlap else line_of(recurrence, self._state.level)
+        live = list(islice(line, _EXAMINED))
         running = min((one for one in live if one.token), key=_began_ms, default=None)
         if running is None or (took_ms := self._now_ms - _began_ms(running)) < LATE_MS:
             return ""

@@ -17,9 +17,9 @@ from timeball.cluster.search.pending import content_of, cost_of
 from timeball.cluster.search.terms import Query, Term
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.events import error_type_of
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState, payload_of
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.queries import MAX_SCANNED
+from timeball.cluster.state.queries import MAX_SCANNED, ran_with
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
 from timeball.cluster.wire.ids import has_state
 from timeball.cluster.wire.query import PagePosition
@@ -282,15 +282,13 @@ def matches_filter(call: ScopedCall, wanted: Filter, execution: Execution) -> bo
     """Test every condition except the content, the state and the time of finishing."""
     job = execution.job
     return (
-        wanted.queue in (None, job.queue)
-        and wanted.task in (None, job.options.task)
+        ran_with(execution, wanted.queue, wanted.task, wanted.tag)
         and wanted.job in (None, job.id)
         and wanted.idempotency_key in (None, job.idempotency_key)
-        and (wanted.tag is None or wanted.tag in job.options.tags)
         and (wanted.error_type is None or wanted.error_type == error_type_of(execution))
         and (wanted.worker is None or any(a.worker == wanted.worker for a in execution.attempts))
         and (wanted.label is None or wanted.label == _label_of(call, execution))
-        and (not wanted.quotes or any(map(job.payload.__contains__, wanted.quotes)))
+        and (not wanted.quotes or any(map(payload_of(execution).__contains__, wanted.quotes)))
         and call.may_see(job)
     )
 

@@ -17,7 +17,7 @@ from timeball.cluster.search import hashing
 from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Candidates, IndexProbe
 from timeball.cluster.search.terms import Content, Query, names_of
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.model.records import Execution, Job, options_of, payload_of, queue_of
 from timeball.cluster.state.store import is_idle
 
 KEEP_MS: Final = 3_600_000
@@ -39,9 +39,10 @@ _WIDTH: Final = 8
 def content_of(state: StateMachine, execution: Execution) -> Content:
     """Return what terms can find in an execution that is in memory."""
     job = execution.job
-    options, step = job.options, state.workflows.steps_by_job.get(job.id)
+    options, step = options_of(execution), state.workflows.steps_by_job.get(job.id)
     schedule = "" if job.recurrence is None else job.recurrence.name
-    names = names_of(job.queue, options.task, schedule, 0 if step is None else step[0].workflow.id)
+    queue = queue_of(execution)
+    names = names_of(queue, options.task, schedule, 0 if step is None else step[0].workflow.id)
     names += options.tags
     errors: list[str] = []
     for attempt in execution.attempts:
@@ -49,7 +50,7 @@ def content_of(state: StateMachine, execution: Execution) -> Content:
             errors += (attempt.error.error_type, attempt.error.message)
     keys = (job.idempotency_key, job.partition_key, options.concurrency_key)
     payload = payload_of(execution)
-    return Content(job.id, execution.nominal_ms, payload, *keys, names, errors, job.queue)
+    return Content(job.id, execution.nominal_ms, payload, *keys, names, errors, queue)
 
 
 def cost_of(content: Content) -> int:

@@ -20,6 +20,7 @@ from timeball.cluster.state.apply import (
     dead_letters,
     deadlines,
     declines,
+    deletions,
     early_claims,
     executions,
     job_updates,
@@ -268,7 +269,7 @@ DECLARING: Final = (
 
 _RULES: Final[dict[type, Rule]] = {
     operations.CreateJobs: jobs.create_jobs,
-    operations.CancelJobs: jobs.cancel_jobs,
+    operations.CancelJobs: deletions.cancel_jobs,
     operations.Claim: leases.claim,
     operations.EarlyClaim: early_claims.claim_early,
     operations.Start: leases.start,

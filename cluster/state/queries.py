@@ -20,11 +20,19 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.dead_reasons import matches_reason
 from timeball.cluster.state.model.events import error_type_of
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    options_of,
+    queue_of,
+)
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.api_keys import ApiKey, KeyUse
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.declarations import StoreUse
+from timeball.cluster.state.schema.feature_levels import ROUNDS
 from timeball.cluster.state.schema.settings import PAUSED, ClusterSettings
 from timeball.cluster.state.store import Store
 
@@ -86,9 +94,10 @@ class DeadFilter:
         """Return whether a dead execution matches."""
         job = execution.job
         return (
-            (self.queue is None or job.queue == self.queue)
+            # After a move, it has died in one queue, and is counted and replayed in another.
+            self.queue in (None, job.queue, queue_of(execution))
             and (self.visible is None or is_visible(job, self.visible))
-            and (self.task is None or job.options.task == self.task)
+            and (self.task is None or options_of(execution).task == self.task)
             and (self.job is None or job.id == self.job)
             and self.died_after_ms <= execution.finished_ms < self.died_before_ms
             and (self.reason is None or matches_reason(execution.reason, self.reason))
@@ -97,6 +106,16 @@ class DeadFilter:
 
 
 ALL_DEAD: Final = DeadFilter()
+
+
+def ran_with(execution: Execution, queue: str | None, task: str | None, tag: str | None) -> bool:
+    """Return whether an execution's definition matches. None matches anything."""
+    options = options_of(execution)
+    return (
+        (queue is None or queue == queue_of(execution))
+        and (task is None or task == options.task)
+        and (tag is None or tag in options.tags)
+    )
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -262,6 +281,15 @@ class StateReader:
         """Return the recurring job with this name; None once its timetable has ended."""
         return self._store.names.get(name)
 
+    def unfinished_rounds(self, name: str) -> list[Job]:
+        """Return the jobs that keep a name bound after a timetable's end, oldest first."""
+        return self._store.rounds.undeleted(name) if self._store.level >= ROUNDS else []
+
+    def finishing_schedules(self) -> list[int]:
+        """Return the ids of the named jobs that have unfinished runs after their last time."""
+        rounds = self._store.rounds.by_name.values()
+        return [job.id for jobs in rounds for job in jobs if job.timetable_ended]
+
     def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
         """Return an execution; None if it never existed or retention has removed it."""
         return self._store.execution(job_id, nominal_ms)
@@ -350,17 +378,13 @@ class StateReader:
 
         def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
             for job in self._store.jobs.newest_first(None if after is None else after[0]):
-                of_job = (
-                    (queue is None or job.queue == queue)
-                    and (visible is None or is_visible(job, visible))
-                    and (tag is None or tag in job.options.tags)
-                    and (task is None or task == job.options.task)
-                )
+                is_shown = visible is None or is_visible(job, visible)
                 for execution in reversed(self._store.executions_of(job)):
                     place = (job.id, execution.nominal_ms)
                     if after is None or place < after:
                         wanted = state in (None, execution.state) and due.holds(execution.due_ms)
-                        yield execution, place, of_job and wanted
+                        wanted = wanted and ran_with(execution, queue, task, tag)
+                        yield execution, place, is_shown and wanted
 
         return _page(found(), limit)
 

@@ -39,6 +39,7 @@ from timeball.cluster.state.indexes.registries import (
     RowReceipts,
     WorkerProfiles,
 )
+from timeball.cluster.state.indexes.rounds import Rounds
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts, add_count
 from timeball.cluster.state.model.events import EventBatch
@@ -70,6 +71,7 @@ from timeball.cluster.state.schema.feature_levels import (
     BOUNDED_AUDIT_LOG,
     BOUNDED_REGISTRIES,
     FIRST_LEVEL,
+    ROUNDS,
 )
 from timeball.cluster.state.schema.notifications import RULE_BYTES, NotificationRule
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -210,6 +212,7 @@ class Store:
         self.durable = DurableIndex(self.memory)
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""
+        self.rounds = Rounds()
         self.recurring = RecurringJobs()
         self.paused: dict[str, dict[Job, None]] = {}
         """The paused recurring jobs, by queue. No value is empty."""
@@ -280,6 +283,20 @@ class Store:
             if recurrence.name:
                 self.names[recurrence.name] = job
                 self.ended_schedules.forget(recurrence.name)
+                self.index_round(job)
+
+    def index_round(self, job: Job) -> None:
+        """Update `rounds` when a timetable begins or ends, or an ended one gains or loses a run."""
+        recurrence = job.recurrence
+        if recurrence is not None and recurrence.name:
+            self.rounds.update(job, self.names.get(recurrence.name))
+
+    def latest_round(self, name: str) -> Job | None:
+        """Return the newest job of a name that a delete would end, or the copy of it."""
+        latest = self.names.get(name) or self.ended_schedules.by_name.get(name)
+        if latest is not None or self.level < ROUNDS:
+            return latest
+        return next(reversed(self.rounds.undeleted(name)), None)
 
     def plan(self, job: Job) -> None:
         """Index a job's timetable by the time of its next advance."""
@@ -322,6 +339,7 @@ class Store:
             recurrence.ended = True
             self.recharge_job(job)
             self.names.pop(recurrence.name, None)
+            self.index_round(job)
             self.recurring.remove(job)
             self.touched.append(job)
             if not job.executions:
@@ -336,6 +354,7 @@ class Store:
         if recurrence.name:
             self.names[recurrence.name] = job
             self.ended_schedules.forget(recurrence.name)
+            self.index_round(job)
         self.plan(job)
 
     def count_other_bytes(self) -> None:

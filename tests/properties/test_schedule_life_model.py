@@ -1,11 +1,11 @@
-"""A node gives a schedule the runs that the five rules do. `STORIES=5000 make fuzz` tells more."""
+"""A node gives a schedule the runs that the six rules do. `STORIES=5000 make fuzz` tells more."""
 
 import os
 
 import pytest
 from hypothesis import given, settings
 
-from support.schedule_life.stories import stories, tell
+from support.schedule_life.stories import stories, tell, timer_story
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +37,25 @@ KNOWN = {
 @pytest.mark.parametrize("kind", ["task", "declared", "file", "plain"])
 def test_known_life_of_a_schedule_follows_the_model(kind, name):
     tell((kind, *KNOWN[name]))
+
+
+TIMER, DELETE, SLOW = ("timer", 30, 1, "put"), ("delete", "put"), ("attempt", "slow")
+TIMERS = {
+    "snoozed and deleted": [TIMER, ("timer", 150, 2, "put"), DELETE],
+    "put again during its run": [TIMER, SLOW, TIMER, ("attempt", "retry"), SLOW],
+    "put by a run that a delete has cancelled": [TIMER, SLOW, DELETE, ("in_run", TIMER)],
+}
+
+
+@pytest.mark.parametrize("name", TIMERS)
+def test_known_life_of_a_timer_follows_the_model(name):
+    tell(("task", {"plan": "weekly"}, TIMERS[name]))
+
+
+@pytest.mark.parametrize("first", range(0, 500, 100))
+def test_seeded_lives_of_timers_follow_the_model(first):
+    for seed in range(first, first + 100):
+        tell(timer_story(seed))
 
 
 @settings(max_examples=int(os.environ.get("STORIES", "60")))

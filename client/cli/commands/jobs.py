@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from typing import Any
 
@@ -259,9 +258,9 @@ def rerun(
     """Submit a copy of a finished or recurring job, optionally with other arguments.
 
     The copy runs once, now. It keeps the job's options and headers, but not its idempotency key,
-    debounce or --expires-at. JOB_ID may also be the id of one of the job's executions.
+    debounce or --expires-at. JOB_ID may also be the id of one of the job's executions. A
+    schedule's run is copied with the schedule's present arguments; `job retry` keeps its own.
     """
-    job_id = re.sub(r"\A(\d+)-\d+\Z", r"\1", job_id)
     args = by_name("--arg", (read_assignment(change, "--arg") for change in changes)) or None
     whole = {} if payload is None else {"payload": read_json(payload, "--payload")}
     cli.run(lambda client: client.rerun(job_id, args, remove=remove, **whole), format_created)

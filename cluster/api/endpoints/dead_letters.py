@@ -31,7 +31,7 @@ from timeball.cluster.history.lookups import history_status
 from timeball.cluster.history.memory import in_chunks
 from timeball.cluster.history.replays import Action
 from timeball.cluster.history.rewinds import NO_REWIND, Rewind, parse_rewind
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState, options_of, queue_of
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import AttemptError
@@ -390,8 +390,8 @@ def group_of(execution: Execution) -> DeadGroup:
     job, died_ms = execution.job, execution.finished_ms
     error = execution.latest.error or AttemptError()
     return DeadGroup(
-        queue=job.queue,
-        task=job.options.task,
+        queue=queue_of(execution),
+        task=options_of(execution).task,
         error_type=error.error_type,
         count=1,
         first_ms=died_ms,

@@ -30,6 +30,7 @@ from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.named_limits import limit_waits
 from timeball.cluster.services.wait_reasons import reason_of_execution
 from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.queries import ran_with
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.wire.ids import (
     EXECUTION_STATES,
@@ -117,10 +118,8 @@ async def list_executions(call: ApiCall) -> messages.ExecutionList:
             execution
             for execution in listed
             if (after is None or (job_id, execution.nominal_ms) < after)
-            and queue in (None, job.queue)
+            and ran_with(execution, queue, task, tag)
             and (state is None or has_state(execution, state))
-            and (tag is None or tag in job.options.tags)
-            and task in (None, job.options.task)
             and due.holds(execution.due_ms)
         ]
         if len(found) > limit:

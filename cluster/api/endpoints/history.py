@@ -29,7 +29,7 @@ from timeball.cluster.history.lookups import executions_in, history_status, requ
 from timeball.cluster.history.search_text import IDEMPOTENCY_KEY, WORKER, parse_filter
 from timeball.cluster.search.arguments import masked_payload
 from timeball.cluster.search.summaries import marked_payload, summarize
-from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.state.model.records import Execution, definition_of, options_of, payload_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.wire.query import (
     CURSOR,
@@ -259,7 +259,8 @@ def _found_view(call: ApiCall, execution: Execution, now_ms: int) -> messages.Fo
     view = messages.FoundExecution(
         **fields,
         payload=render_value(masked_payload(payload), call.request.response_format),
-        tags=job.options.tags,
+        tags=options_of(execution).tags,
+        priority=definition_of(execution).priority,
         app=job.options.app,
         on_end=render_reaction(call, job.options),
         idempotency_key=job.idempotency_key or None,

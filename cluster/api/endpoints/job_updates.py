@@ -70,7 +70,7 @@ from timeball.cluster.api.views.schedules import render_reset, render_skipped
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.api.writes.schedule_puts import parse_put
 from timeball.cluster.api.writes.scheduled_workflows import check_update, parse_steps
-from timeball.cluster.api.writes.task_schedules.callers import calling_run
+from timeball.cluster.api.writes.task_schedules.callers import calling_run, spared_ms_of
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.children import unfinished_children
 from timeball.cluster.history.lookups import find_job, with_archived
@@ -103,9 +103,9 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
     "/v1/jobs/by-name/{name}",
     summary="Create or replace a named recurring job",
     description="""
-    Of concurrent puts, the last in the log wins. The job keeps the name until no run lies ahead or
-    it is cancelled. After that, a put creates a new job, whose versions start at 1. A paused job
-    stays paused.
+    Of concurrent puts, the last in the log wins. A paused job stays paused. Once no run lies ahead
+    or the job is cancelled, a put creates a new job, whose versions start at 1. Its runs wait for
+    the name's unfinished runs, unless either job allows overlap.
 
     An edit with a future `until` is accepted even if it leaves no run. Until then, the next put
     goes on with the schedule's anchor, count of runs and previous success, and in the same job if
@@ -113,7 +113,7 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
     `warnings` says if what an edit keeps stops the definition from running as written.
 
     A put gets 409 if the existing job has another queue, partition key or concurrency key, or would
-    gain or lose its `steps`.
+    gain or lose its `steps`. So does the put of a run that a delete of this name has cancelled.
 
     With `of_task`, the job takes its task's name, and each option that is not in `given`, from the
     task's declaration. It does so again whenever that declaration changes, and keeps its own name
@@ -161,7 +161,9 @@ async def _put(
         require_own_name(call, name, body.queue)
     put = parse_put(call, name, body, workflow, only_new=only_new)
     write.context = "\n".join(put.warnings)
-    return await write.propose(operations.PutJob(name, put.job, only_new, put.own_job))
+    caller = calling_run(call, name, body.of_task.caller) if body.of_task else None
+    operation = operations.PutJob(name, put.job, only_new, own_job=put.own_job, caller=caller)
+    return await write.propose(operation)
 
 
 async def _replace(
@@ -201,12 +203,12 @@ def _parse_name(request: Request) -> str:
     description="""
     The queue and the partition, concurrency and idempotency keys cannot change. An update gets 409
     if the job has ended, would turn from one-time to recurring or the reverse, or is a one-time job
-    that has started and would be rescheduled.
+    that has started.
 
     - Each change increases `version` by one. An update that changes nothing returns `unchanged`. A
       paused job stays paused.
-    - An unfinished execution that was leased before the change keeps its payload, named limits,
-      batch key, retry policy, priority and timeout, through all its retries.
+    - An execution that was leased or has ended before the change keeps its payload, tags, named
+      limits, batch key, retry policy, priority and timeout, through all its retries.
     - An execution that is past its new expiry is skipped at once, unless it is leased.
     - A new schedule withdraws the occurrence that is not due yet, and plans the next. A nominal
       time is never processed twice.
@@ -215,8 +217,8 @@ def _parse_name(request: Request) -> str:
     - With other arguments, the job's named limits and batch key are derived again, as far as the
       declared task yields the present ones from the old arguments. The others stay, and `warnings`
       names them.
-    - If the job's task name came from its payload, a new payload changes it, also for executions
-      that wait for a retry.
+    - If the job's task name came from its payload, a new payload changes it. An execution that
+      waits for a retry then goes to the workers of the new task.
     """,
     permission=permissions.SUBMIT,
     idempotent=True,
@@ -245,6 +247,11 @@ async def update_job(call: ApiCall) -> HandlerResult:
         return await write.propose(operations.UpdateJob(job.id, version, change))
 
     changed = await write.run(attempt)
+    if changed.status is ChangeStatus.BEGUN and body.schedule is msgspec.UNSET:
+        raise Conflict(
+            f"job {changed.job} has already started, and keeps its definition through all its"
+            " retries: cancel it and create a new job"
+        )
     return _render_change(
         call, changed, body, more_warnings=write.context.splitlines(), reset=reset
     )
@@ -323,6 +330,8 @@ def _parse_change(
       cleans up first.
     - `finished`: the job had already ended.
 
+    With the latest job of a schedule's name, the name's earlier jobs are cancelled too.
+
     The children of a durable task that has succeeded or died go on, and the response counts them in
     `children`. A cancel with the id of one run of a recurring job gets 409:
     `POST /v1/executions/{execution_id}/cancel` cancels that.
@@ -341,11 +350,8 @@ async def cancel_job(call: ApiCall) -> messages.JobCancelled:
         call.body() if call.request.method == "POST" else messages.JobCancel()
     )
     force = body.force and call.services.state.level >= feature_levels.CLEANUP
-    ended = call.services.state.ended_schedules.by_id.get(job_id)
-    known_id = job_id if ended is not None and call.may_see(ended) else call.accessible_id(job_id)
-    (status,) = await Write(call, list[CancelStatus]).propose(
-        operations.CancelJobs([known_id], force, calling_run(call, known_id, body.caller))
-    )
+    operation = _cancel_of(call, job_id, body, force=force)
+    (status,) = await Write(call, list[CancelStatus]).propose(operation)
     may_have_orphans = body.children or status is not CancelStatus.CANCELLED
     executions = await _executions_of(call, job_id, archived=may_have_orphans)
     cleans_up = any(map(cleanup_deadline, executions))
@@ -358,6 +364,24 @@ async def cancel_job(call: ApiCall) -> messages.JobCancelled:
             await call.propose(operations.CancelJobs(part, force))
     name = _CANCEL_STATUSES.get(status, "finished")
     return messages.JobCancelled(str(job_id), name, len(children), cleans_up)
+
+
+def _cancel_of(
+    call: ApiCall, job_id: int, body: messages.JobCancel, *, force: bool
+) -> operations.CancelJobs:
+    state = call.services.state
+    job = state.ended_schedules.by_id.get(job_id)
+    if job is None or not call.may_see(job):
+        job = call.job(job_id)
+        job_id = call.accessible_id(job_id)
+    operation = operations.CancelJobs([job_id], force, spared_ms_of(call, job_id, body.caller))
+    if job is None or job.recurrence is None or state.level < feature_levels.ROUNDS:
+        return operation
+    own_run = calling_run(call, job.recurrence.name, body.caller)
+    spared_job, spared_ms = own_run or (0, operation.spared_ms)
+    return msgspec.structs.replace(
+        operation, spared_job=spared_job, spared_ms=spared_ms, whole_name=body.whole_name
+    )
 
 
 async def _job_to_cancel(call: ApiCall) -> int:

@@ -25,6 +25,7 @@ from timeball.cluster.api.endpoints.workflows import parse_workflow
 from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.errors.rejections import (
     BEYOND_LIMITS,
+    DELETED_BEFORE_PUT,
     change_error,
     create_error,
     refusal_error,
@@ -38,7 +39,7 @@ from timeball.cluster.api.writes.keyed_messages import (
 )
 from timeball.cluster.api.writes.schedule_puts import SchedulePut, parse_put
 from timeball.cluster.api.writes.scheduled_workflows import parse_steps
-from timeball.cluster.api.writes.task_schedules.callers import calling_run
+from timeball.cluster.api.writes.task_schedules.callers import calling_run, spared_ms_of
 from timeball.cluster.api.writes.task_schedules.lookups import CallersTask, require_reachable
 from timeball.cluster.history.lookups import may_see_workflow
 from timeball.cluster.runtime.inline_future import InlineFuture
@@ -84,6 +85,7 @@ _SCHEDULE_REFUSALS = {
     ChangeStatus.OTHER_VERSION: "the schedule was changed or cancelled after this row was written",
     ChangeStatus.FIXED: "a schedule's queue, partition key and concurrency key cannot change",
     ChangeStatus.ENDED: "the schedule has no future run time",
+    ChangeStatus.DELETED: DELETED_BEFORE_PUT,
 }
 
 
@@ -263,11 +265,14 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     deleted = None if put is not None else job or call.ended_schedule(name)
     if deleted is not None and task is not None and task.was_put_elsewhere(deleted):
         return NamedChange("", change.queue), None  # no job has this name
-    spared_ms = None if deleted is None else calling_run(call, deleted.id, change.caller)
+    caller = calling_run(call, name, change.caller)
+    spared_ms = None
+    if deleted is not None and caller is None:
+        spared_ms = spared_ms_of(call, deleted.id, change.caller)
     queue = change.queue if job is None or task is None else job.queue
     if new is None:
-        return NamedChange(name, queue, seen, spared_ms), None
-    return NamedChange(name, queue, seen, own_job=new.own_job), new
+        return NamedChange(name, queue, seen, spared_ms, caller=caller), None
+    return NamedChange(name, queue, seen, own_job=new.own_job, caller=caller), new
 
 
 def _require_one_queue(change: messages.ScheduleChange) -> None:

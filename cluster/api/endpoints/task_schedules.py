@@ -64,7 +64,10 @@ async def find_task_schedules(call: ApiCall) -> messages.TaskSchedules:
     place, job = _place(call, task)
     jobs = [job] if job is not None else list(filter(call.may_see, task.namesakes()))
     views = [_view(call, each) for each in jobs]
-    return messages.TaskSchedules(views, None, index, place, follows)
+    has_rounds = services.state.level >= feature_levels.ROUNDS
+    return messages.TaskSchedules(
+        views, None, index, place=place, follows_tasks=follows, has_rounds=has_rounds
+    )
 
 
 def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Job | None]:
@@ -73,16 +76,25 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
     if (job := call.named_job(name)) is None:
         if (hidden := call.services.state.named(name)) is not None and task.owns(hidden):
             require_reachable(call, hidden)
-        ended = call.ended_schedule(name)
-        if ended is None or not task.owns(ended) or task.was_put_elsewhere(ended):
-            return messages.SchedulePlace(name), None
-        is_over = needs_delete(ended, call.services.now_ms())
-        return messages.SchedulePlace(name, ended_job_id=str(ended.id), needs_delete=is_over), None
+        return _ended_place(call, task, name), None
     owner, is_own = messages.owner_of(job.options.tags), task.owns(job)
     if is_own and task.was_put_elsewhere(job):
         return messages.SchedulePlace(name), None
     place = messages.SchedulePlace(name, str(job.id), job.version, owner, not is_own)
     return place, job if is_own else None
+
+
+def _ended_place(call: ApiCall, task: CallersTask, name: str) -> messages.SchedulePlace:
+    rounds = list(filter(call.may_see, call.services.state.unfinished_rounds(name)))
+    ended = call.ended_schedule(name) or (rounds[-1] if rounds else None)
+    if ended is None or not task.owns(ended) or task.was_put_elsewhere(ended):
+        return messages.SchedulePlace(name)
+    return messages.SchedulePlace(
+        name,
+        ended_job_id=str(ended.id),
+        needs_delete=needs_delete(ended, call.services.now_ms()),
+        has_unfinished_runs=bool(rounds),
+    )
 
 
 async def _page(

@@ -19,6 +19,7 @@ from timeball.client.errors import (
     Unavailable,
 )
 from timeball.client.messages.jobs import RESULT_TAG
+from timeball.client.messages.run_advice import warning_for_rerun
 from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
@@ -51,7 +52,13 @@ from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.overlap import BUFFER_FULL, OVERLAP
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    payload_of,
+)
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import (
@@ -61,7 +68,7 @@ from timeball.cluster.state.schema.results import (
     Triggered,
     TriggerStatus,
 )
-from timeball.cluster.wire.ids import api_names, encode_execution_id
+from timeball.cluster.wire.ids import api_names, decode_execution_id, encode_execution_id
 from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
 
 endpoints = Endpoints("timetables")
@@ -295,7 +302,8 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
     summary="Submit a copy of a finished or recurring job, optionally with other arguments",
     description="""
     The copy runs once, now. It has the job's queue, options and headers, but no idempotency key,
-    debounce or `expires_at`.
+    debounce or `expires_at`. That of a schedule's run has the schedule's present arguments, and
+    `warnings` says so if the run had others.
 
     `args` and `remove` edit the `args` of a task's call, or else the keys of the payload. Bytes and
     timestamps that an edit repeats as JSON keep their types, and a type hint stays while its value
@@ -323,21 +331,35 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     barrier = services.state.erasures.barrier
     job = await _find_original(call)
     call.require_limits_of(job)
+    of_run = await _warnings_of_run(call, job) if body.payload is msgspec.UNSET else []
     await services.time_slice.wait_for_time()
     payload = edited_payload(job, job.payload, body)
     await services.time_slice.wait_for_time()
     if services.state.erasures.barrier != barrier:  # see `calls.store_barrier`
         detail = "an erase may have deleted a stored value of this job: retry"
         raise Overloaded(detail, retry_after_ms=RETRY_MS)
-    copy, warnings = copy_of(call, job, job.options, payload), None
+    copy = copy_of(call, job, job.options, payload)
+    warnings: list[str] = []
     if body.args or body.remove or body.payload is not msgspec.UNSET:
         limits, key, warnings = keys_after_edit(services.state, job, payload)
         copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
     parser = JobParser(call, request_id, checksummed=True)
     parsed = parser.build(copy, "", app=job.options.app)
-    pending = PendingCreate(call, request_id, parsed, parser.checksum, warnings)
+    pending = PendingCreate(call, request_id, parsed, parser.checksum, [*warnings, *of_run])
     await all_results([pending.future])
     return pending.finish()
+
+
+async def _warnings_of_run(call: ApiCall, job: Job) -> list[str]:
+    """Warn if the path names a run of a schedule whose arguments have changed since."""
+    given = call.request.parameters["job_id"]
+    if job.recurrence is None or job.version == 1 or "-" not in given:
+        return []
+    with suppress(Unavailable):  # without the archive, the arguments may differ
+        run = await find_execution(call, *decode_execution_id(given))
+        if run is not None and payload_of(run) == job.payload:
+            return []
+    return [warning_for_rerun(given)]
 
 
 def copy_of(call: ApiCall, job: Job, options: Options, payload: Any) -> messages.NewJob:

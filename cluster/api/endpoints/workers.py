@@ -29,7 +29,7 @@ from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Attempt, Execution
+from timeball.cluster.state.model.records import Attempt, Execution, options_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS, MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.operations import (
@@ -425,7 +425,7 @@ def _running_view(
     return messages.RunningExecution(
         execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
         queue=job.queue,
-        task=job.options.task,
+        task=options_of(execution).task,
         attempt=attempt.number,
         claimed_at=render_timestamp(attempt.claimed_ms),
         started_at=render_optional(attempt.started_ms),

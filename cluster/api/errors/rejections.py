@@ -36,6 +36,10 @@ from timeball.cluster.wire.ids import id_hint
 MAX_ID_SHOWN = 64
 """How much of an execution id a response repeats; no real id is longer."""
 
+DELETED_BEFORE_PUT = (
+    "the schedule was deleted while this run of it was unfinished. The run is cancelled, so"
+    " it cannot put the schedule again"
+)
 BEYOND_LIMITS = "a value exceeds one of the cluster's limits"
 _NO_ROOM = {
     ChangeStatus.FULL: (
@@ -118,6 +122,8 @@ def change_error(
             return conflict_at(
                 "schedule", f"{_job(request)} has already started: cancel it and create a new job"
             )
+        case ChangeStatus.DELETED:
+            return Conflict(DELETED_BEFORE_PUT)
         case ChangeStatus.NOT_RECURRING:
             return not_recurring(request)
         case ChangeStatus.RECURRING:

@@ -38,6 +38,7 @@ from timeball.cluster.state.model.records import (
     options_of,
     origin_of,
     payload_of,
+    queue_of,
     retry_of,
     timeout_of,
 )
@@ -119,8 +120,8 @@ def execution_view(
     return messages.ExecutionView(
         execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
         job_id=str(job.id),
-        queue=job.queue,
-        task=job.options.task,
+        queue=queue_of(execution),
+        task=options_of(execution).task,
         state=execution_state(execution),
         reason=execution.reason,
         origin=origin,

@@ -66,9 +66,12 @@ def _content_of(row: Row) -> Content:
     execution = execution or job.execution
     assert execution is not None, "the row is an execution's"
     options, payload, schedule = job.options or NO_OPTIONS, job.payload, ""
+    tags = options.tags
     if (recurrence := job.recurrence) is not None:
         schedule = recurrence.name
-        payload = recurrence.begun.get(row.nominal_ms, job).payload
+        if (kept := recurrence.begun.get(row.nominal_ms)) is not None:
+            payload = kept.payload
+            tags = tags if kept.task is None else kept.tags
     names = names_of(row.queue, row.task, schedule, row.step[0] if row.step else 0)
     errors = filter(None, [one.error for one in execution.attempts or ()])
     return Content(
@@ -78,7 +81,7 @@ def _content_of(row: Row) -> Content:
         job.idempotency_key,
         job.partition_key,
         options.concurrency_key,
-        [*names, *options.tags],
+        [*names, *tags],
         [text for error in errors for text in (error.error_type, error.message)],
         row.queue,
     )

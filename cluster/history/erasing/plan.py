@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.messages import STORED_MARK, NotErased
+from timeball.cluster.archive.capture import run_fields
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
 from timeball.cluster.history.erasing.readers import readers_of
@@ -28,7 +29,13 @@ from timeball.cluster.history.erasing.selection import Selection
 from timeball.cluster.history.erasing.steps import Step, add_later, has_unrelated_failure
 from timeball.cluster.history.lookups import required
 from timeball.cluster.services.scope import ScopedCall
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, has_failed
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    has_failed,
+    run_details,
+)
 from timeball.cluster.state.model.workflows import Workflow, WorkflowState, workflow_id_of
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id, execution_state
@@ -247,7 +254,10 @@ class Plan:
         self._ids[text] = None
         if job.recurrence is None:
             self._one_shots.add(str(job.id))
-        self._note_values(_encode((job.stored(None), execution.stored())))
+            fields = job.stored(None)
+        else:
+            fields = run_fields(execution, run_details(execution), self._call.services.state.keys)
+        self._note_values(_encode((fields, execution.stored())))
         if has_failed(execution) or len(execution.attempts) > 1:  # it may have been replayed
             self._expect(_NOTIFICATIONS, text, job.created_ms)
             if job.recurrence is not None:  # an overdue schedule is reported with its last error

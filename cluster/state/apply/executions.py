@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import notification_counts, reactions
+from timeball.cluster.state.apply import notification_counts, reactions, run_definitions
 from timeball.cluster.state.apply.durable import endings, idle, replies, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
@@ -32,11 +32,10 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
-from timeball.cluster.state.model.timetables import first_in_line
+from timeball.cluster.state.model.timetables import first_in_line, shares_line
 from timeball.cluster.state.model.transitions import TransitionEvent, move
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import Definition
 from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.schema.feature_levels import PREVIOUS_SUCCESS
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
@@ -165,6 +164,8 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
     if recurrence is not None:
         if event is TransitionEvent.REPLAY:
             recurrence.live.add(execution)
+            store.index_round(execution.job)
+            run_definitions.before_replay(recurrence, execution.nominal_ms)
         _touch_first_in_line(store, execution.job)
 
 
@@ -245,6 +246,8 @@ def _wake_waiters(store: Store, ended: Execution) -> None:
     job = ended.job
     if job.recurrence is not None:
         _touch_first_in_line(store, job, ended)
+        if job.recurrence.ended:
+            store.index_round(job)
     elif store.debounced.count and job.options.debounce is not None:
         _give_turn(store, store.debounced.remove(ended), ended)
     is_awaited = job.id in store.durable.awaiting and store.level >= feature_levels.WAIT_RULES
@@ -268,10 +271,12 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
         add_success(recurrence, execution.nominal_ms)
     table, job = execution.table, execution.job
     if table is not None and table.checkpoints and store.level >= feature_levels.KEPT_ARGUMENTS:
-        ran = Definition(job.version, job.payload, job.retry, job.priority, job.timeout_ms)
-        recurrence.keep_definition(execution.nominal_ms, ran.with_keys_of(job.options))
+        ran = run_definitions.present_definition(job, store.level)
+        recurrence.keep_definition(execution.nominal_ms, ran)
     elif execution.state is not _DEAD:  # which may be replayed
-        recurrence.forget_start(execution.nominal_ms)
+        recurrence.forget_previous(execution.nominal_ms)
+        if store.level < feature_levels.RUN_DEFINITIONS:
+            recurrence.forget_definition(execution.nominal_ms)
 
 
 def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> None:
@@ -298,12 +303,28 @@ def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> N
 
 
 def _touch_first_in_line(store: Store, job: Job, ended: Execution | None = None) -> None:
-    """Mark a job's first occurrence as touched, because it may have been blocked until now."""
+    """Mark the first in a job's line as touched, because it may have been blocked until now."""
     # A cancel ends the whole line, and searching it for each occurrence would be quadratic.
     # The level decides because the number of touched records sets the pace of retention.
-    if job.state is JobState.CANCELLED and store.level >= feature_levels.LINEAR_CANCEL:
-        return
-    _give_turn(store, first_in_line(job, store.level), ended)
+    is_cancelled = job.state is JobState.CANCELLED and store.level >= feature_levels.LINEAR_CANCEL
+    if not is_cancelled or _may_free_other_round(store, job, ended):
+        _give_turn(store, first_in_line(job, store.level), ended)
+
+
+def _may_free_other_round(store: Store, job: Job, ended: Execution | None) -> bool:
+    """Of the runs of a cancelled job that have never begun, only the last to end needs a search."""
+    recurrence = job.recurrence
+    if recurrence is None or not shares_line(recurrence, store.level):
+        return False
+    return ended is None or ended.token > 0 or not recurrence.live
+
+
+def touch_shared_line(store: Store, rounds: list[Job]) -> None:
+    """Mark the first in the line of these rounds as touched, after one of them has left it."""
+    for job in rounds:
+        if (first := first_in_line(job, store.level)) is not None:
+            _give_turn(store, first, None)
+            return
 
 
 def _give_turn(store: Store, first: Execution | None, ended: Execution | None) -> None:

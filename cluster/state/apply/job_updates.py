@@ -1,6 +1,6 @@
 """Changing a job's definition: update by id, and put by name.
 
-An execution that has started keeps its definition until it ends. Later executions use the new one.
+An execution that has started or ended keeps its definition. Later executions use the new one.
 If the schedule changes, the occurrence that is not yet due is withdrawn and planned again.
 """
 
@@ -12,10 +12,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply import budget, run_definitions
+from timeball.cluster.state.apply.deletions import is_cancelled_by_delete
 from timeball.cluster.state.apply.durable import deadlocks
 from timeball.cluster.state.apply.durable.tables import begin_turn, start_deadline
-from timeball.cluster.state.apply.executions import skip_as_expired
+from timeball.cluster.state.apply.executions import skip_as_expired, touch_shared_line
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.overlap import skip_expired_of
 from timeball.cluster.state.apply.timetables import find_timetable, reset_to_present
@@ -41,7 +42,8 @@ from timeball.cluster.state.model.task_schedules import (
     in_place_of,
     only_describes_put,
 )
-from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
+from timeball.cluster.state.model.timetables import shares_line
+from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
@@ -75,6 +77,8 @@ def put_job(store: Store, operation: PutJob) -> Changed:
     keyed = new.idempotency_key or new.key_rule is not None
     if not 0 < len(name) <= bounds.MAX_QUEUE_CHARS or new.timetable is None or keyed:
         return Changed(ChangeStatus.INVALID)
+    if is_cancelled_by_delete(store, operation.caller):
+        return Changed(ChangeStatus.DELETED)
     named = store.names.get(name)
     if named is None:
         return _put_without_job(store, operation)
@@ -285,10 +289,9 @@ def _change_recurring(
         return ChangeStatus.RECURRING
     timetable = recurrence.timetable if change.timetable is None else change.timetable
     replanned = timetable != recurrence.timetable
-    redefined = _differs(job, definition) or (
-        store.level >= feature_levels.KEPT_LIMITS
-        and definition.with_keys_of(options) != definition.with_keys_of(job.options)
-    )
+    kept = definition.with_options(job.options).at_level(store.level)
+    has_other_options = definition.with_options(options).at_level(store.level) != kept
+    redefined = _differs(job, definition) or has_other_options
     if not (replanned or redefined or recurrence.parked):
         if options == job.options:
             return ChangeStatus.UNCHANGED
@@ -297,7 +300,7 @@ def _change_recurring(
             store.recharge_job(job)
             return ChangeStatus.UNCHANGED
     if redefined:
-        _pin_started_definitions(store, job, recurrence, definition)
+        run_definitions.before_edit(store, job, recurrence, definition.payload)
     _define(store, job, definition, options)
     store.unplan(job)
     if replanned:
@@ -312,6 +315,8 @@ def _change_recurring(
     store.touched.extend(
         [execution for execution in recurrence.live.values() if execution.state is _SCHEDULED]
     )
+    if replanned and shares_line(recurrence, store.level):
+        touch_shared_line(store, recurrence.rounds)
     return ChangeStatus.CHANGED
 
 
@@ -331,25 +336,6 @@ def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable
     recurrence.follow(store.share_timetable(timetable), job.id)
     for execution in recurrence.live.values():
         begin_turn(store, execution)
-
-
-def _pin_started_definitions(
-    store: Store, job: Job, recurrence: Recurrence, definition: Definition
-) -> None:
-    """Let started executions keep their definition, including dead ones, which may be replayed."""
-    before = Definition(job.version, job.payload, job.retry, job.priority, job.timeout_ms)
-    if store.level >= feature_levels.KEPT_LIMITS:
-        before = before.with_keys_of(job.options)
-    assert isinstance(job.executions, Runs)
-    grown = len(definition.payload) - len(job.payload)
-    for execution in job.executions.values():
-        if execution.state is ExecutionState.DEAD or (
-            execution.token and execution.state not in TERMINAL
-        ):
-            recurrence.keep_definition(execution.nominal_ms, before)
-        elif execution.state in TERMINAL and execution.nominal_ms not in recurrence.begun:
-            # Retention charges these for the job's current payload.
-            store.finished_bytes += grown
 
 
 def _differs(job: Job, definition: Definition) -> bool:

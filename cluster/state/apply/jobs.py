@@ -38,11 +38,10 @@ from timeball.cluster.state.model.schedule_records import copy_record, go_on_fro
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, own_bytes, settings_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import bounds, feature_levels
-from timeball.cluster.state.schema.api_keys import in_scope
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy, Timetable
-from timeball.cluster.state.schema.operations import CancelJobs, CreateJobs, NewJob
+from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 from timeball.cluster.state.schema.results import CancelStatus, JobsCreated
 from timeball.cluster.state.schema.validation import (
     is_valid_key_rule,
@@ -440,36 +439,6 @@ def _is_valid(store: Store, fields: _Fields, settings: _Settings) -> bool:
         and (not fingerprint or len(fingerprint) <= bounds.MAX_FINGERPRINT_BYTES)
         and (timetable is None or is_valid_timetable(timetable))
     )
-
-
-def cancel_jobs(store: Store, operation: CancelJobs) -> list[CancelStatus]:
-    """Cancel each job. Log order decides a race with a claim."""
-    force, spared_ms = operation.force, operation.spared_ms
-    return [delete_job(store, job_id, force, spared_ms) for job_id in operation.jobs]
-
-
-def delete_job(store: Store, job_id: int, force: bool, spared_ms: int | None) -> CancelStatus:
-    """Cancel a job on request, and forget that it has ended; see `CancelJobs`."""
-    ended = store.ended_schedules.by_id.get(job_id)
-    if ended is not None and (not store.scope or in_scope(store.scope)(ended.queue)):
-        store.ended_schedules.forget_job(job_id)
-        if store.jobs.get(job_id) is None:
-            return CancelStatus.FINISHED
-    spared = None if spared_ms is None else store.execution_to_change(job_id, spared_ms)
-    if spared is None or spared.state in TERMINAL or spared.job.state is not JobState.ACTIVE:
-        return cancel_job(store, job_id, force)
-    job = spared.job
-    store.end_timetable(job)
-    if job.recurrence is not None:
-        job.recurrence.deleted = True
-    job.state = JobState.CANCELLED  # for the moment, so that no run is given the turn of another
-    for run in store.executions_of(job):
-        if run is not spared and run.state not in TERMINAL:
-            store.will_change(run)
-            cancellation.cancel(store, run, force=force)
-    job.state = JobState.ACTIVE
-    store.touched.append(spared)
-    return CancelStatus.REQUESTED
 
 
 def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") -> CancelStatus:

@@ -9,10 +9,17 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, has_failed
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    has_failed,
+    options_of,
+)
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import DEADLINE_ERROR
 from timeball.cluster.state.schema.notifications import (
     JOB_DIED,
@@ -48,9 +55,9 @@ def schedule_name(job: Job) -> str:
     return "" if job.recurrence is None else job.recurrence.name
 
 
-def watches(definition: RuleDefinition, job: Job) -> bool:
-    """Whether a job passes all filters of a rule."""
-    condition, options = definition.condition, job.options
+def watches(definition: RuleDefinition, job: Job, options: Options) -> bool:
+    """Whether a job passes all filters of a rule. `options` are its own, or those of its run."""
+    condition = definition.condition
     return (
         matches(condition.queues, (job.queue,))
         and matches(condition.tags, options.tags)
@@ -135,11 +142,13 @@ def _unhandled_children(store: Store, parent: Execution) -> list[Execution]:
 
 def _count_death(store: Store, execution: Execution) -> None:
     job = execution.job
+    options = options_of(execution)
     if not _stems_from_notification(job.payload):
-        name = schedule_name(job) or job.options.task
+        name = schedule_name(job) or options.task
         example = Example(job.id, execution.nominal_ms, job.queue, name, error_type_of(execution))
         for rule in store.notification_rules.values():
-            if rule.definition.condition.kind == JOB_DIED and watches(rule.definition, job):
+            definition = rule.definition
+            if definition.condition.kind == JOB_DIED and watches(definition, job, options):
                 _count(store, rule, example)
 
 

@@ -2,6 +2,9 @@
 
 Backfilled runs and catch-up runs keep their place in line: no rule skips them, and they do not
 count as buffered. `model.timetables` has the order of the line.
+
+A run waits for those of its name's earlier rounds, and is never skipped for them: a timer, or the
+immediate run of a new subscription, has no later run to make up for it.
 """
 
 # Compiled with mypyc.
@@ -22,7 +25,13 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.model.timetables import first_in_line, is_ahead, place_in_line, waits
+from timeball.cluster.state.model.timetables import (
+    first_in_line,
+    is_ahead,
+    line_of,
+    place_in_line,
+    waits,
+)
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.definitions import BUFFER_ONE, CANCEL_RUNNING, SKIP
@@ -52,21 +61,24 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
 def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution) -> None:
     """Skip or buffer an occurrence that meets other runs, or supersede the earlier ones."""
     rule, place = recurrence.timetable.overlap, place_in_line(execution, store.level)
-    line = sorted(recurrence.live.values(), key=lambda one: place_in_line(one, store.level))
+    runs = line_of(recurrence, store.level) if rule == CANCEL_RUNNING else recurrence.live.values()
+    line = sorted(runs, key=lambda one: place_in_line(one, store.level))
     ahead = [other for other in line if place_in_line(other, store.level) < place]
     # A late timetable may create this occurrence in front of a run that was triggered meanwhile.
     behind = [other for other in line[len(ahead) + 1 :] if origin_of(other) is Origin.TRIGGER]
     if store.level < feature_levels.OVERLAP_WITH_TRIGGERS:
         behind = []
     if not (ahead or behind):
-        return
-    if rule == SKIP:
+        first = first_in_line(execution.job, store.level)
+        if first is not None and first.job is not execution.job:
+            _wait_behind(store, first, [execution])
+    elif rule == SKIP:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
     elif rule == CANCEL_RUNNING:
         for other in [*ahead, execution] if behind else ahead:
-            _supersede(store, recurrence, other)
+            _supersede(store, other)
     else:
-        buffered = sum(not _keeps_place(recurrence, other) for other in (ahead + behind)[1:])
+        buffered = sum(not _keeps_place(other) for other in (ahead + behind)[1:])
         if buffered >= (1 if rule == BUFFER_ONE else bounds.MAX_BUFFERED):
             reason = OVERLAP if rule == BUFFER_ONE else BUFFER_FULL
             skip_occurrence(store, execution, OutcomeKind.SKIPPED, reason)
@@ -83,16 +95,18 @@ def line_up(store: Store, recurrence: Recurrence, runs: list[Execution]) -> None
     if not runs:
         return
     if recurrence.timetable.overlap == CANCEL_RUNNING:
-        for other in [recurrence.live[nominal_ms] for nominal_ms in sorted(recurrence.live)]:
-            if not _keeps_place(recurrence, other) and is_ahead(other, runs[0], store.level):
-                _supersede(store, recurrence, other)
+        for other in sorted(line_of(recurrence, store.level), key=lambda one: one.nominal_ms):
+            if not _keeps_place(other) and is_ahead(other, runs[0], store.level):
+                _supersede(store, other)
     recurrence.caught_up_ms = runs[-1].nominal_ms
     if (first := first_in_line(runs[0].job, store.level)) is not None:
         _wait_behind(store, first, runs)
 
 
-def _keeps_place(recurrence: Recurrence, execution: Execution) -> bool:
+def _keeps_place(execution: Execution) -> bool:
     """Whether it is a backfilled run, a catch-up run, or one that catch-up runs wait behind."""
+    recurrence = execution.job.recurrence
+    assert recurrence is not None
     origin = origin_of(execution)
     if origin is Origin.TIMETABLE:
         return execution.nominal_ms <= recurrence.caught_up_ms
@@ -120,11 +134,11 @@ def _will_expire(store: Store, execution: Execution) -> bool:
     return is_waiting and expires_by(execution, max(execution.due_ms, store.log_time_ms))
 
 
-def _supersede(store: Store, recurrence: Recurrence, execution: Execution) -> None:
+def _supersede(store: Store, execution: Execution) -> None:
     """Skip or cancel an occurrence because a newer one has become due."""
     # A catch-up run that has begun is cancelled too: its task may never end by itself.
     has_begun = execution.token > 0 and origin_of(execution) is Origin.TIMETABLE
-    if _keeps_place(recurrence, execution) and not has_begun:
+    if _keeps_place(execution) and not has_begun:
         return
     if execution.state is not _SCHEDULED:
         if not execution.cancel_requested:

@@ -16,7 +16,13 @@ from typing import Any, Final
 from msgspec import Raw, msgpack
 
 from timeball.cluster.state.model.expiry import EXPIRED
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, payload_of
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    options_of,
+    payload_of,
+)
 from timeball.cluster.state.model.sizes import reaction_bytes
 from timeball.cluster.state.model.workflows import ID_PREFIX, SKIPPED, Subgraph
 from timeball.cluster.state.schema.definitions import Options, Reaction
@@ -33,7 +39,8 @@ def execution_ended(store: Store, execution: Execution, reaction: Reaction) -> N
     job = execution.job
     if job.recurrence is not None and not execution.token and not _was_offered(store, execution):
         return
-    ending = _ending(store, job.queue, job.options, execution.state.name.lower(), execution.reason)
+    state = execution.state.name.lower()
+    ending = _ending(store, job.queue, options_of(execution), state, execution.reason)
     ending["execution_id"] = f"{job.id}-{execution.nominal_ms}"
     ending["nominal_ms"] = execution.nominal_ms
     step = store.workflows.steps_by_job.get(job.id)

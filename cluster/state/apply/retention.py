@@ -285,7 +285,8 @@ def _drop_execution(store: Store, execution: Execution) -> None:
         assert isinstance(executions, Runs)
         executions.remove(execution)
         store.deleted_runs[execution] = run_details(execution)
-        recurrence.forget_start(execution.nominal_ms)
+        recurrence.forget_definition(execution.nominal_ms)
+        recurrence.forget_previous(execution.nominal_ms)
         if not recurrence.asked or recurrence.asked.pop(execution.nominal_ms, None) is None:
             # A range could not tell whether a replayed run within it is one of those it counts.
             merge = state is not _DEAD or store.level < SEPARATE_DEAD_RUNS

@@ -49,8 +49,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     assert recurrence is not None
     present_ms = now_ms - recurrence.offset_ms
     recurrence.skip_to_ms = min(recurrence.skip_to_ms, max(present_ms, 0))
-    is_cancelled = job.state is JobState.CANCELLED or recurrence.deleted
-    if is_cancelled or not _went_ahead(recurrence, present_ms):
+    if job.is_deleted or not _went_ahead(recurrence, present_ms):
         return False
     reopened = recurrence.ended
     if reopened and not _reopen(store, job, recurrence):
@@ -233,6 +232,7 @@ def _forget(store: Store, execution: Execution) -> None:
     if not _dropped_by_catch_up(execution):  # catch-up already refunded these to `max_runs`
         recurrence.made -= 1
     job.executions.remove(execution)
+    recurrence.forget_definition(execution.nominal_ms)
     counts = store.queues[job.queue]
     if execution.state is ExecutionState.SKIPPED:
         counts.skipped -= 1

@@ -18,8 +18,6 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-import msgspec
-
 from timeball.cluster.state.apply import budget, dead_letters
 from timeball.cluster.state.apply.durable import overdue, replays, successors
 from timeball.cluster.state.apply.retention import RETENTION, delete_dead
@@ -402,10 +400,8 @@ def _attach(store: Store, job: Job, letter: DeadLetter) -> None:
         recurrence.set_origin(execution.nominal_ms, letter.origin)
     if letter.previous_success_ms is not None and store.level >= feature_levels.PREVIOUS_SUCCESS:
         recurrence.set_previous(execution.nominal_ms, letter.previous_success_ms)
-    if (definition := letter.definition) is not None:
-        if store.level < feature_levels.KEPT_LIMITS:  # an earlier release does not read them
-            definition = msgspec.structs.replace(definition, limits=None, batch_key="")
-        recurrence.begun = recurrence.begun | {execution.nominal_ms: definition}
+    if letter.definition is not None:
+        recurrence.set_definition(execution.nominal_ms, letter.definition.at_level(store.level))
 
 
 def _rewind(execution: Execution, now_ms: int) -> None:

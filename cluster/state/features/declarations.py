@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.deletions import cancel_jobs
 from timeball.cluster.state.apply.job_updates import put_job
-from timeball.cluster.state.apply.jobs import cancel_jobs
 from timeball.cluster.state.apply.queues import replace_settings
 from timeball.cluster.state.apply.schedule_moves import move_schedule
 from timeball.cluster.state.apply.timetables import pause_job

@@ -29,6 +29,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
+from timeball.cluster.state.apply.deletions import cancel_jobs
 from timeball.cluster.state.apply.durable_operations.send_or_start import send_or_start
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.workflows.graphs import take_draft
@@ -37,6 +38,7 @@ from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.operations import (
+    CancelJobs,
     CreateWorkflow,
     NewJob,
     PutJob,
@@ -114,8 +116,8 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
     named, key = store.names.get(change.name), change.name.ljust(MAX_KEY_CHARS + 1)
     ended = store.ended_schedules.by_name.get(change.name)
     if named is None and job is None:
-        if ended is not None:
-            jobs.delete_job(store, ended.id, False, change.spared_ms)
+        if (latest := store.latest_round(change.name)) is not None:
+            _delete(store, latest.id, change)
         return ChangeStatus.UNCHANGED
     if named is not None and named.queue != change.queue and named.options.put is None:
         return ChangeStatus.FIXED
@@ -126,14 +128,20 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
     if not any(_may_replace(each, change.seen, store.outbox.find(key)) for each in states):
         return ChangeStatus.OTHER_VERSION
     if job is None:
-        jobs.delete_job(store, present[0], False, change.spared_ms)
+        _delete(store, present[0], change)
         changed = Changed(ChangeStatus.CHANGED, present[0], 0)
     else:
-        changed = put_job(store, PutJob(change.name, job, own_job=change.own_job))
+        put = PutJob(change.name, job, own_job=change.own_job, caller=change.caller)
+        changed = put_job(store, put)
     if changed.status in _APPLIED:
         index = store.applied_index
         store.outbox.put(RowReceipt(key, changed.job, changed.version, released_index=index))
     return changed.status
+
+
+def _delete(store: Store, job_id: int, change: NamedChange) -> None:
+    spared_job, spared_ms = change.caller or (0, change.spared_ms)
+    cancel_jobs(store, CancelJobs([job_id], spared_ms=spared_ms, spared_job=spared_job))
 
 
 def _may_replace(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply import budget, run_definitions
 from timeball.cluster.state.apply.durable import deadlocks
 from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.hooks import Feature
@@ -74,13 +74,15 @@ def _refusal(store: Store, job: Job, queue: str) -> ChangeStatus | None:
 
 
 def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
-    """Change the queue and the keys of a schedule. Its runs go with it, also those that ended."""
+    """Change the queue and the keys of a schedule. The counts of all its runs go with it."""
     assert job.recurrence is not None
     source, live = store.queues[job.queue], list(job.recurrence.live.values())
     if (target := store.queues.get(item.queue)) is None:
         target = store.queues[item.queue] = QueueCounts(item.queue)
         store.queue_names.add(item.queue)
     store.events.of_job(job, EventKind.JOB_UPDATED, REASON)
+    if item.queue != job.queue:
+        run_definitions.before_move(store, job, job.recurrence)
     for run in live:
         store.will_change(run)
         store.durable.clear_debt(run)

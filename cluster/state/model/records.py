@@ -517,7 +517,7 @@ RecurrenceRecord: Any = layout(
     ("skip_to_ms", "int"),
     ("history", "list[OccurrenceOutcome]"),
     ("asked", "dict[int, Origin]"),
-    ("begun", "dict[int, Definition]"),
+    ("begun", "dict[int, Definition | None]"),  # None repeats the one before (feature level 22)
     ("ran_early", "list[tuple[int, int]]", []),  # feature level 2
     ("succeeded_ms", "int", 0),  # feature level 6
     ("failures", "int", 0),
@@ -537,6 +537,31 @@ RunDetails = tuple[Origin | None, Definition | None, int | None]
 
 _EMPTY_LIST: Final[list[Any]] = []
 _EMPTY_DICT: Final[dict[int, Any]] = {}
+NO_ROUNDS: Final[list[Job]] = []
+"""Never modified."""
+
+
+def _stored_definitions(begun: dict[int, Definition]) -> dict[int, Any]:
+    """Write a definition once for consecutive runs. A frequent schedule has thousands."""
+    stored: dict[int, Any] = {}
+    previous: Definition | None = None
+    for nominal_ms, definition in begun.items():
+        is_repeat = definition.task is not None and definition == previous
+        stored[nominal_ms] = None if is_repeat else definition.stored()
+        previous = definition
+    return stored
+
+
+def _loaded_definitions(stored: dict[int, Definition | None]) -> dict[int, Definition]:
+    """Undo `_stored_definitions`."""
+    begun: dict[int, Definition] = {}
+    previous: Definition | None = None
+    for nominal_ms, definition in stored.items():
+        previous = definition or previous
+        if previous is None:
+            raise ValueError(f"the run at {nominal_ms} repeats a definition that is missing")
+        begun[nominal_ms] = previous
+    return begun
 
 
 @mypyc_attr(acyclic=True)
@@ -554,7 +579,14 @@ class Recurrence:
     """
 
     __slots__ = slots(
-        RecurrenceRecord, "after_end", "allows_overlap", "has_zone", "live", "offset_ms", "size"
+        RecurrenceRecord,
+        "after_end",
+        "allows_overlap",
+        "has_zone",
+        "live",
+        "offset_ms",
+        "rounds",
+        "size",
     )
 
     def __init__(
@@ -594,12 +626,14 @@ class Recurrence:
         """The nominal time of the latest catch-up run; see `apply.overlap`."""
         self.live = Runs()
         """Executions that have not ended; derived from the records."""
+        self.rounds = NO_ROUNDS
+        """The jobs of its name that have runs to finish or to come; see `indexes.rounds`."""
         self.history: list[OccurrenceOutcome] = _EMPTY_LIST
         """Outcomes of the latest nominal times without an execution, in the order recorded."""
         self.asked: dict[int, Origin] = _EMPTY_DICT
         """Kept executions that a trigger or backfill created, by nominal time."""
         self.begun: dict[int, Definition] = _EMPTY_DICT
-        """The old definitions of kept executions that started before an edit, by nominal time."""
+        """The definitions of kept executions that started or ended before an edit, by time."""
         self.ran_early: list[tuple[int, int]] = _EMPTY_LIST
         """Sorted ranges of future times that ran while log time was ahead (see `rewind`)."""
         self.succeeded_ms = 0
@@ -640,26 +674,39 @@ class Recurrence:
 
     def keep_definition(self, nominal_ms: int, definition: Definition) -> None:
         """Add to `begun`, unless the run has its definition already."""
+        if nominal_ms not in self.begun:
+            self.set_definition(nominal_ms, definition)
+
+    def set_definition(self, nominal_ms: int, definition: Definition) -> None:
+        """Add to `begun`, or replace the run's definition there."""
         self.begun = self.begun or {}
-        self.begun.setdefault(nominal_ms, definition)
+        self.begun[nominal_ms] = definition
 
     def set_previous(self, nominal_ms: int, previous_ms: int) -> None:
         """Add to `previous`."""
         self.previous = self.previous or {}
         self.previous[nominal_ms] = previous_ms
 
-    def forget_start(self, nominal_ms: int) -> None:
-        """Remove a run from `begun` and `previous`, because it will not run again."""
+    def forget_definition(self, nominal_ms: int) -> None:
+        """Remove a run from `begun`."""
         if self.begun:
             self.begun.pop(nominal_ms, None)
+            self.begun = self.begun or _EMPTY_DICT
+
+    def forget_previous(self, nominal_ms: int) -> None:
+        """Remove a run from `previous`, because it will not run again."""
         if self.previous:
             self.previous.pop(nominal_ms, None)
             self.previous = self.previous or _EMPTY_DICT
 
     def stored(self) -> tuple[Any, ...]:
         """Return the fields of a `RecurrenceRecord`, without trailing defaults."""
-        begun = {nominal_ms: one.stored() for nominal_ms, one in self.begun.items()}
+        begun = _stored_definitions(self.begun)
         return self._stored(self.history, self.asked, begun, self.successes, self.previous)
+
+    def stored_without_definitions(self) -> tuple[Any, ...]:
+        """Like `stored`, without the arguments of its runs."""
+        return self._stored(self.history, self.asked, _EMPTY_DICT, self.successes, self.previous)
 
     def stored_for_run(self, nominal_ms: int, details: RunDetails) -> tuple[Any, ...]:
         """Like `stored`, without what concerns the other runs."""
@@ -739,7 +786,7 @@ class Recurrence:
         recurrence.skip_to_ms = record.skip_to_ms
         recurrence.history = record.history or _EMPTY_LIST
         recurrence.asked = record.asked or _EMPTY_DICT
-        recurrence.begun = record.begun or _EMPTY_DICT
+        recurrence.begun = _loaded_definitions(record.begun) if record.begun else _EMPTY_DICT
         recurrence.ran_early = record.ran_early or _EMPTY_LIST
         recurrence.succeeded_ms = record.succeeded_ms
         recurrence.failures = record.failures
@@ -927,6 +974,12 @@ class Job:
         return recurrence.resume_ms or due_ms
 
     @property
+    def is_deleted(self) -> bool:
+        """Whether it is cancelled, or only lets the run finish that has deleted it."""
+        recurrence = self.recurrence
+        return self.state is JobState.CANCELLED or (recurrence is not None and recurrence.deleted)
+
+    @property
     def timetable_ended(self) -> bool:
         """Whether no further occurrence will be created; always true for a one-shot job."""
         recurrence = self.recurrence
@@ -984,7 +1037,7 @@ def retry_of(execution: Execution) -> RetryPolicy:
 
 
 def options_of(execution: Execution) -> Options:
-    """Return its job's options, with the limits and the batch key that it has started with."""
+    """Return its job's options, with the limits, batch key, task and tags that it started with."""
     options, recurrence = execution.job.options, execution.job.recurrence
     if recurrence is None or not recurrence.begun:
         return options
@@ -992,7 +1045,15 @@ def options_of(execution: Execution) -> Options:
     if kept is None or kept.limits is None:
         return options
     batch = None if options.batch is None else replace(options.batch, key=kept.batch_key)
-    return replace(options, limits=kept.limits, batch=batch)
+    if kept.task is None:
+        return replace(options, limits=kept.limits, batch=batch)
+    return replace(options, limits=kept.limits, batch=batch, task=kept.task, tags=kept.tags)
+
+
+def queue_of(execution: Execution) -> str:
+    """Return the queue in which an execution runs, or has ended."""
+    kept = definition_of(execution)
+    return kept.queue or execution.job.queue
 
 
 def limits_of(execution: Execution) -> Uses:

@@ -231,8 +231,12 @@ def execution_bytes(execution: Execution) -> int:
         size += job.size
     if recurrence is not None and recurrence.begun and execution.nominal_ms in recurrence.begun:
         kept = recurrence.begun[execution.nominal_ms]
-        size += _STRUCT + len(kept.payload) + string_bytes(kept.batch_key)
-        size += _uses_bytes(kept.limits or ())
+        if kept.task is not None and execution.state in TERMINAL:
+            # It is charged for a whole job, and has this payload in place of the job's.
+            size += max(len(kept.payload) - len(job.payload), 0)
+        else:
+            size += _STRUCT + len(kept.payload) + string_bytes(kept.batch_key)
+            size += _uses_bytes(kept.limits or ()) + _strings_bytes(kept.tags)
     if execution.table is not None:
         size += execution.table.size
     if tries is None:

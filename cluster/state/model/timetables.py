@@ -4,6 +4,7 @@ An occurrence is active from its due time until it ends, including retries. A jo
 a line: leased ones first, then suspended ones, then those waiting for a retry, then the rest by due
 time. Among those that are not leased, any that hold their concurrency key come first, because the
 others need that key. Unless the overlap rule is `allow`, only the first in line may be leased.
+The jobs of one name share a line, except for those that allow overlap (see `indexes.rounds`).
 
 The history is bounded, and has the nominal times that have no execution record. Consecutive times
 with the same outcome are merged into one entry. All-time totals are counted in `Recurrence`.
@@ -13,6 +14,7 @@ with the same outcome are merged into one entry. All-time totals are counted in 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from timeball.cluster.state.model.expiry import EXPIRED
@@ -27,7 +29,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.schedule_migration import immediate_ms_of
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
-from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST
+from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST, ROUNDS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
@@ -37,11 +39,35 @@ _STATE_NAMES: Final = [state.name.lower() for state in ExecutionState]
 
 
 def waits(execution: Execution, level: int) -> bool:
-    """Return whether a scheduled occurrence is blocked by another occurrence of its job."""
+    """Return whether a scheduled occurrence is blocked by another in its line."""
     recurrence = execution.job.recurrence
-    if recurrence is None or len(recurrence.live) < 2 or recurrence.allows_overlap:
+    if recurrence is None or recurrence.allows_overlap:
+        return False
+    if not shares_line(recurrence, level):
+        return len(recurrence.live) > 1 and _has_run_ahead(recurrence, execution, level)
+    return any(_has_run_ahead(job.recurrence, execution, level) for job in recurrence.rounds)
+
+
+def _has_run_ahead(recurrence: Recurrence | None, execution: Execution, level: int) -> bool:
+    if recurrence is None or recurrence.allows_overlap:
         return False
     return any(is_ahead(other, execution, level) for other in recurrence.live.values())
+
+
+def shares_line(recurrence: Recurrence, level: int) -> bool:
+    """Return whether the runs of another job of its name may be in its line."""
+    return len(recurrence.rounds) > 1 and level >= ROUNDS
+
+
+def line_of(recurrence: Recurrence, level: int) -> Iterable[Execution]:
+    """Return the unfinished runs in the line of a job that does not allow overlap, unsorted."""
+    if not shares_line(recurrence, level):
+        return recurrence.live.values()
+    line: list[Execution] = []
+    for job in recurrence.rounds:
+        if job.recurrence is not None and not job.recurrence.allows_overlap:
+            line += job.recurrence.live.values()
+    return line
 
 
 def is_planned(execution: Execution, now_ms: int) -> bool:
@@ -63,7 +89,7 @@ def first_in_line(job: Job, level: int) -> Execution | None:
     if recurrence is None or recurrence.allows_overlap:
         return None
     first: Execution | None = None
-    for one in recurrence.live.values():
+    for one in line_of(recurrence, level):
         if first is None or is_ahead(one, first, level):
             first = one
     return first

@@ -350,16 +350,37 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     limits: Uses | None = None  # feature level 15, like the next
     """Its keys come from the payload, as does `batch_key`. With None, the job's apply for both."""
     batch_key: str = ""
+    task: str | None = None  # feature level 22, like the rest
+    """With None, the job's task and tags apply."""
+    tags: tuple[str, ...] = ()
+    queue: str = ""
+    """The queue in which the run has ended, if its job has moved since."""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots contain them; see `Options.stored`."""
         fields = msgspec.structs.astuple(self)
-        return fields[:-2] if self.limits is None and not self.batch_key else fields
+        if self.task is not None or self.queue:
+            return fields
+        return fields[:-5] if self.limits is None and not self.batch_key else fields[:-3]
 
-    def with_keys_of(self, options: Options) -> Definition:
-        """Return a copy that has the limits and the batch key of these options."""
-        batch_key = "" if options.batch is None else options.batch.key
-        return msgspec.structs.replace(self, limits=options.limits, batch_key=batch_key)
+    def with_options(self, options: Options) -> Definition:
+        """Return a copy that has the limits, the batch key, the task and the tags of a job."""
+        return msgspec.structs.replace(
+            self,
+            limits=options.limits,
+            batch_key="" if options.batch is None else options.batch.key,
+            task=options.task,
+            tags=options.tags,
+        )
+
+    def at_level(self, level: int) -> Definition:
+        """Return it without the fields that the nodes of a feature level may not know."""
+        if level >= feature_levels.RUN_DEFINITIONS:
+            return self
+        older = msgspec.structs.replace(self, task=None, tags=(), queue="")
+        if level >= feature_levels.KEPT_LIMITS:
+            return older
+        return msgspec.structs.replace(older, limits=None, batch_key="")
 
 
 class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False):

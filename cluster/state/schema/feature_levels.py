@@ -207,3 +207,6 @@ SINGLE_ACTIONS: Final = 21  # one execution is cancelled or made due without a b
 STILL_PAUSE: Final = 21  # in a paused cluster, no idle lease goes on and no clean-up expires
 DROPPED_MESSAGES: Final = 21  # a replay from a checkpoint may leave out the received messages
 RETRIED_OVERDUE: Final = 21  # a replay resumes a child that missed its deadline in its own retry
+
+ROUNDS: Final = 22  # a schedule's name stands for the unfinished runs of all its jobs
+RUN_DEFINITIONS: Final = 22  # a run keeps its task, tags and queue too, also after its end

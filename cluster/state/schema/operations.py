@@ -114,6 +114,9 @@ class CancelJobs(AdminOperation, frozen=True, tag=2):
 
     With `force` (level 10), neither their executions nor their children clean up. With `spared_ms`
     (level 18), a schedule's unfinished run of that nominal time goes on, as its last.
+
+    From level 22, the other jobs of a schedule's name are cancelled with its latest, and with
+    `whole_name` with any of them. `spared_job` says which has the spared run (0: the given one).
     """
 
     ITEMS = "jobs"
@@ -121,9 +124,13 @@ class CancelJobs(AdminOperation, frozen=True, tag=2):
     jobs: Sequence[int]
     force: bool = False
     spared_ms: int | None = None
+    spared_job: int = 0
+    whole_name: bool = False
 
     def required_level(self) -> int:
         """Return the level of the options that are set."""
+        if self.spared_job or self.whole_name:
+            return feature_levels.ROUNDS
         if self.spared_ms is not None:
             return feature_levels.SPARED_RUNS
         return feature_levels.CLEANUP if self.force else self.LEVEL
@@ -503,9 +510,10 @@ class UpdateJob(AdminOperation, frozen=True, tag=17):
 class PutJob(AdminOperation, frozen=True, tag=18):
     """Create the recurring job with this name, or replace its definition. Result: `Changed`.
 
-    A job gives up its name when it ends. Queue, partition key and concurrency key cannot change.
+    After its end, a put creates another. Queue, partition key and concurrency key cannot change.
     With `only_new`, an existing job is left unchanged. `own_job` (level 19) is the job that has or
     had the name, if it belongs to the caller's task, whose name or queue may have changed since.
+    `caller` (level 22) is the run of this name that makes the put. A delete may have cancelled it.
     """
 
     NEW_WORK = True
@@ -514,9 +522,12 @@ class PutJob(AdminOperation, frozen=True, tag=18):
     job: NewJob
     only_new: bool = False
     own_job: int = 0
+    caller: tuple[int, int] | None = None
 
     def required_level(self) -> int:
         """Return the level that the job needs."""
+        if self.caller is not None:
+            return max(self.job.required_level(), feature_levels.ROUNDS)
         return max(self.job.required_level(), self.own_job and feature_levels.SCHEDULE_RECORDS)
 
 
@@ -871,6 +882,8 @@ class SendRow(Operation, frozen=True, tag=43):
         level = self.LEVEL if self.schedule is None else feature_levels.OUTBOX_SCHEDULES
         if self.schedule is not None and self.schedule.own_job:
             level = feature_levels.SCHEDULE_RECORDS
+        if self.schedule is not None and self.schedule.caller is not None:
+            level = feature_levels.ROUNDS
         return max(level, work.required_level() if work else 0)
 
     def item_count(self) -> int:

@@ -19,9 +19,11 @@ class NamedChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seen: tuple[int, int] | None = None
     """Its id and version when the row was written: (0, 0) if there was none, None if unknown."""
     spared_ms: int | None = None
-    """As in `CancelJobs`."""
+    """As in `CancelJobs`. From feature level 22, `caller` takes its place."""
     own_job: int = 0
     """The job of this name, if it belongs to the caller's task; see `PutJob`."""
+    caller: tuple[int, int] | None = None
+    """The run of this name that has written the row (level 22)."""
 
 
 class RowReceipt(msgspec.Struct, frozen=True, array_like=True, gc=False):

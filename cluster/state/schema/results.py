@@ -122,6 +122,8 @@ class ChangeStatus(enum.IntEnum):
     OVER_PENDING_SHARE = 18
     OVER_MEMORY_SHARE = 19
     """The queue has reached its share of `max_pending`, or of the memory budget."""
+    DELETED = 20
+    """A run puts its own schedule, after a delete of that schedule has cancelled the run."""
 
 
 NO_ROOM = frozenset(

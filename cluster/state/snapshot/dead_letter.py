@@ -88,7 +88,7 @@ def encode_letter(record: JobRecord, execution: Execution, ended: Job | None) ->
         return msgspec.msgpack.encode(_Record(record))
     ran = definition_of(execution)
     definition = Definition(ran.version, ran.payload, ran.retry, ran.priority, ran.timeout_ms)
-    definition = definition.with_keys_of(options_of(execution))
+    definition = definition.with_options(options_of(execution))
     if ended is None:
         recurrence = replace(record.recurrence, history=[], asked={}, begun={}, previous={})
         record = replace(record, state=JobState.ACTIVE, payload=b"", recurrence=recurrence)

@@ -179,6 +179,7 @@ class SnapshotLoader(JobLoader):
             refuse("a queue has no jobs")
         for job in self._recurring:
             self._check_whole(job)
+            store.index_round(job)
             self._ended_jobs -= not job.executions and job.timetable_ended
         if self._ended_jobs:
             refuse("ended jobs do not match the retention list")
@@ -342,6 +343,7 @@ def dismantle(store: Store) -> Iterator[None]:
                 job.executions = NO_EXECUTIONS
                 if job.recurrence is not None:
                     job.recurrence.live.clear()
+                    store.rounds.take(job.recurrence.name)
                 if job.idempotency_key:
                     store.keys.release(job.id)
                     store.keys.drop(job.id)

@@ -735,6 +735,39 @@ class Recorder:
         assert run.job.recurrence is not None
         assert run.job.recurrence.begun[due_ms].payload == b"\x01"
 
+    def record_rounds(self) -> None:
+        """Append rounds of one name that wait for each other, are edited, and are deleted."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        def put(payload: bytes, caller: tuple[int, int] | None = None) -> operations.PutJob:
+            timetable = Timetable((At((self.now_ms,)),), overlap="buffer_one")
+            options = Options(task="remind", tags=(payload.hex(),))
+            job = NewJob("rounds", payload, self.now_ms, timetable=timetable, options=options)
+            return operations.PutJob("rounds.ann", job, caller=caller)
+
+        runs = []
+        for payload in (b"\x01", b"\x02", b"\x03"):
+            self.now_ms = self.machine.log_time_ms + 1_000
+            append(put(payload))
+            job = self.machine.named("rounds.ann")
+            assert job is not None
+            runs.append((job.id, self.now_ms))
+            append(Claim("w0", "", 60_000, runs), put(payload + payload))
+            append(
+                AdvanceTimetables([Advance(job.id, 2, self.now_ms, [], self.now_ms, ended=True)])
+            )
+        assert self.machine.queues["rounds"].leased == 1
+        append(
+            CancelJobs([runs[0][0]], spared_ms=runs[1][1], spared_job=runs[1][0], whole_name=True)
+        )
+        append(put(b"\x04", runs[0]))
+        assert (self.machine.queues["rounds"].scheduled, self.machine.named("rounds.ann")) == (
+            1,
+            None,
+        )
+
     def record_erasures(self) -> None:
         """Append entries that erase some of the finished executions, and try unfinished ones."""
         page = self.machine.list_executions(limit=2_000)
@@ -1367,6 +1400,7 @@ def main() -> None:
     recorder.record_audit_log(60)
     recorder.record_reactions()
     recorder.record_kept_arguments()
+    recorder.record_rounds()
     recorder.record_erasures()
     recorder.record_compaction()
     recorder.record_backups()

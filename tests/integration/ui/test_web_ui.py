@@ -21,6 +21,7 @@ from timeball.client import (
     Retry,
     Workflow,
     current_execution,
+    messages,
     task,
     use_client,
 )
@@ -175,6 +176,24 @@ async def test_user_can_edit_a_schedule_and_see_why_it_did_not_run(admin, client
     await page.get_by_label("Expected time").fill("2020-01-06T03:00")
     await admin.click("Explain")
     await admin.shows("The schedule did not exist until")
+
+
+async def test_run_of_an_edited_schedule_shows_what_it_ran_with(admin, client):
+    def put(plan, priority):
+        job = {"payload": {"plan": plan}, "priority": priority, "tags": [f"on-{plan}"]}
+        return client.put_job("plans", queue="ui-plans", schedule=YEARLY, **job)
+
+    job = await put("basic", 2)
+    await client.trigger_job(job.job_id)
+    (run,) = (await client.claim(worker="w", queue="ui-plans", wait_ms=10_000)).executions
+    await put("pro", 8)
+    await client.complete([messages.Success(run.execution_id, run.token)])
+    await admin.go(f"executions/{run.execution_id}")
+    await expect(admin.page.get_by_role("region", name="Arguments")).to_contain_text("basic")
+    await expect(admin.page.get_by_role("main")).to_contain_text(re.compile("Priority2.*on-basic"))
+    await admin.click("Rerun")
+    await expect(admin.page.get_by_role("dialog")).to_contain_text("present arguments")
+    await client.cancel(job.job_id)
 
 
 async def test_user_can_buffer_all_runs_skip_one_and_pause_for_a_while(admin, client):

@@ -7,6 +7,8 @@ CATCHUP = "cluster/dispatch/recurring/catchup.py"
 SCHEDULER = "cluster/dispatch/scheduler.py"
 EDITS = "cluster/schedule/edits.py"
 RECORDS = "cluster/state/model/schedule_records.py"
+DELETIONS = "cluster/state/apply/deletions.py"
+TIMER_MODEL = "test_known_life_of_a_timer_follows_the_model"
 MODEL = "test_known_life_of_a_schedule_follows_the_model"
 
 RULES = (
@@ -177,5 +179,37 @@ RULES = (
         "max(now_ms, former.begins_ms)",
         "now_ms",
         ["test_immediate_run_is_the_only_one_before_the_start"],
+    ),
+    Mutant(
+        "delete-leaves-earlier-rounds",
+        "A delete cancels every unfinished run of its name.",
+        f"{DELETIONS}::_name_to_delete",
+        "whole_name or latest.id == job_id",
+        "False",
+        [TIMER_MODEL],
+    ),
+    Mutant(
+        "delete-misses-a-newer-round",
+        "A delete also cancels a round that has begun since its lookup.",
+        f"{DELETIONS}::_name_to_delete",
+        "whole_name or latest.id == job_id",
+        "latest.id == job_id",
+        ["test_delete_also_cancels_a_round_that_begins_after_its_lookup"],
+    ),
+    Mutant(
+        "rounds-overlap",
+        "The jobs of one name share a line.",
+        "cluster/state/model/timetables.py::shares_line",
+        "len(recurrence.rounds) > 1 and level >= ROUNDS",
+        "False",
+        [TIMER_MODEL],
+    ),
+    Mutant(
+        "cancelled-run-puts-its-schedule-back",
+        "A run that a delete has cancelled cannot put its own schedule.",
+        "cluster/state/apply/job_updates.py::put_job",
+        "is_cancelled_by_delete(store, operation.caller)",
+        "False",
+        [TIMER_MODEL],
     ),
 )

@@ -3,10 +3,11 @@
 import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
-from support.schedule_life.model import CRON, STEPS
+from support.schedule_life.model import CRON, STEPS, TIMER
 from timeball import App, Cron, Every, Retry
-from timeball.client import Conflict, InvalidRequest, NotFound, Worker, messages
+from timeball.client import At, Conflict, InvalidRequest, NotFound, Union, Worker, messages
 from timeball.client.definitions.times import normalized
 from timeball.client.tasks import schedule_lookups, schedules
 
@@ -35,6 +36,8 @@ RELEASES = (
 
 
 def _schedule(definition):
+    if definition.plan == TIMER:
+        return normalized(Union([At(definition.at)], overlap=definition.overlap))
     names = ("start", "until", "max_runs", "catch_up", "overlap")
     options = {name: getattr(definition, name) for name in names}
     if definition.plan == CRON:
@@ -55,10 +58,17 @@ class Driver:
         self.job_id, self._leases = "", []
         self._release, self._declared, self._numbered = 0, None, 0
         self._warnings = []
+        self.received = {}
+        """The task and the payload that each run has got, by its id."""
+        self.claimed_at = {}
 
     @property
     def _task(self):
         return RELEASES[self._release]
+
+    def as_oldest_run(self):
+        """Make the puts and deletes of a block come from the oldest run that the worker has."""
+        return mock.patch.object(schedules, "_caller", return_value=self._leases[0].execution_id)
 
     async def put(self, definition, way):
         """Return whether it was accepted. `way` is "put", "outbox" or "update"."""
@@ -84,6 +94,10 @@ class Driver:
                 self._warnings = [result.detail] if self.kind == "declared" else result.warnings
                 return result.status != "refused"
         except InvalidRequest:
+            return False
+        except Conflict as error:
+            if "was deleted" not in str(error):
+                raise
             return False
         return True
 
@@ -121,7 +135,14 @@ class Driver:
         of_task = schedule_lookups.of_task(self._task, "ann")
         seen = await self.client.find_schedules(of_task)
         change = messages.ScheduleChange(
-            NAME, "default", [], job, seen.place.job_id, seen.place.version, of_task
+            name=NAME,
+            queue="default",
+            owners=[],
+            job=job,
+            seen_job_id=seen.place.job_id,
+            seen_version=seen.place.version,
+            of_task=of_task,
+            caller=schedules._caller(),
         )
         self._numbered += 1
         row = messages.OutboxRow(f"{self._numbered:016}", schedule=change)
@@ -148,10 +169,22 @@ class Driver:
     async def claim(self):
         claimed = await self.client.claim(worker="w", max_executions=100, lease_ms=3_600_000)
         self._leases = sorted(claimed.executions, key=lambda each: each.nominal_ms)
+        for each in self._leases:
+            self.received[each.execution_id] = (each.payload.get("task", ""), each.payload["args"])
+            self.claimed_at[each.execution_id] = self.cluster.now
         return [
             (_time(x.nominal_ms), x.payload["args"]["card"], _time(x.previous_success_ms))
             for x in self._leases
         ]
+
+    async def history(self):
+        """Return what the records of the runs in `received` say."""
+        found = [
+            x
+            async for x in self.client.search_executions(state="any")
+            if x.execution_id in self.received
+        ]
+        return {x.execution_id: (x.task or "", x.payload["args"]) for x in found}
 
     async def report(self, outcome):
         held, self._leases = [(x.execution_id, x.token) for x in self._leases], []

@@ -1,4 +1,4 @@
-"""The five rules of a schedule's life (docs/reference/cron.md), without any code of the product."""
+"""The six rules of a schedule's life (docs/reference/cron.md), without any code of the product."""
 
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -11,12 +11,13 @@ DAY = timedelta(days=1)
 CLOCK_ERROR = timedelta(seconds=10)
 STEPS = {"monthly": relativedelta(months=1), "weekly": 7 * DAY, "ten days": 10 * DAY}
 CRON = "0 4 1,15 * *"
+TIMER = "timer"
 
 
 @dataclass(frozen=True)
 class Definition:
     plan: str
-    """A key of `STEPS`, or `CRON`."""
+    """A key of `STEPS`, or `CRON` or `TIMER`."""
     start: datetime | None = None
     until: datetime | None = None
     max_runs: int | None = None
@@ -25,6 +26,8 @@ class Definition:
     overlap: str = "skip"
     card: int = 0
     """The task's argument."""
+    at: datetime | None = None
+    """The time of a timer."""
 
 
 @dataclass(eq=False)
@@ -36,6 +39,15 @@ class Run:
     began_with: tuple | None = None
     """The run's time, argument and previous success."""
     is_running: bool = False
+    retries_at: datetime | None = None
+    is_stopping: bool = False
+    """Whether its attempt is asked to stop. It may still succeed, but gets no retry."""
+    is_deleted: bool = False
+    """Whether its schedule has been deleted, perhaps by this run."""
+
+    @property
+    def may_put(self):
+        return not (self.is_deleted and self.is_stopping)
 
 
 @dataclass(eq=False)
@@ -55,8 +67,10 @@ class Record:
     def times(self):
         """Yield the times that have not been handled, regardless of `max_runs`."""
         plan, start, until = self.definition.plan, self.definition.start, self.definition.until
-        for n in count():
-            if plan == CRON:
+        for n in range(1) if plan == TIMER else count():
+            if plan == TIMER:
+                time = self.definition.at
+            elif plan == CRON:
                 time = self.handled.replace(day=1, hour=4, minute=0, second=0, microsecond=0)
                 time += relativedelta(months=n // 2, days=n % 2 * 14)
             else:
@@ -80,7 +94,15 @@ class Record:
         return self.is_paused or (not self.is_used_up and any(self.times()))
 
     def has_ended(self, now):
-        return not self.has_job and (self.is_used_up or self.definition.until < now)
+        return not self.has_job and (self.is_used_up or self.is_over(now))
+
+    def is_over(self, now):
+        last = self.definition.at or self.definition.until
+        return last is not None and last < now
+
+    @property
+    def may_overlap(self):
+        return self.definition.overlap == "allow"
 
     def define(self, new, now):
         """Rule 1: only the definition changes. An interval keeps its anchor, unless it must."""
@@ -88,7 +110,7 @@ class Record:
         is_now = start and new.immediately and abs(start - now) <= CLOCK_ERROR
         if was_monthly and self.anchor and self.anchor > now:
             self.anchor = None
-        if new.plan == CRON:
+        if new.plan in (CRON, TIMER):
             self.anchor = None
         elif start and new.plan == "monthly":
             self.anchor = start
@@ -101,14 +123,20 @@ class Record:
             self.start_was_now = bool(is_now)
         self.definition = new
 
+    def stop(self, runs):
+        for run in runs:
+            run.is_stopping = True
+        self.line = [x for x in self.line if x.is_running or not x.is_stopping]
+
+    def supersede(self, run):
+        spared = [x for x in self.line if x.keeps_place and (run.keeps_place or not x.began_with)]
+        self.stop([x for x in self.line if x not in spared])
+
     def add(self, run):
         """Apply `overlap` to a run that is due."""
         overlap = self.definition.overlap
-        if overlap == "cancel_running":  # an attempt that is asked to stop may still succeed
-            spared = [
-                x for x in self.line if x.keeps_place and (run.keeps_place or not x.began_with)
-            ]
-            self.line = [x for x in self.line if x.is_running or x in spared]
+        if overlap == "cancel_running":
+            self.supersede(run)
         elif not run.keeps_place:  # rule 5
             is_buffer_full = any(not x.keeps_place for x in self.line[1:])
             if (overlap == "skip" and self.line) or (overlap == "buffer_one" and is_buffer_full):
@@ -124,7 +152,7 @@ def _obstacles(before, after, now):
     if old == new or (before.has_job and replace(old, card=new.card) == new):
         return set()
     found = set()
-    if before.is_paused and old.until and old.until < now:
+    if before.is_paused and before.is_over(now):
         found.add("pause")
     if after.is_used_up or (new.max_runs and after.runs and before.has_ended(now)):
         found.add("runs")
@@ -154,10 +182,19 @@ class Model:
     def has_job(self):
         return self.record is not None and self.record.has_job
 
-    def put(self, new):
-        """Return whether it must be accepted."""
+    @property
+    def running(self):
+        """The runs that workers have, oldest first."""
+        runs = [run for record in self.rounds for run in record.line if run.is_running]
+        return sorted(runs, key=lambda run: run.time)
+
+    def put(self, new, caller=None):
+        """Return whether it must be accepted. `caller` is the run that puts it."""
         record, now = self.record, self.now
         self.warnings = set()
+        if caller and not caller.may_put:
+            self.decided_by.append(6)
+            return False
         if record and record.has_ended(now):
             if new == record.definition and self.kind != "plain":
                 return True
@@ -186,17 +223,34 @@ class Model:
         if ends_before_start or not (new.immediately or record.has_job):
             return False
         if new.immediately:
-            record.runs, record.line = 1, [Run(self.now)]
+            record.runs = 1
+            self._add(record, Run(self.now))
         self.record = record
         self.rounds.append(record)
         return True
 
-    def delete(self):
-        self.rounds.remove(self.record)
+    def _add(self, record, run):
+        """Rule 6: the run of an earlier round never makes it skip, but can be superseded."""
+        if record.definition.overlap == "cancel_running":
+            for earlier in self.rounds:
+                if earlier is not record and earlier.line and not earlier.may_overlap:
+                    self.decided_by.append(6)
+                    earlier.supersede(run)
+        record.add(run)
+
+    def delete(self, caller=None):
+        """Rule 6: it stops the runs of all rounds, except the one that calls it."""
+        for record in self.rounds:
+            runs = [run for run in record.line if run is not caller]
+            if runs and record is not self.record:
+                self.decided_by.append(6)
+            for run in record.line:
+                run.is_deleted = True
+            record.stop(runs)
         self.record = None
 
     def trigger(self):
-        self.record.add(Run(self.now, is_triggered=True))
+        self._add(self.record, Run(self.now, is_triggered=True))
 
     def skip_next(self):
         self.record.skips += 1
@@ -245,7 +299,7 @@ class Model:
         for time in times:
             if not record.is_used_up:
                 record.runs += 1
-                record.add(Run(time, is_outage and record.definition.overlap != "allow"))
+                self._add(record, Run(time, is_outage and not record.may_overlap))
 
     def _take_times(self, end):
         record, times = self.record, []
@@ -259,22 +313,26 @@ class Model:
 
     def claim(self):
         """Start the runs that may start, and return what each gets."""
-        claimed = []
-        for record in self.rounds:
-            may_overlap = record.definition.overlap == "allow"
-            for run in record.line if may_overlap else record.line[:1]:
-                previous = max((x for x in record.successes if x < run.time), default=None)
-                run.began_with = run.began_with or (run.time, record.definition.card, previous)
-                run.is_running = True
-                claimed.append(run.began_with)
-        return sorted(claimed, key=lambda each: each[0])
+        waiting = {run: record for record in self.rounds for run in record.line}
+        free = [run for run, record in waiting.items() if record.may_overlap]
+        line = [run for run in waiting if run not in free]
+        line.sort(key=lambda run: (not run.retries_at, run.retries_at or run.time))
+        if len({waiting[run] for run in line}) > 1:  # rule 6: the rounds share one line
+            self.decided_by.append(6)
+        for run in free + line[:1]:
+            record = waiting[run]
+            previous = max((x for x in record.successes if x < run.time), default=None)
+            run.began_with = run.began_with or (run.time, record.definition.card, previous)
+            run.is_running = True
+        return [run.began_with for run in self.running]
 
     def report(self, outcome):
         """End the running attempts with "succeed", "retry" or "die"."""
         for record in self.rounds:
             for run in [x for x in record.line if x.is_running]:
                 run.is_running = False
-                if outcome != "retry":
+                run.retries_at = self.now
+                if outcome != "retry" or run.is_stopping:
                     record.line.remove(run)
                 if outcome == "succeed":
                     record.successes.append(run.time)

@@ -45,7 +45,7 @@ FEATURE_BUGS = (
         "running-gets-the-new-definition",
         "A started occurrence keeps the definition that it started with.",
         "cluster/state/apply/job_updates.py::_change_recurring",
-        "_pin_started_definitions(store, job, recurrence, definition)",
+        "run_definitions.before_edit(store, job, recurrence, definition.payload)",
         "pass",
     ),
     Mutant(

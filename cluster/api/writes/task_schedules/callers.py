@@ -1,27 +1,45 @@
-"""Finds the run of a schedule that is deleting it, so that the run can finish."""
+"""Finds the run of a schedule that is putting or deleting it.
+
+A run that deletes its schedule goes on. One that a delete has cancelled cannot put it back.
+"""
 
 from __future__ import annotations
 
 from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
 
 
-def calling_run(call: ScopedCall, job_id: int, caller: str) -> int | None:
-    """Return the nominal time of the schedule's run that an execution is, or is a part of.
+def spared_ms_of(call: ScopedCall, job_id: int, caller: str) -> int | None:
+    """Return the nominal time of the job's run that an execution is, or is a part of."""
+    if call.services.state.level >= feature_levels.SPARED_RUNS:
+        run = _run_of(call, caller)
+        if run is not None and run.job.id == job_id:
+            return run.nominal_ms
+    return None
 
-    A part is a child, or a step of the run's workflow, at any depth.
-    """
+
+def calling_run(call: ScopedCall, name: str, caller: str) -> tuple[int, int] | None:
+    """Return the job and the time of the name's run that an execution is, or is a part of."""
+    if name and call.services.state.level >= feature_levels.ROUNDS:
+        run = _run_of(call, caller)
+        if run is not None and run.job.recurrence is not None and run.job.recurrence.name == name:
+            return run.job.id, run.nominal_ms
+    return None
+
+
+def _run_of(call: ScopedCall, caller: str) -> Execution | None:
+    """A part of a run is a child, or a step of the run's workflow, at any depth."""
     state = call.services.state
-    if not caller or state.level < feature_levels.SPARED_RUNS:
-        return None
-    name: tuple[int, int] | None = call.identity(caller)
-    while name is not None and (execution := state.execution(*name)) is not None:
-        if name[0] == job_id:
-            return None if execution.job.recurrence is None else name[1]
-        if (step := state.workflows.steps_by_job.get(name[0])) is not None:
-            name = step[0].workflow.started_by
+    identity = call.identity(caller) if caller else None
+    while identity is not None and (execution := state.execution(*identity)) is not None:
+        job = execution.job
+        if job.recurrence is not None:
+            return execution
+        if (step := state.workflows.steps_by_job.get(job.id)) is not None:
+            identity = step[0].workflow.started_by
         elif execution.table is not None and (parent := execution.table.parent) is not None:
-            name = (parent.job, parent.nominal_ms) if parent.job < name[0] else None
+            identity = (parent.job, parent.nominal_ms) if parent.job < job.id else None
         else:
             break
     return None

@@ -62,7 +62,7 @@ class ScheduleFollower:
         if self._changes != state.declarations.tasks.changes:
             self._changes = state.declarations.tasks.changes
             self._following = Following(self._services)
-            has_any = state.recurring.has_task_schedules or state.ended_schedules.homes
+            has_any = state.recurring.has_task_schedules or state.finishing_schedules()
             self._after = "" if has_any else None
         if state.recurring.defined:
             self._due.update(dict.fromkeys(state.recurring.defined))
@@ -110,7 +110,7 @@ class ScheduleFollower:
             jobs = state.recurring.after(self._after, STEP_SCHEDULES)
             self._after = listing_key(jobs[-1]) if jobs else None
             # The pass ends with the schedules that have ended, whose last runs may be waiting.
-            self._due.update(dict.fromkeys([x.id for x in jobs] or state.ended_schedules.by_id))
+            self._due.update(dict.fromkeys([x.id for x in jobs] or state.finishing_schedules()))
         changes, runs, size = [], 0, 0
         for _ in range(min(STEP_SCHEDULES, len(self._due))):
             job = state.job(self._due.popitem()[0])

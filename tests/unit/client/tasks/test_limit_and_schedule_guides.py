@@ -2,6 +2,7 @@
 
 import sys
 from collections import Counter
+from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from types import ModuleType
 
@@ -9,7 +10,7 @@ import pytest
 
 from support import samples
 from support.building import ROOT
-from timeball.client import Worker
+from timeball.client import At, Worker
 from timeball.testing import SyncVirtualCluster
 
 
@@ -69,3 +70,34 @@ def test_no_job_dies_of_the_recipe_for_a_429(load):
         cluster.run_until_idle()
         assert {job.state() for job in jobs} == {"succeeded"}
     assert requests.total() > 40
+
+
+def times_of_the_poll(feeds, **length):
+    with SyncVirtualCluster(tasks=feeds.app, start="2100-01-01T00:00Z") as cluster:
+        feeds.poll.put_schedule("news", At(cluster.now + timedelta(minutes=1)), "news", 0)
+        cluster.advance(**length)
+        assert feeds.poll.delete_schedule("news")
+        cluster.advance(**length)
+        runs = cluster.client().executions(state="succeeded")
+        return sorted(datetime.fromisoformat(run.nominal_at) for run in runs)
+
+
+def test_poll_of_the_guide_passes_its_cursor_at_random_intervals(load):
+    [feeds] = load("user-schedules", "feeds")
+    times = times_of_the_poll(feeds, hours=5)
+    gaps = {(later - earlier) / timedelta(minutes=1) for earlier, later in pairwise(times)}
+    assert feeds.pages == list(range(len(times)))
+    assert len(gaps) > 15
+    assert 5 <= min(gaps) <= max(gaps) <= 15.001
+
+
+def test_poll_of_the_guide_runs_on_each_second_working_day(load):
+    [feeds] = load("user-schedules", "feeds")
+    feeds.soon = feeds.second_working_day
+    times_of_the_poll(feeds, days=364)
+    assert feeds.pages == list(range(12))
+    time, days = datetime(2027, 1, 31, 23, tzinfo=UTC), []
+    for _ in range(7):
+        time = feeds.second_working_day(time)
+        days.append(f"{time:%d %b}")
+    assert days == ["02 Feb", "02 Mar", "02 Apr", "04 May", "02 Jun", "02 Jul", "03 Aug"]

@@ -6,12 +6,13 @@ import pytest
 
 from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import ExecutionState, JobState
+from timeball.cluster.state.model.records import ExecutionState, JobState, OutcomeKind
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Cron, Every, KeyRule, Options, Timetable
 from timeball.cluster.state.schema.operations import (
     AdjustTimetables,
+    Advance,
     AdvanceTimetables,
     CancelJobs,
     CancelOverdue,
@@ -20,6 +21,7 @@ from timeball.cluster.state.schema.operations import (
     CreateJobs,
     InstructWorker,
     NewJob,
+    OccurrenceOutcome,
     PauseJob,
     PutJob,
     RaiseLevel,
@@ -435,3 +437,21 @@ def test_time_repair_rewinds_the_record_of_a_job_that_has_left_memory(log):
     assert not schedule.job.recurrence.successes
     schedule.run(5)
     assert schedule.ran == [3, 1, 2, 4]
+
+
+def test_skipped_run_that_is_taken_back_loses_the_definition_that_it_kept(log):
+    upgrade(log)
+    log.apply(RaiseLevel(feature_levels.TIME_REPAIR, feature_levels.RUN_DEFINITIONS))
+    first_ms = log.now_ms + HOUR_MS
+    timetable = Timetable((Every(HOUR_MS, first_ms),))
+    (created,) = log.apply(CreateJobs("", [NewJob("q", b"\x01", first_ms, timetable=timetable)]))
+    job = log.machine.job(created.jobs[0].job)
+    log.pass_ms(2 * HOUR_MS - 1)
+    missed = OccurrenceOutcome(first_ms, first_ms, 1, OutcomeKind.MISSED, "")
+    next_ms = first_ms + HOUR_MS
+    log.apply(AdvanceTimetables([Advance(job.id, 1, first_ms, [next_ms], next_ms, pending=missed)]))
+    log.apply(UpdateJob(job.id, 0, Change(payload=b"\x02")))
+    assert list(job.recurrence.begun) == [first_ms]
+    log.pass_ms(1 - 2 * HOUR_MS)
+    repair(log)
+    assert job.recurrence.begun == {}

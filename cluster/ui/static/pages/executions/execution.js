@@ -34,19 +34,35 @@ export function ExecutionPage({ id }) {
   const jobId = execution?.job_id;
   /** @type {Polled<Api.JobView | undefined>} */
   const job = usePoll(async () => jobId && get(path`v1/jobs/${jobId}`), [jobId], 10_000);
+  const isRun = Boolean(job.data?.timetable);
+  /** @type {Polled<Api.FoundExecution | undefined>} */
+  const run = usePoll(async () => (isRun ? findRun(id, jobId) : undefined), [id, isRun], 10_000);
   return html`
     <${PageHeader} title=${execution?.task || job.data?.timetable?.name || "Execution"}
       parent=${["executions", "Executions"]} status=${execution && badge(shownState(execution))} subtitle=${id}>
       ${execution && executionControls(execution, job.data)}
     <//>
-    ${loaded(polled, (found) => details(found, job))}`;
+    ${loaded(polled, (found) => details(found, job, run.data))}`;
+}
+
+/**
+ * A schedule may have been edited since its run. A search has the definition that it ran with.
+ * @param {string | undefined} id
+ * @param {string | undefined} job
+ */
+async function findRun(id, job) {
+  if (!can("read")) return undefined;
+  /** @type {Api.SearchPage} */
+  const page = await get("v1/history/executions", { text: id, job });
+  return page.executions.find((one) => one.execution_id === id);
 }
 
 /**
  * @param {Api.ExecutionView} execution
  * @param {Polled<Api.JobView | undefined>} job
+ * @param {Api.FoundExecution | undefined} run
  */
-function details(execution, job) {
+function details(execution, job, run) {
   const {
     execution_id: id,
     attempts,
@@ -57,15 +73,14 @@ function details(execution, job) {
     unread_messages = 0,
   } = execution;
   const waits = state === "scheduled" || state === "retry" || Boolean(execution.waiting_for);
-  // A recurring job may have been edited since this run.
-  const payloadTitle =
-    job.data?.timetable && job.data.version > 1 ? "Arguments of the schedule now" : "Arguments";
+  const mayDiffer = !run && job.data?.timetable && job.data.version > 1;
+  const payloadTitle = mayDiffer ? "Arguments of the schedule now" : "Arguments";
   return html`
     ${execution.cancel_requested && !finished_at && notice("warning", cancelling(execution))}
     ${execution.warnings?.map((text) => notice("warning", text))}
     ${execution.paused && notice("warning", pausing(execution.paused, waits))}
     ${!finished_at && html`<${Waiting} execution=${execution} waits=${waits} />`}
-    <div class="card body">${summary(execution, job.data)}</div>
+    <div class="card body">${summary(execution, job.data, run)}</div>
     ${checkpoints > 0 && html`<${StepTimeline} key="timeline ${id}" execution=${execution} />`}
     ${execution.streams && html`<${Streams} key="streams ${id}" execution=${execution} />`}
     ${checkpoints + internal_records > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
@@ -76,7 +91,7 @@ function details(execution, job) {
     <//>
     <div class="columns">
       <${Card} title=${payloadTitle}>
-        ${loaded(job, (found) => html`<div class="body">${payloadDetails(found?.payload)}</div>`)}
+        ${loaded(job, (found) => html`<div class="body">${payloadDetails((run ?? found)?.payload)}</div>`)}
       <//>
       <${Card} title="Result"><div class="body">${result(execution)}</div><//>
     </div>
@@ -86,8 +101,9 @@ function details(execution, job) {
 /**
  * @param {Api.ExecutionView} execution
  * @param {Api.JobView | undefined} job
+ * @param {Api.FoundExecution | undefined} run
  */
-function summary(execution, job) {
+function summary(execution, job, run) {
   const { job_id, workflow_id, origin, queue } = execution;
   const latest = execution.attempts.at(-1);
   const inProgress = latest?.outcome === "open" || (latest?.suspended && !execution.finished_at);
@@ -118,7 +134,7 @@ function summary(execution, job) {
     ["Finished", timestamp(execution.finished_at)],
     ["Expires", timestamp(execution.expires_at)],
     ["Deadline", timestamp(execution.deadline_at)],
-    ["Priority", job?.priority],
+    ["Priority", run?.priority ?? job?.priority],
     ["Timeout", job?.timeout_ms && duration(job.timeout_ms)],
     ["Idempotency key", job?.idempotency_key],
     ["Partition key", job?.partition_key],
@@ -128,7 +144,7 @@ function summary(execution, job) {
     ["Batch key", job?.batch?.key],
     ["Pinned to", execution.pinned_to],
     ["Requires", tags(job?.requires)],
-    ["Tags", tags(job?.tags)],
+    ["Tags", tags((run ?? job)?.tags)],
   ]);
 }
 

@@ -42,6 +42,7 @@ export async function rerunDialog({
   queue,
   task,
   timetable,
+  version,
   idempotency_key,
   debounce,
 }) {
@@ -70,6 +71,7 @@ export async function rerunDialog({
         ${idempotency_key && " It has no idempotency key."}
         ${debounce && " It is not debounced."}
         ${timetable && " It runs once, outside the schedule and its overlap policy."}
+        ${timetable && version > 1 && " It takes the schedule's present arguments, which may differ from this run's. To repeat a dead letter with its own arguments, choose Retry."}
       </p>
       ${jsonField(isObject(shown) ? "Arguments" : "Payload", "args", toJson(shown, 2), {
         object: isObject(shown),

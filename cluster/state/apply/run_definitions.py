@@ -1,0 +1,59 @@
+"""Lets the runs of a schedule keep the definition that they ran with, when their job changes.
+
+A run reads its job's definition until then, so a schedule that is never edited stores none. The
+runs between two edits share one `Definition`, in `Recurrence.begun`.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.model.records import ExecutionState, Job, Recurrence
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.definitions import Definition
+from timeball.cluster.state.store import Store
+
+
+def present_definition(job: Job, level: int) -> Definition:
+    """Return as much of a job's definition as a run keeps at a feature level."""
+    definition = Definition(job.version, job.payload, job.retry, job.priority, job.timeout_ms)
+    return definition.with_options(job.options).at_level(level)
+
+
+def before_edit(store: Store, job: Job, recurrence: Recurrence, payload: bytes) -> None:
+    """Let the runs that have started or ended keep their definition. `payload` is the new one."""
+    before = present_definition(job, store.level)
+    keeps_ended = store.level >= feature_levels.RUN_DEFINITIONS
+    for run in store.executions_of(job):
+        if run.state not in TERMINAL:
+            if run.token:
+                recurrence.keep_definition(run.nominal_ms, before)
+        elif keeps_ended or run.state is ExecutionState.DEAD:
+            recurrence.keep_definition(run.nominal_ms, before)
+        elif run.nominal_ms not in recurrence.begun:
+            # Retention charges it for the job's current payload.
+            store.finished_bytes += len(payload) - len(job.payload)
+
+
+def before_move(store: Store, job: Job, recurrence: Recurrence) -> None:
+    """Let the runs that have ended keep the name of their queue. The others go with the job."""
+    if store.level < feature_levels.RUN_DEFINITIONS:
+        return
+    present = present_definition(job, store.level)
+    in_queue: dict[Definition, Definition] = {}
+    for run in store.executions_of(job):
+        kept = recurrence.begun.get(run.nominal_ms, present)
+        if run.state in TERMINAL and not kept.queue:
+            if kept not in in_queue:
+                in_queue[kept] = replace(kept, queue=job.queue)
+            recurrence.set_definition(run.nominal_ms, in_queue[kept])
+
+
+def before_replay(recurrence: Recurrence, nominal_ms: int) -> None:
+    """A dead letter runs again in its job's present queue, where the workers are."""
+    kept = recurrence.begun.get(nominal_ms)
+    if kept is not None and kept.queue:
+        recurrence.set_definition(nominal_ms, replace(kept, queue=""))

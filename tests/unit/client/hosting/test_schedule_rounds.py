@@ -1,0 +1,291 @@
+"""A schedule's name stands for all its unfinished runs: those of a timer, and of earlier rounds."""
+
+import asyncio
+import threading
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from support.fixtures import set_release
+from timeball import App, Every, Retry, current_execution
+from timeball.client import At, Client, Conflict, Worker
+from timeball.client.testing import SyncVirtualCluster, VirtualCluster
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import RaiseLevel
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
+log: list[str] = []
+
+
+def release(**options):
+    async def remind(text: str, minutes: int = 0) -> None:
+        log.append(f"{text} begins")
+        if text == "flaky" and current_execution().attempt == 1:
+            raise OSError("the mail server is down")
+        await asyncio.sleep(minutes * 60)
+        log.append(f"{text} ends")
+
+    retry = Retry(max_attempts=2, initial_delay=HOUR, max_delay=HOUR)
+    return App("shop").task(name="remind", **{"retry": retry, **options})(remind)
+
+
+remind = release()
+
+
+@pytest.fixture
+async def cluster():
+    log.clear()
+    async with VirtualCluster(start=START) as started:
+        yield started
+        state = started._node.group.state
+        (twin := StateMachine()).load(state.dump())
+        assert (twin.digest(), twin.memory.used) == (state.digest(), state.memory.used)
+        assert rounds_of(twin) == rounds_of(state)
+
+
+def rounds_of(state):
+    return {name: [job.id for job in jobs] for name, jobs in state._store.rounds.by_name.items()}
+
+
+async def work(cluster, length, task=remind):
+    async with Worker(cluster.client(), tasks=[task]):
+        await cluster.advance(length)
+
+
+async def put_due(cluster, text, minutes=0, task=remind):
+    """Put a timer, and let its time pass."""
+    put = await task.aput_schedule("ann", At(cluster.now + MINUTE), text, minutes)
+    await cluster.advance(minutes=1, seconds=1)
+    return put
+
+
+@pytest.mark.parametrize("text", ["waiting", "flaky"])
+async def test_delete_cancels_the_run_of_a_timer_that_was_put_again(cluster, text):
+    await put_due(cluster, text)
+    if text == "flaky":
+        await work(cluster, MINUTE)
+        log.clear()
+    assert await remind.aget_schedule("ann") is None  # no run lies ahead
+    await remind.aput_schedule("ann", At(cluster.now + DAY), "snoozed")
+    assert await remind.adelete_schedule("ann") is True
+    await work(cluster, 2 * DAY)
+    assert log == []
+    assert await remind.adelete_schedule("ann") is False
+    assert rounds_of(cluster._node.group.state) == {}
+
+
+@pytest.mark.parametrize("bound", [{"max_runs": 1}, {"until": START + HOUR}])
+async def test_schedule_exists_for_a_delete_until_its_last_run_has_ended(cluster, bound):
+    await remind.aput_schedule("ann", Every(HOUR, **bound), "last")
+    await cluster.advance(hours=2)
+    assert await remind.adelete_schedule("ann") is True
+    await work(cluster, DAY)
+    assert log == []
+
+
+async def test_puts_alone_cancel_no_due_run_and_change_none(cluster):
+    for text in "abcd":
+        await put_due(cluster, text, 5)
+    await work(cluster, HOUR)
+    assert log == [f"{text} {event}" for text in "abcd" for event in ("begins", "ends")]
+
+
+async def test_timer_that_is_put_again_waits_for_the_running_run(cluster):
+    async with Worker(cluster.client(), tasks=[remind]):
+        await put_due(cluster, "first", 10)
+        second = await put_due(cluster, "second")
+        assert (second.status, log) == ("created", ["first begins"])
+        await cluster.advance(hours=1)
+    assert log == ["first begins", "first ends", "second begins", "second ends"]
+
+
+@pytest.mark.parametrize(
+    ("overlap", "events"),
+    [
+        ("skip", ["old begins", "old ends", "new begins", "new ends"]),
+        ("allow", ["old begins", "new begins", "new ends", "old ends"]),
+        ("cancel_running", ["old begins", "new begins", "new ends"]),
+    ],
+)
+async def test_first_run_of_a_new_round_is_never_skipped_for_an_old_one(cluster, overlap, events):
+    async with Worker(cluster.client(), tasks=[remind]):
+        await put_due(cluster, "old", 10)
+        await remind.aput_schedule("ann", Every(DAY, immediately=True, overlap=overlap), "new")
+        await cluster.advance(hours=1)
+    assert log == events
+
+
+async def test_deadline_of_a_waiting_round_counts_from_its_turn(cluster):
+    async with Worker(cluster.client(), tasks=[remind]):
+        await put_due(cluster, "first", 30)
+        await put_due(cluster, "second", task=remind.with_options(deadline=5 * MINUTE))
+        await cluster.advance(hours=1)
+    assert log[-1] == "second ends"
+
+
+async def test_replayed_dead_letter_waits_for_the_run_of_a_later_round(cluster):
+    async with Worker(cluster.client(), tasks=[remind]):
+        first = await put_due(cluster, "flaky", task=remind.with_options(retry=Retry(1)))
+        await put_due(cluster, "second", 10)
+        (dead,) = [x async for x in cluster.client().executions(job=first.job_id)]
+        await cluster.client().retry_execution(dead.execution_id)
+        await cluster.advance(hours=1)
+    assert log[:4] == ["flaky begins", "second begins", "second ends", "flaky begins"]
+
+
+async def test_cancel_of_the_latest_job_is_a_delete(cluster):
+    await put_due(cluster, "first")
+    second = await put_due(cluster, "second")
+    await cluster.client().cancel(second.job_id)
+    await work(cluster, HOUR)
+    assert log == []
+
+
+async def test_cancel_of_an_earlier_job_leaves_the_later_ones(cluster):
+    first = await put_due(cluster, "first")
+    await put_due(cluster, "second")
+    await cluster.client().cancel(first.job_id)
+    await work(cluster, HOUR)
+    assert log == ["second begins", "second ends"]
+
+
+async def test_delete_also_cancels_a_round_that_begins_after_its_lookup(cluster, monkeypatch):
+    cancel = Client.cancel
+
+    async def put_and_cancel(client, job_id, **options):
+        await remind.aput_schedule("ann", At(cluster.now + HOUR), "next")
+        return await cancel(client, job_id, **options)
+
+    await put_due(cluster, "first")
+    monkeypatch.setattr(Client, "cancel", put_and_cancel)
+    assert await remind.adelete_schedule("ann") is True
+    await work(cluster, DAY)
+    assert log == []
+
+
+async def test_all_rounds_follow_their_task_to_another_queue(cluster):
+    await work(cluster, MINUTE)
+    await put_due(cluster, "first")
+    await put_due(cluster, "second")
+    await work(cluster, HOUR, release(queue="mail"))
+    assert log == ["first begins", "first ends", "second begins", "second ends"]
+
+
+async def test_poll_puts_its_own_next_time_until_it_is_deleted(cluster):
+    @App("shop").task
+    async def poll(cursor: int) -> None:
+        await poll.aput_schedule("feed", At(cluster.now + MINUTE), cursor + 1)
+        await asyncio.sleep(90 * (cursor % 2))  # every other run outlasts the next time
+        log.append(cursor)
+
+    await poll.aput_schedule("feed", At(START + MINUTE), 0)
+    async with Worker(cluster.client(), tasks=[poll]):
+        await cluster.advance(minutes=30)
+        assert await poll.adelete_schedule("feed") is True
+        count = len(log)
+        await cluster.advance(hours=1)
+    assert log == list(range(count))
+    assert count > 20
+
+
+async def test_run_that_deletes_its_own_timer_finishes_and_ends_the_later_rounds(cluster):
+    @App("shop").task(retry=Retry(initial_delay=HOUR, max_delay=HOUR))
+    async def farewell(text: str) -> None:
+        if current_execution().attempt == 1:
+            await farewell.aput_schedule("ann", At(cluster.now + MINUTE), "next")
+            log.append(await farewell.adelete_schedule("ann"))
+            raise OSError("the mail server is down")
+        log.append(text)
+
+    await farewell.aput_schedule("ann", At(START + MINUTE), "last")
+    await work(cluster, 2 * MINUTE, farewell)
+    assert await farewell.adelete_schedule("ann") is False
+    await work(cluster, DAY, farewell)
+    assert log == [True, "last"]
+
+
+async def test_run_may_delete_its_own_schedule_and_put_it_again(cluster):
+    @App("shop").task
+    async def restart(number: int) -> None:
+        log.append(number)
+        await restart.adelete_schedule("ann")
+        if number < 2:
+            await restart.aput_schedule("ann", Every(HOUR), number + 1)
+
+    await restart.aput_schedule("ann", Every(HOUR), 0)
+    await work(cluster, DAY, restart)
+    assert log == [0, 1, 2]
+
+
+@pytest.mark.parametrize("schedule", [At(START + MINUTE), Every(MINUTE)], ids=["timer", "every"])
+def test_plain_task_cannot_put_back_the_schedule_whose_delete_has_cancelled_it(schedule):
+    began, deleted, done = threading.Event(), threading.Event(), threading.Event()
+    seen = []
+
+    @App("shop").task
+    def poll(user: str) -> None:
+        if user != "ann":
+            seen.append(user)
+            return
+        began.set()
+        deleted.wait(30)
+        try:
+            poll.put_schedule("ann", At(START + HOUR), "ann again")
+        except Conflict as error:
+            seen.append(str(error))
+        finally:
+            poll.put_schedule("bob", At(START + HOUR), "bob")
+            done.set()
+
+    with SyncVirtualCluster(tasks=[poll], start=START, patience_s=0.05) as cluster:
+        poll.put_schedule("ann", schedule, "ann")
+        cluster.advance(seconds=61)
+        assert began.wait(30)
+        assert poll.delete_schedule("ann") is True
+        deleted.set()
+        while not done.wait(0.01):
+            cluster.advance(seconds=0.01)
+        assert poll.get_schedule("ann") is None
+        assert poll.put_schedule("ann", At(START + 2 * HOUR), "signed up").status == "created"
+        cluster.advance(days=1)
+    assert "the schedule was deleted while this run of it was unfinished" in seen[0]
+    assert seen[1:] == ["bob", "signed up"]
+
+
+async def upgrade(cluster):
+    group = cluster._node.group
+    group.state.load(list(group.state.dump()))
+    await cluster._node.set_clock(lambda: None, is_switch=False)
+    group.state.supported_level = feature_levels.SUPPORTED_LEVEL
+    await cluster.advance()
+    await group.commit.propose(RaiseLevel(group.state.level, feature_levels.SUPPORTED_LEVEL))
+    assert group.state.level >= feature_levels.ROUNDS
+
+
+@pytest.mark.parametrize("left", ["due", "retrying", "doubled", "deleted in vain"])
+async def test_timers_of_level_21_can_be_deleted_after_an_upgrade(cluster, left):
+    set_release(cluster, 21)
+    await put_due(cluster, "flaky")
+    if left == "retrying":
+        await work(cluster, MINUTE)
+        log.clear()
+    if left in ("doubled", "deleted in vain"):
+        await put_due(cluster, "second")
+        await remind.aput_schedule("ann", At(cluster.now + HOUR), "third")
+    if left == "deleted in vain":
+        assert await remind.adelete_schedule("ann") is True
+    await upgrade(cluster)
+    assert await remind.adelete_schedule("ann") is True
+    await work(cluster, DAY)
+    assert log == []
+
+
+async def test_doubled_timers_of_level_21_take_turns_after_an_upgrade(cluster):
+    set_release(cluster, 21)
+    await put_due(cluster, "first", 5)
+    await put_due(cluster, "second", 5)
+    await upgrade(cluster)
+    await work(cluster, HOUR)
+    assert log == ["first begins", "first ends", "second begins", "second ends"]
