@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import re
 from collections.abc import Iterable, Sequence
 from http import HTTPStatus
 from typing import Any
@@ -22,11 +21,11 @@ from timeball.cluster.api.calls.spec import Endpoint, ErrorReply, Reply
 from timeball.cluster.api.encoding.codec import CONTENT_TYPES, PROBLEM_TYPES
 from timeball.cluster.api.encoding.handler_results import IDEMPOTENT
 from timeball.cluster.api.endpoints.events import EVENT_STREAM
+from timeball.cluster.api.openapi_schemas import Schemas, narrowed
 from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.wire.query import Parameter
 
 OPENAPI = "3.1.0"
-_SCHEMAS = "#/components/schemas/{name}"
 _DESCRIPTION = """Timeball runs jobs, cron and durable workflows. Any node accepts any request.
 
 Bodies are JSON or MessagePack. `Content-Type` gives the format of the request, and `Accept` that
@@ -42,7 +41,7 @@ _HEADERS: dict[str, dict[str, Any]] = {
     "Timeball-Applied-Index": {
         "description": "The log index that the response reflects. Usable as `min_index`.",
         "required": True,
-        "schema": {"type": "integer", "minimum": 0},
+        "schema": {"type": "integer", "format": "int64", "minimum": 0},
     },
     "ETag": {
         "description": "For `If-Match`: the version, followed after a GET by a hash of the body.",
@@ -63,7 +62,7 @@ _HEADERS: dict[str, dict[str, Any]] = {
     },
     "Retry-After": {
         "description": "Seconds to wait before retrying.",
-        "schema": {"type": "integer", "minimum": 1},
+        "schema": {"type": "integer", "format": "int64", "minimum": 1},
     },
 }
 _SCHEME = "apiKey"
@@ -78,7 +77,7 @@ def document() -> bytes:
 
 def build() -> dict[str, Any]:
     """Build the document."""
-    schemas = _Schemas(_types())
+    schemas = Schemas(_types())
     paths: dict[str, dict[str, Any]] = {}
     responses: dict[str, Any] = {}
     for endpoint in ENDPOINTS:
@@ -110,32 +109,6 @@ def build() -> dict[str, Any]:
     }
 
 
-class _Schemas:
-    """JSON Schemas of types, with Python's regular expression anchors replaced by portable ones."""
-
-    def __init__(self, types: Sequence[Any]) -> None:
-        schemas, components = msgspec.json.schema_components(types, ref_template=_SCHEMAS)
-        self._schemas = {
-            kind: _portable(schema) for kind, schema in zip(types, schemas, strict=True)
-        }
-        self.components: dict[str, Any] = _portable(components)
-
-    def of(self, kind: Any) -> dict[str, Any]:
-        """Return a type's schema, or a reference to it."""
-        return dict(self._schemas[kind])
-
-
-def _portable(schema: Any) -> Any:
-    if isinstance(schema, dict):
-        return {
-            name: re.sub(r"\A\\A(.*)\\Z\Z", r"^\1$", part)
-            if name == "pattern" and isinstance(part, str)
-            else _portable(part)
-            for name, part in schema.items()
-        }
-    return [_portable(part) for part in schema] if isinstance(schema, list) else schema
-
-
 def _types() -> list[Any]:
     found: list[Any] = [Problem]
     for endpoint in ENDPOINTS:
@@ -145,7 +118,7 @@ def _types() -> list[Any]:
     return list(dict.fromkeys(found))
 
 
-def _operation(endpoint: Endpoint, schemas: _Schemas, responses: dict[str, Any]) -> dict[str, Any]:
+def _operation(endpoint: Endpoint, schemas: Schemas, responses: dict[str, Any]) -> dict[str, Any]:
     access, security = _security(endpoint.permission)
     described: dict[str, Any] = {
         "tags": [endpoint.tag],
@@ -183,8 +156,8 @@ def _security(permission: Permission) -> tuple[str, list[dict[str, list[str]]]]:
     return text, [*schemes, {}]
 
 
-def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:
-    schema = schemas.of(parameter.kind)
+def _parameter(parameter: Parameter, schemas: Schemas) -> dict[str, Any]:
+    schema = schemas.of_parameter(parameter.kind)
     if parameter.default is not None:
         schema["default"] = parameter.default
     return {
@@ -196,7 +169,7 @@ def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:
     }
 
 
-def _reply(reply: Reply, schemas: _Schemas, *, idempotent: bool) -> dict[str, Any]:
+def _reply(reply: Reply, schemas: Schemas, *, idempotent: bool) -> dict[str, Any]:
     names = ("Timeball-Applied-Index", *reply.headers, *([IDEMPOTENT] if idempotent else []))
     if reply.media_type == EVENT_STREAM:
         frame = _frame(schemas.of(reply.message) if reply.message else None)
@@ -219,7 +192,7 @@ def _frame(schema: dict[str, Any] | None) -> dict[str, Any]:
 
 
 def _problems(
-    problems: Iterable[ErrorReply], schemas: _Schemas, responses: dict[str, Any]
+    problems: Iterable[ErrorReply], schemas: Schemas, responses: dict[str, Any]
 ) -> dict[str, Any]:
     """Return references by status, adding each distinct error response to `responses` once."""
     by_status: dict[int, list[str]] = {}
@@ -233,15 +206,10 @@ def _problems(
     return references
 
 
-def _problem(status: int, codes: Sequence[str], schemas: _Schemas) -> dict[str, Any]:
+def _problem(status: int, codes: Sequence[str], schemas: Schemas) -> dict[str, Any]:
     retry = ("Retry-After",) if status in _WITH_RETRY else ()
-    schema = {
-        **schemas.of(Problem),
-        "properties": {
-            "type": {"enum": [PROBLEM_PREFIX + code for code in codes]},
-            "status": {"const": status},
-        },
-    }
+    types = [PROBLEM_PREFIX + code for code in codes]
+    schema = narrowed(schemas.of(Problem), {"type": {"enum": types}, "status": {"const": status}})
     return {
         "description": f"{HTTPStatus(status).phrase}: {', '.join(f'`{code}`' for code in codes)}.",
         "headers": _headers("Timeball-Applied-Index", *retry),

@@ -11,6 +11,7 @@ from sitegen.markdown import table
 from timeball.client import messages
 from timeball.cluster.api.calls.spec import Endpoint, Reply
 from timeball.cluster.api.openapi import build
+from timeball.cluster.api.openapi_schemas import RENAMED
 from timeball.cluster.api.routes import ENDPOINTS
 
 Schema = dict[str, Any]
@@ -107,8 +108,9 @@ def _message(name: str, schema: Schema) -> str:
     return f"## `{name}`\n\n{_escape(schema['description'])}\n\n{fields}"
 
 
-def _field_docstrings(message: str) -> dict[str, str]:
+def _field_docstrings(schema_name: str) -> dict[str, str]:
     """Return the docstrings of a message's fields, which its schema lacks."""
+    message = next((old for old, new in RENAMED.items() if new == schema_name), schema_name)
     definition = definitions.find(messages.__name__, message)
     members = definitions.all_members(definition) if definition else {}
     return {name: member.doc for name, member in members.items()}
@@ -125,6 +127,8 @@ def _type(schema: Schema) -> str:
         return _link(schema["$ref"].rpartition("/")[2])
     if "anyOf" in schema:
         return " or ".join(map(_type, schema["anyOf"]))
+    if "if" in schema:
+        return f"{_type(schema['then'])} or {_type(schema['else'])}"
     if "enum" in schema:
         return " or ".join(f"`{value}`" for value in schema["enum"])
     kind = schema.get("type", "any value")

@@ -18,6 +18,7 @@ import timeball.cluster
 from compatibility.facts import Interface, unique
 from timeball.client.cli.app import main
 from timeball.cluster.api import openapi
+from timeball.cluster.api.openapi_schemas import RENAMED
 from timeball.cluster.config.schema import ConfigFile
 from timeball.cluster.state.machine import StateMachine
 
@@ -52,7 +53,10 @@ def _commands(path: str, command: click.Command) -> Iterator[tuple[str, list[str
 
 def http_api() -> Interface:
     """Routes and message fields, from the OpenAPI document."""
-    document = json.loads(openapi.document())
+    text = openapi.document().decode()
+    for message, name in RENAMED.items():  # the name of a schema is not on the wire
+        text = text.replace(f'{name}"', f'{message}"')
+    document = json.loads(text)
     schemas = document["components"]["schemas"]
     interface: Interface = {}
     requests, responses = [], list(document["components"]["responses"].values())
@@ -84,7 +88,7 @@ def http_api() -> Interface:
             kind
             for response in document["components"]["responses"].values()
             for content in response["content"].values()
-            for kind in content["schema"]["properties"]["type"]["enum"]
+            for kind in content["schema"]["dependentSchemas"]["type"]["properties"]["type"]["enum"]
         }
     )
     return interface
@@ -114,6 +118,8 @@ def _types(schema: dict) -> Iterator[str]:
     elif "anyOf" in schema:
         for alternative in schema["anyOf"]:
             yield from _types(alternative)
+    elif "if" in schema:
+        yield from (*_types(schema["then"]), *_types(schema["else"]))
     elif "enum" in schema:
         yield from map(repr, schema["enum"])
     elif isinstance(schema.get("items"), dict):

@@ -19,12 +19,12 @@ CACHE = Path(__file__).resolve().parents[2] / "build" / "programs"
 
 
 class Package(NamedTuple):
-    source: Literal["debian", "conda-forge"]
+    source: Literal["debian", "conda-forge", "pypi", "npm"]
     name: str
     version: str
     """For Debian, the upstream version: its archive drops revisions that a fix has replaced."""
     libraries: tuple[str, ...] = ()
-    """Debian packages that are unpacked beside it."""
+    """Packages from the same source that are installed beside it."""
 
     @property
     def directory(self) -> Path:
@@ -36,6 +36,10 @@ _PGBOUNCER = Package("debian", "pgbouncer", "1.18.0", ("libc-ares2", "libevent-2
 _HAPROXY = Package(
     "debian", "haproxy", "2.6.12", ("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1")
 )
+_OPENAPI_GENERATOR = Package("pypi", "openapi-generator-cli", "7.26.0")
+_OPENAPI_PYTHON_CLIENT = Package("pypi", "openapi-python-client", "0.29.1")
+# It needs an older TypeScript than the one in package.json.
+_OPENAPI_TYPESCRIPT = Package("npm", "openapi-typescript", "7.13.0", ("typescript@5.9.3",))
 
 PROGRAMS = {
     "haproxy": (_HAPROXY, "usr/sbin/haproxy"),
@@ -47,6 +51,11 @@ PROGRAMS = {
     "weed": (Package("conda-forge", "seaweedfs", "4.18"), "bin/weed"),  # an S3 server
     "age": (Package("conda-forge", "age", "1.3.1"), "bin/age"),
     "oauth2-proxy": (Package("conda-forge", "oauth2-proxy", "7.15.1"), "bin/oauth2-proxy"),
+    "go": (Package("conda-forge", "go-nocgo", "1.26.3"), "bin/go"),  # needs no C compiler
+    "java": (Package("conda-forge", "openjdk", "21.0.10"), "bin/java"),
+    "openapi-generator-cli": (_OPENAPI_GENERATOR, "bin/openapi-generator-cli"),
+    "openapi-python-client": (_OPENAPI_PYTHON_CLIENT, "bin/openapi-python-client"),
+    "openapi-typescript": (_OPENAPI_TYPESCRIPT, "node_modules/.bin/openapi-typescript"),
     "python3.11": (Package("conda-forge", "python", "3.11.17"), "bin/python3.11"),  # test-oldest
     "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6
     "python3.13": (Package("conda-forge", "python", "3.13.16"), "bin/python3.13"),
@@ -78,7 +87,7 @@ def program(name: str) -> Path:
             f"Install {name} yourself and put it on PATH, or run `make test`, which does not "
             "need it."
         ) from None
-    if package.libraries:
+    if package.source == "debian" and package.libraries:
         return _with_libraries(package, path)
     return package.directory / path
 
@@ -106,6 +115,13 @@ def _install(package: Package) -> None:
         shutil.rmtree(package.directory, ignore_errors=True)
         if package.source == "debian":
             _unpack_debian(package)
+        elif package.source == "pypi":
+            _install_from_pypi(package)
+        elif package.source == "npm":
+            _run(
+                *("npm", "install", "--ignore-scripts", "--prefix", str(package.directory)),
+                *(f"{package.name}@{package.version}", *package.libraries),
+            )
         else:
             _run(
                 *("micromamba", "create", "--yes", "--quiet", "--prefix", str(package.directory)),
@@ -113,6 +129,15 @@ def _install(package: Package) -> None:
                 f"{package.name}={package.version}",
             )
         complete.touch()
+
+
+def _install_from_pypi(package: Package) -> None:
+    """Give a tool an environment of its own: its requirements may conflict with our pins."""
+    _run(sys.executable, "-m", "venv", str(package.directory))
+    _run(
+        *(str(package.directory / "bin/python"), "-m", "pip", "install", "--quiet"),
+        *(f"{package.name}=={package.version}", *package.libraries),
+    )
 
 
 def _unpack_debian(package: Package) -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+import typing
 from typing import Any
 
+import jsonschema_rs
 import pytest
 from click.testing import CliRunner
 
@@ -96,6 +98,57 @@ def test_openapi_patterns_use_json_schema_regex_syntax() -> None:
     assert rb"\\A" not in document()
     assert rb"\\Z" not in document()
     assert b'"pattern":"^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"' in document()
+
+
+def objects_in(part: Any) -> list[dict[str, Any]]:
+    if isinstance(part, dict):
+        return [part, *objects_in(list(part.values()))]
+    return [x for inner in part for x in objects_in(inner)] if isinstance(part, list) else []
+
+
+DOCUMENT = json.loads(document())
+OBJECTS = objects_in(DOCUMENT)
+
+
+def admits(schema: dict[str, Any], value: Any) -> bool:
+    return jsonschema_rs.is_valid({**schema, "components": DOCUMENT["components"]}, value)
+
+
+def test_every_number_has_64_bits_in_a_generated_client() -> None:
+    for kind, expected in (("integer", "int64"), ("number", "double")):
+        assert {x.get("format") for x in OBJECTS if x.get("type") == kind} == {expected}
+
+
+def test_no_schema_has_a_form_that_breaks_a_generator() -> None:
+    composite = [x for x in OBJECTS if isinstance(x.get("default"), dict | list)]
+    assert {x.get("type") for x in composite} <= {"array", "object"}
+    assert [x for x in OBJECTS if x.get("items") is False] == []
+    assert [x for x in OBJECTS if "$ref" in x and x.keys() & {"properties", "allOf"}] == []
+    assert [x for x in OBJECTS if "in" in x and "anyOf" in x["schema"]] == []
+    assert DOCUMENT["components"]["schemas"].keys() & set(typing.__all__) == set()
+
+
+def test_every_default_is_valid_because_generated_clients_send_it() -> None:
+    with_default = [x for x in OBJECTS if "default" in x and "$ref" not in x]
+    distinct = {json.dumps(x): x for x in with_default}.values()
+    assert [x for x in distinct if not admits(x, x["default"])] == []
+
+
+def test_an_error_response_admits_only_its_own_status_and_problem_types() -> None:
+    response = DOCUMENT["components"]["responses"]["404_not-found"]
+    schema = response["content"]["application/problem+json"]["schema"]
+    problem = {"type": "urn:timeball:problem:not-found", "title": "Not found", "status": 404}
+    assert admits(schema, problem)
+    assert not admits(schema, problem | {"status": 409})
+    assert not admits(schema, problem | {"type": "urn:timeball:problem:conflict"})
+    assert not admits(schema, problem | {"title": 1})
+
+
+def test_a_time_in_a_query_is_a_string_or_epoch_milliseconds() -> None:
+    parameters = DOCUMENT["paths"]["/v1/jobs"]["get"]["parameters"]
+    (schema,) = [x["schema"] for x in parameters if x["name"] == "created_after"]
+    values = ("2030-01-01T09:00:00Z", 1_893_488_400_000, -1, True, "9" * 65)
+    assert [admits(schema, value) for value in values] == [True, True, False, False, False]
 
 
 def test_openapi_command_prints_the_document_that_a_node_serves() -> None:

@@ -17,7 +17,7 @@ import { useCallback, useState } from "../../vendor/preact-hooks.js";
 import { isPutByTask, nameOf, OWNER_TAG } from "./controls.js";
 import { Preview } from "./preview.js";
 
-/** @typedef {Api.Cron | Api.Every | Api.Interval | Api.Union} Timetable */
+/** @typedef {Api.Cron | Api.Every | Api.Interval | Api.ScheduleUnion} Timetable */
 
 /** @type {Record<Api.Overlap, string>} */
 export const OVERLAP = {
