@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from prometheus_client.exposition import CONTENT_TYPE_LATEST
-
 from timeball.client.errors import Unavailable
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
@@ -16,6 +14,8 @@ endpoints = Endpoints("cluster")
 
 _TEXT = "text/plain"
 _UTF8_TEXT = "text/plain; charset=utf-8"
+_METRICS = "text/plain; version=0.0.4; charset=utf-8"
+"""Every scraper reads this version. 1.0.0 differs only in allowing names that we do not use."""
 
 
 @endpoints.get(
@@ -72,7 +72,7 @@ async def get_instance(call: ApiCall) -> Response:
     replies={200: Reply(None, "Metrics in the Prometheus text format.", media_type=_TEXT)},
 )
 async def get_metrics(call: ApiCall) -> Response:
-    return Response(200, await call.services.scrape_metrics(), CONTENT_TYPE_LATEST)
+    return Response(200, await call.services.scrape_metrics(), _METRICS)
 
 
 @endpoints.get(
