@@ -134,7 +134,7 @@ def _quality(parameters: str) -> float:
 class BodyDecoder:
     """Decodes one message type from either format."""
 
-    def __init__(self, kind: type[Any], default: Any = None) -> None:
+    def __init__(self, kind: Any, default: Any = None) -> None:
         """`default` stands for an empty body. Without it, a body is required."""
         self.kind = kind
         self._default = default
