@@ -24,6 +24,7 @@ from timeball.client.values.annotations import attributes_of
 from timeball.client.values.codecs import Codec
 from timeball.client.values.equality import is_cache, is_equal, own_verdict
 from timeball.client.values.pydantic_models import TAG
+from timeball.client.values.remedies import REMEDY, ROW_REMEDY, has_rows
 from timeball.client.values.rewriting import INSIDE, Altered, Place, rewrite, set_field
 from timeball.client.values.simple import is_unicode
 
@@ -58,10 +59,6 @@ _BYTES_AS: dict[str, pydantic_models.Convert] = {
 _EXACT = frozenset({str, int, bool, type(None)})
 """Types whose values always travel unchanged."""
 _COMMON = frozenset({*_EXACT, float, dict, *_CONTAINERS.values(), *_NATIVE})
-REMEDY = (
-    "use built-in types, dataclasses, msgspec structs or Pydantic's types, or teach Timeball the "
-    "class with app.codec(cls, encode, decode)"
-)
 
 
 # --- encoding --------------------------------------------------------------------------------
@@ -149,6 +146,9 @@ def _encode_other(value: Any) -> Any:
             f"{value!r} cannot be sent here; give task.step(...) a step's `output` as a whole "
             "argument, or a list that holds only outputs"
         )
+    cls = value.__class__  # for a lazy object, such as Django's `request.user`, that of its value
+    if has_rows(cls):
+        raise Altered(f"a value of type {cls.__qualname__} cannot be sent; {ROW_REMEDY}")
     raise Altered(f"a value of type {type(value).__qualname__} cannot be sent; {REMEDY}")
 
 

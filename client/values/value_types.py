@@ -36,8 +36,9 @@ from timeball.client.values.decoders import (
     is_unchanged,
     needs_only_msgspec,
 )
-from timeball.client.values.plain import REMEDY, apply_hints, dumped, find_hints, to_plain
+from timeball.client.values.plain import apply_hints, dumped, find_hints, to_plain
 from timeball.client.values.record_defaults import note_records
+from timeball.client.values.remedies import REMEDY, ROW_REMEDY, has_rows
 from timeball.client.values.renamed_fields import FieldCheck
 from timeball.client.values.rewriting import INSIDE, Altered, alternatives, rewrite
 from timeball.client.values.set_order import sort_sets
@@ -202,14 +203,15 @@ class ValueType:
         adjust: Callable[[Any], Any] = lambda kind: kind,
     ) -> ValueType:
         """Evaluate an annotation of a function. Raises TypeError or `Unresolved`, naming `what`."""
+        kind = None
         try:
-            return cls(adjust(resolve(function, annotation)))
+            kind = adjust(resolve(function, annotation))
+            return cls(kind)
         except (NameError, AttributeError) as error:
             raise Unresolved(what, error) from None
         except TypeError as error:
-            raise TypeError(
-                f"{what} has a type that cannot be sent ({error}); {REMEDY} before the task"
-            ) from None
+            remedy = ROW_REMEDY if has_rows(kind) else f"{REMEDY} before the task"
+            raise TypeError(f"{what} has a type that cannot be sent ({error}); {remedy}") from None
 
 
 ANY = ValueType(Any)

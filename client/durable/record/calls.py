@@ -67,8 +67,8 @@ from timeball.client.values.hashes import (
     inputs_of_call,
     inputs_of_job,
 )
-from timeball.client.values.plain import REMEDY
 from timeball.client.values.record_defaults import note_payload
+from timeball.client.values.remedies import REMEDY
 from timeball.client.values.value_types import ANY, ValueType, decode_message
 from timeball.client.workflows.follow_ups import as_call
 from timeball.client.workflows.steps import Step, decoder_of
