@@ -154,6 +154,8 @@ class ArchiveView(Answer, frozen=True, kw_only=True):
 
 NO_LEADER_TITLE = "The cluster has no leader"
 """The title of that finding in every release. A client then asks its other nodes."""
+LONG_WAIT_MS = 30_000
+"""A shorter wait is ordinary queueing, and gets no finding."""
 
 
 class NodeProblem(Answer, frozen=True):

@@ -10,6 +10,7 @@ from timeball.client.cli import health, output
 from timeball.client.cli.columns import clip
 from timeball.client.cli.top.overview import MAX_ROWS, RANGE_MS, STEP_MS, Overview
 from timeball.client.messages import Severity, StatisticsBucket
+from timeball.client.messages.cluster import LONG_WAIT_MS
 
 _BARS = "▁▂▃▄▅▆▇█"
 _CHART_LEFT = 24
@@ -31,7 +32,7 @@ def render(overview: Overview, width: int, height: int | None, notice: str = "")
     title = f"{time:%H:%M:%S}  {view.cluster}  leader {view.leader or 'none'}  {up}"
     head = [Line(title, bold=True), *([Line(notice, "red", True)] if notice else [])]
     sections = [
-        _attention(overview) or ([] if notice else [Line("Nothing needs attention.", "green")]),
+        _attention(overview) or ([] if notice else [_without_findings(overview)]),
         _charts(overview, width),
         _queues(overview, width),
         _workers(overview, width),
@@ -70,6 +71,15 @@ def _attention(overview: Overview) -> list[Line]:
         Line(f"! {each.title}{each.detail and '. '}{each.detail}", _COLOURS[each.severity])
         for each in findings
     ] + lines
+
+
+def _without_findings(overview: Overview) -> Line:
+    """The table of queues marks one as stuck before its wait is long enough for a finding."""
+    for queue in overview.queues or ():
+        reason = queue.wait_reason
+        if reason is not None and reason.stuck and reason.waited_ms < LONG_WAIT_MS:
+            return Line(f"Queue {queue.name} may be stuck, but it is too early to tell.")
+    return Line("Nothing needs attention.", "green")
 
 
 def _charts(overview: Overview, width: int) -> list[Line]:

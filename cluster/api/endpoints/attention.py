@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.errors import Unavailable
 from timeball.client.messages import ClusterView, Finding, FindingList, Severity
-from timeball.client.messages.cluster import NO_LEADER_TITLE
+from timeball.client.messages.cluster import LONG_WAIT_MS, NO_LEADER_TITLE
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.consistency import wait_until_fresh
@@ -53,10 +53,11 @@ CHECKED_QUEUES = 1_000
 _CHECKED_LETTERS = 10_000
 _HOUR_MS = 3_600_000
 
-LONG_WAIT_MS = 30_000
-"""A shorter wait is ordinary queueing."""
 LAGGING_ENTRIES = 5_000
 """A follower is always slightly behind, so a smaller lag means nothing."""
+_WORKERS_UNKNOWN = (
+    "Jobs wait for a worker, but the leader has just started and may not have heard from all yet."
+)
 _PROBLEM_TITLES = {
     "archive": "The archive of node {} is degraded",
     "ca_certificate": "The CA certificate of node {} needs renewal",
@@ -175,7 +176,10 @@ def _check_queue(call: ApiCall, name: str, diagnosis: Diagnosis | None) -> list[
     if declared is not None and (overridden := declared.overridden_in(settings)):
         detail = _describe_override(overridden, f"queue clear-limits {name}")
         found.append(of_queue("warning", f"The limits of queue {name} are overridden", detail))
-    delays = [] if diagnosis is None else _notable_delays(call, name, diagnosis)
+    delays = [] if diagnosis is None else _notable_delays(name, diagnosis)
+    if any(x.cause in ABSENT_WORKER_CAUSES for x in delays) and not _knows_workers(call):
+        delays = [x for x in delays if x.cause not in ABSENT_WORKER_CAUSES]
+        found.append(of_queue("info", f"Queue {name} is not checked yet", _WORKERS_UNKNOWN))
     found += [_of_delay(call, name, delay) for delay in delays]
     if diagnosis is not None and name in diagnosis.partial_queues and not delays:
         due_ms = services.dispatcher.oldest_due_ms(name)
@@ -187,13 +191,10 @@ def _check_queue(call: ApiCall, name: str, diagnosis: Diagnosis | None) -> list[
     return found
 
 
-def _notable_delays(call: ApiCall, queue: str, diagnosis: Diagnosis) -> list[Delay]:
+def _notable_delays(queue: str, diagnosis: Diagnosis) -> list[Delay]:
     delays = [x for x in diagnosis.of_queue(queue) if x.cause is not Cause.CLUSTER_PAUSED]
     # A fault that has no count of jobs is not ordinary queueing, however short it is.
-    delays = [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
-    if delays and not _knows_workers(call):
-        delays = [x for x in delays if x.cause not in ABSENT_WORKER_CAUSES]
-    return delays
+    return [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
 
 
 def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:

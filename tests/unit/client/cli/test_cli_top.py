@@ -1,5 +1,6 @@
 """What `timeball top` shows, at any terminal size."""
 
+import asyncio
 from itertools import product
 
 import pytest
@@ -95,3 +96,51 @@ async def test_an_older_server_is_named_as_the_reason_for_the_missing_list(monke
     assert "Cannot read what needs attention: a node runs an older release" in text
     assert "Nothing needs attention" not in text
     assert "mail" in text
+
+
+async def overview_of_jobs(client):
+    """Leave out the finding that a test cluster requires no API key."""
+    overview = await read_overview(client)
+    findings = [x for x in overview.attention.findings if x.subject != "cluster"]
+    return replace(overview, attention=FindingList(findings, len(findings)))
+
+
+async def test_top_says_that_a_node_which_has_just_started_cannot_check_a_queue_yet():
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        await client.create(queue="mail")
+        await cluster.advance(minutes=1)
+        cluster._node.group.on_failed(0)  # which begins a new term as the leader
+        await cluster.advance(seconds=2)
+        overview = await overview_of_jobs(client)
+        await cluster.advance(seconds=31)
+        later = await overview_of_jobs(client)
+    assert "stuck" in text_of(overview, 200, None)
+    assert render(overview, 200, None)[2].text.startswith("! Queue mail is not checked yet")
+    assert [(x.severity, x.stuck_in) for x in overview.attention.findings] == [("info", ())]
+    assert [x.title for x in later.attention.findings] == ["Queue mail is stuck"]
+
+
+async def test_top_does_not_call_it_calm_above_a_queue_that_has_just_become_stuck():
+    async with VirtualCluster() as cluster:
+        await cluster.client().create(queue="mail")
+        await cluster.advance(seconds=5)
+        overview = await overview_of_jobs(cluster.client())
+    assert overview.attention.findings == []
+    assert render(overview, 200, None)[2].text.startswith("Queue mail may be stuck")
+
+
+async def test_a_new_leader_says_nothing_of_a_backlog_whose_worker_is_back():
+    @task(queue="mail")
+    async def send():
+        await asyncio.sleep(1)
+
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        await send.submit_many(client, [()] * 100)
+        async with Worker(client, tasks=[send], concurrency=1):
+            await cluster.advance(seconds=40)
+            cluster._node.group.on_failed(0)  # which begins a new term as the leader
+            await cluster.advance(seconds=5)
+            findings = (await overview_of_jobs(client)).attention.findings
+    assert [x.title for x in findings] == ["Queue mail is behind"]
