@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from pathlib import Path
@@ -106,6 +107,20 @@ def warn_of_queue(
                 soon_or_at_exit(later, _WORKER_START_S)
             else:
                 log.warning(text, details, stacklevel=level)
+
+
+def warn_of_moved_task(jobs: messages.Unserved) -> None:
+    """Log once that a task's jobs wait in its former queue, unless this program still has that."""
+    subject = jobs.queue, f"moved {jobs.task}"
+    if jobs.queue in _queues_of_apps or subject in _warned:
+        return
+    _warned.add(subject)
+    options = shlex.join(["--queue", jobs.queue, "--task", jobs.task, "--to", jobs.moved_to])
+    logging.getLogger("timeball.client").warning(
+        "jobs of task %r wait in its former queue %r, where no worker takes them: move them with "
+        "`timeball job move %s`",
+        *(jobs.task, jobs.queue, options),
+    )
 
 
 def _is_served_here(queue: str, cause: str) -> bool:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.api import call_deadline, facts
 from timeball.client.api.base import segment
-from timeball.client.api.queues import QueueWarnings
+from timeball.client.api.queues import QueueWarnings, warn_of_moved_task
 from timeball.client.compatibility.older_servers import without_unknown
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, DeclarationResult, TaskDeclarations, TaskList
@@ -106,4 +106,8 @@ class TaskCalls(QueueWarnings):
         call = HttpCall("POST", "/v1/tasks", reply, body, repeat=Repeat.ALWAYS_SAFE)
         declared = await self._call(call)
         self._warn_of_unserved(declared.unserved, has_caller=False)
+        own_queues = declarations.own_queues or {}
+        for jobs in declared.unserved:
+            if jobs.moved_to == own_queues.get(jobs.task):  # else another app's task has moved
+                warn_of_moved_task(jobs)
         return declared.results

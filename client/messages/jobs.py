@@ -173,6 +173,8 @@ class Unserved(Answer, frozen=True):
     queue: str
     task: str
     lacks: str
+    moved_to: str = ""
+    """For due jobs in a queue that their task has left: its present queue. `lacks` may be ""."""
 
 
 class JobCreated(Answer, frozen=True, omit_defaults=True):

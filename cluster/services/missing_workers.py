@@ -11,6 +11,7 @@ from typing import Final
 from timeball.client.messages import Unserved
 from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.services.node import Services
+from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
 
@@ -71,6 +72,35 @@ def unserved_among(
         if len(found) < _MAX_LISTED and (lacks := missing_worker(services, queue, task, tags)):
             found.append(Unserved(queue, task, lacks))
     return tuple(found)
+
+
+def unserved_or_left_behind(
+    call: ScopedCall, kinds: Iterable[tuple[str, str, Sequence[str]]]
+) -> tuple[Unserved, ...]:
+    """Like `unserved_among`, for due jobs without a current worker, whose task may have moved.
+
+    The workers that the old queue has had look like a fleet that has scaled to zero.
+    """
+    found: list[Unserved] = []
+    for queue, task, tags in dict.fromkeys(kinds):
+        lacks = missing_worker(call.services, queue, task, tags)
+        moved_to = _moved_to(call, queue, task)
+        if lacks or moved_to:
+            found.append(Unserved(queue, task, lacks, moved_to))
+        if len(found) == _MAX_LISTED:
+            break
+    return tuple(found)
+
+
+def _moved_to(call: ScopedCall, queue: str, task: str) -> str:
+    by_queue = call.services.state.declarations.tasks.named(task)
+    if queue in by_queue:  # the jobs may be those of a copy of the task, or of another app
+        return ""
+    for declared in by_queue.values():
+        lineage = declared.lineage
+        if lineage is not None and queue in lineage.former_queues and call.may_use(declared.queue):
+            return declared.queue
+    return ""
 
 
 def due_without_worker(services: Services) -> Iterator[tuple[str, str, Sequence[str]]]:

@@ -10,7 +10,7 @@ from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.writes.declarations.confirmations import declare
 from timeball.cluster.api.writes.declarations.tasks import reconcile_tasks
 from timeball.cluster.api.writes.declarations.unapplied import Subjects
-from timeball.cluster.services.missing_workers import due_without_worker, unserved_among
+from timeball.cluster.services.missing_workers import due_without_worker, unserved_or_left_behind
 
 endpoints = Endpoints("tasks")
 
@@ -31,4 +31,4 @@ async def declare_tasks(call: ApiCall) -> messages.SchedulesDeclared:
     results, _, watched = await declare(call, reconcile_tasks, _subjects)
     due = due_without_worker(call.services) if watched else ()
     kinds = (kind for kind in due if kind[1] in watched and call.may_use(kind[0]))
-    return messages.SchedulesDeclared(results, unserved_among(call.services, kinds))
+    return messages.SchedulesDeclared(results, unserved_or_left_behind(call, kinds))
