@@ -140,6 +140,10 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     ended_jobs: int = 0
     """For a job of a batch that found no room: a count that changes whenever a one-time job of the
     full queue ends. While it does, waiting can help."""
+    running_tasks: tuple[str, ...] = ()
+    """For such a job: up to 20 tasks of the queue's running one-time jobs; "" for no task."""
+    is_at_rate: bool = False
+    """For such a job: whether a rate limit holds due jobs of the queue back."""
 
 
 def clip(text: str, max_length: int) -> str:

@@ -407,8 +407,10 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                 returns at once either way, and the relay waits.
 
         Raises:
-            Overloaded: With "wait": for 30 s, there was no room and no one-time job of the queue
-                has ended. The error's `jobs` are the handles, whose `status` says which exist.
+            Overloaded: With "wait": for 30 s, there was no room, and no one-time job of the queue
+                has run or waited for a rate. A job of that queue counts only the runs of the task
+                that it sends, unless that is its own. The error's `jobs` are the handles, whose
+                `status` says which exist.
         """
         if when_full not in ("refuse", "wait"):
             raise ValueError(f'{self.name}: when_full is "refuse" or "wait", got {when_full!r}')

@@ -16,6 +16,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.errors import Overloaded, TimeballError
 from timeball.client.messages import MAX_BATCH, JobCreated, NewJob, Problem
+from timeball.client.runtime.running import calling_execution
 from timeball.client.transport import guards
 from timeball.client.transport.scopes import loop_and_thread
 
@@ -68,6 +69,9 @@ class WaitingSender:
         self._ended_jobs = 0
         self._stalled_ms = 0
         """How long it has waited since a job was accepted, or one of the full queue has ended."""
+        self._idle_ms = 0
+        """The last part of that time, in which no job of the queue was on its way either."""
+        self._caller = calling_execution()
         self._until_log_ms = 0
         self._given_up_at: Problem | None = None
 
@@ -106,12 +110,12 @@ class WaitingSender:
                 else:
                     results[place] = result
                     self._submitted += 1
-                    self._stalled_ms = 0
+                    self._note_progress()
             # The log stores refused jobs too, so a full queue is probed with few of them.
             size = min(2 * (len(places) - len(refused)) + 1, MAX_BATCH)
             if refused:
                 unsent.extendleft(reversed(refused))
-                await self._wait(refused[unsent[0]])
+                await self._wait(refused[unsent[0]], jobs[unsent[0]])
         refusal = JobCreated("refused", problem=self._given_up_at)
         return [results.get(place, refusal) for place in range(len(jobs))]
 
@@ -131,13 +135,26 @@ class WaitingSender:
             )
         return created
 
-    async def _wait(self, problem: Problem) -> None:
+    def _note_progress(self) -> None:
+        self._stalled_ms = 0
+        self._idle_ms = 0
+
+    def _may_make_room(self, running_tasks: Sequence[str], job: NewJob) -> bool:
+        """Whether the running jobs of the full queue can end before this call does."""
+        if self._caller is None or self._caller.delivery.queue != job.queue:
+            return bool(running_tasks)
+        # The caller is one of them, and callers like it may have taken all the slots.
+        return job.task in running_tasks and job.task != self._caller.delivery.task
+
+    async def _wait(self, problem: Problem, job: NewJob) -> None:
         # The records of finished jobs may take the room that they free, so a queue can stay full
         # for long although it moves.
         if problem.ended_jobs != self._ended_jobs:
             self._ended_jobs = problem.ended_jobs
-            self._stalled_ms = 0
-        if self._stalled_ms >= STALL_MS:
+            self._note_progress()
+        if problem.is_at_rate or self._may_make_room(problem.running_tasks, job):
+            self._idle_ms = 0
+        if self._idle_ms >= STALL_MS:
             self._given_up_at = problem
             return
         if self._until_log_ms <= 0:
@@ -151,4 +168,5 @@ class WaitingSender:
         guards.before_wait()
         await invoke(self._client, "_pause", pause_ms)
         self._stalled_ms += pause_ms
+        self._idle_ms += pause_ms
         self._until_log_ms -= pause_ms

@@ -74,6 +74,8 @@ class Delay(NamedTuple):
     """The named limit that stops them. `subject` is then one of its keys, or empty."""
     is_partial: bool = False
     """Whether its queue has jobs that were not examined."""
+    is_at_rate: bool = False
+    """Whether a rate limit stops any of them, so that time alone lets them go on."""
 
     @property
     def is_stuck(self) -> bool:
@@ -354,9 +356,9 @@ class Diagnosis:
             if not is_starting and (stalled_ms := self._stalled_ms(queue, [], waited_ms)):
                 return Delay(Cause.WORKERS_STALLED, stalled_ms, f"At its {limit}")
             return Delay(Cause.QUEUE_LIMIT, waited_ms, limit)
-        return (
-            Delay(Cause.QUEUE_LIMIT, waited_ms, "rate limit") if "rate_limit" in reasons else None
-        )
+        if "rate_limit" in reasons:
+            return Delay(Cause.QUEUE_LIMIT, waited_ms, "rate limit", is_at_rate=True)
+        return None
 
     def _of_workers(self, queue: str, able: list[Profile], waited_ms: int) -> Delay:
         """Judge executions that these workers would take. One with a free slot keeps claiming."""
@@ -489,14 +491,17 @@ def _of_limits(
 ) -> Delay:
     """A job that a pause stops is no backlog, even if another of its limits is busy."""
     found = [Delay(Cause.NAMED_LIMIT, now_ms - due_ms)]
+    reasons = set()
     for limit, key, reason, _ in obstacles:
+        reasons.add(reason)
         is_key_rate = key and reason == named_limits.RATE_LIMIT
         if cause := Cause.KEY_AT_RATE if is_key_rate else _LIMIT_CAUSES.get(reason):
             pauses = state.limits.paused_ms.get(limit, {}) if cause is Cause.LIMIT_PAUSED else {}
             since_ms = min((pauses[x] for x in (None, key) if x in pauses), default=due_ms)
             is_whole = None in pauses or cause in (Cause.LIMIT_UNDECLARED, Cause.LIMIT_FULL)
             found.append(Delay(cause, now_ms - since_ms, "" if is_whole else key, 1, limit))
-    return min(found, key=lambda one: (_RANKS[one.cause], -one.waited_ms))
+    worst = min(found, key=lambda one: (_RANKS[one.cause], -one.waited_ms))
+    return worst._replace(is_at_rate=reasons == {named_limits.RATE_LIMIT})
 
 
 def _key_of(execution: Execution) -> tuple[str, str, KeyRight]:
@@ -512,5 +517,7 @@ def _merge(delays: Iterable[Delay]) -> list[Delay]:
     for group in groups.values():
         subjects = dict.fromkeys(one.subject for one in group)
         subject = ", ".join(islice(subjects, 1 if group[0].limit else _SUBJECTS_SHOWN))
-        merged.append(group[0]._replace(subject=subject, jobs=sum(one.jobs for one in group)))
+        jobs = sum(one.jobs for one in group)
+        is_at_rate = any(one.is_at_rate for one in group)
+        merged.append(group[0]._replace(subject=subject, jobs=jobs, is_at_rate=is_at_rate))
     return sorted(merged, key=lambda one: one.rank)

@@ -34,6 +34,7 @@ from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.services.barriers import Barriers
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
+from timeball.cluster.services.full_queues import FullQueues
 from timeball.cluster.services.inbox_waits import InboxWaits
 from timeball.cluster.services.recent_declarations import RecentDeclarations
 from timeball.cluster.state.machine import StateMachine
@@ -148,6 +149,7 @@ class Services:
     """See `api.writes.declarations.unapplied`."""
     rivals: dict[Subject, tuple[str, float, float]] = field(default_factory=dict)
     """See `api.writes.declarations.rival_fleets`."""
+    full_queues: FullQueues = field(default_factory=FullQueues)
     versions_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Orders the declarations of versions with drains and resumes."""
     unhealthy_schedules: UnhealthySchedules = field(default_factory=UnhealthySchedules)

@@ -258,14 +258,25 @@ async def _render_batch(
         else:
             over = batch.timetables.get(number)
             problem = create_error(services, result, _PREFIXES[number], over).problem()
-            counts = services.state.queues.get(result.queue)  # only a lack of room names one
-            if counts is not None:
-                problem = replace(problem, ended_jobs=counts.ended_jobs)
+            if result.queue in services.state.queues:  # only a lack of room names one
+                problem = _with_progress(services, problem, result.queue)
             results.append(_JobCreated(status="refused", problem=problem, place=place))
         check_clock = recurs or len(results) % _JOBS_PER_CLOCK_CHECK == 0
         if check_clock and time_slice.clock() >= time_slice.ends_s:
             await time_slice.yield_now()
     return results
+
+
+def _with_progress(services: Services, problem: messages.Problem, queue: str) -> messages.Problem:
+    """Add what a caller needs to decide whether it waits for room in a queue."""
+    state = services.state
+    progress = services.full_queues.progress(queue, state, services.diagnosis, services.now_ms())
+    return replace(
+        problem,
+        ended_jobs=state.queues[queue].ended_jobs,
+        running_tasks=progress.running_tasks,
+        is_at_rate=progress.is_at_rate,
+    )
 
 
 def render_created(

@@ -8,7 +8,8 @@ from datetime import timedelta
 import pytest
 
 from timeball import App, Every, current_execution
-from timeball.client import Outbox, Overloaded, Task, Unavailable
+from timeball.client import Outbox, Overloaded, Task, Unavailable, Worker
+from timeball.client.messages import LimitUse, RateLimit
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 
 DAY = timedelta(days=1)
@@ -95,6 +96,79 @@ async def test_wait_ends_after_30_s_in_which_only_a_schedule_has_run(cluster):
     assert loaded
     assert [job.status for job in raised.value.jobs] == ["created"] * 2 + ["refused"] * 3
     assert await raised.value.jobs[0].state() == "scheduled"
+
+
+@pytest.mark.parametrize("seconds", [40, 600])
+async def test_wait_goes_on_while_slow_jobs_run(cluster, seconds):
+    jobs = await load.aenqueue_many(rows(5, seconds), when_full="wait")
+    assert [job.status for job in jobs] == ["created"] * 5
+
+
+async def limited_by(kind, client):
+    """Return the task, whose jobs may start three times a minute."""
+    rate = RateLimit(executions=3, per_ms=60_000)
+    if kind == "queue":
+        await client.update_queue("rows", rate_limit=rate)
+        return load
+    await client.set_limit("api", rate_limit=rate)
+    return load.with_options(limits=[LimitUse("api", "ann" if kind == "key" else "")])
+
+
+each_rate = pytest.mark.parametrize("kind", ["queue", "limit", "key"])
+
+
+@each_rate
+async def test_wait_goes_on_while_a_rate_holds_the_jobs(cluster, kind):
+    limited = await limited_by(kind, cluster.client())
+    jobs = await limited.aenqueue_many([(row,) for row in range(12)], when_full="wait")
+    assert [job.status for job in jobs] == ["created"] * 12
+
+
+@each_rate
+async def test_wait_for_a_rate_ends_once_the_worker_has_gone(kind):
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        await client.update_queue("rows", max_pending=3)
+        limited = await limited_by(kind, client)
+        async with Worker(client, tasks=app):
+            await limited.aenqueue_many([(1,)] * 6, when_full="wait")
+        with pytest.raises(Overloaded, match="0 of the 1 jobs exist"):
+            async with asyncio.timeout(100):
+                await limited.aenqueue_many([(1,)], when_full="wait")
+
+
+async def test_wait_ends_after_30_s_without_a_worker():
+    async with VirtualCluster() as cluster:
+        await cluster.client().update_queue("rows", max_pending=3)
+        with pytest.raises(Overloaded, match="3 of the 5 jobs exist"):
+            async with asyncio.timeout(33):
+                await load.aenqueue_many(rows(5), when_full="wait")
+
+
+async def test_wait_ends_although_a_schedule_of_the_queue_is_always_running(cluster):
+    await load.aput_schedule("poll", Every(timedelta(seconds=5)), -1, 50)
+    await cluster.advance(seconds=6)
+    with pytest.raises(Overloaded):
+        async with asyncio.timeout(33):
+            await load.with_options(delay=DAY).aenqueue_many([(1,)] * 5, when_full="wait")
+
+
+@pytest.mark.parametrize(("slots", "outcome"), [(2, "gave up"), (3, "sent")])
+async def test_jobs_that_fill_their_own_queue_wait_unless_they_take_all_its_slots(slots, outcome):
+    async def fan_out() -> str:
+        await asyncio.sleep(1)  # until both have a slot
+        try:
+            await load.aenqueue_many(rows(3, seconds=40), when_full="wait")
+        except Overloaded:
+            return "gave up"
+        return "sent"
+
+    shop = App("shop", queue="rows")
+    parents = [shop.task(name=name)(fan_out) for name in ("first", "second")]
+    async with VirtualCluster(tasks=[load, *parents]) as cluster, asyncio.timeout(1_000):
+        await cluster.client().update_queue("rows", max_pending=4, max_concurrency=slots)
+        jobs = [await parent.aenqueue() for parent in parents]
+        assert min([await job.result() for job in jobs]) == outcome
 
 
 async def test_job_that_is_refused_for_another_reason_is_not_sent_again(cluster, caplog):
