@@ -157,7 +157,7 @@ class Client(
         may_be_dev = settings.may_be_dev and not wait_ms
         advice = remedy(may_be_dev=may_be_dev, is_default=settings.is_default)
         route = Route(
-            transport or AsyncTransport(connections, settings.trust, nodes.preferred),
+            transport or AsyncTransport(connections, settings.trust, nodes.urls),
             Policy(nodes, backoff, rng, now_ms, SeenIndex(), authorization, breaker, advice),
             surroundings or Environment(),
         )

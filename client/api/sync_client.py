@@ -134,7 +134,7 @@ class SyncClient:
             rng=rng,
             now_ms=monotonic_ms,
             transport=transport
-            or SyncTransport(connections, monotonic_ms, pause, settings.trust, settings.urls[0]),
+            or SyncTransport(connections, monotonic_ms, pause, settings.trust, settings.urls),
         )
         self.stepped._is_blocking = True
 

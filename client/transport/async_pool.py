@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import os
 import socket
 from collections import defaultdict, deque
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 
-from aiohappyeyeballs import AddrInfoType, start_connection
+from aiohappyeyeballs import start_connection
 
+from timeball import _names
 from timeball._system import local_sockets
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.gates import Gates
-from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoint, Endpoints
+from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoints
 
-DNS_TTL_S = 10.0
 NEXT_ADDRESS_S = 0.25
 """Delay before a host's next address is tried as well (RFC 8305)."""
 
@@ -32,7 +31,6 @@ class AsyncPool:
         self._pid = os.getpid()
         self._open: set[Connection] = set()
         self._idle: defaultdict[str, deque[Connection]] = defaultdict(deque)
-        self._lookups: dict[Endpoint, tuple[float, asyncio.Task[Sequence[AddrInfoType]]]] = {}
         self._lifetime: AsyncGenerator[None, None] | None = None
 
     def now_s(self) -> float:
@@ -62,23 +60,19 @@ class AsyncPool:
     def avoid(self, url: str, failed: Connection) -> None:
         """Close a connection and the idle ones to its address, and prefer other addresses."""
         self._endpoints.avoid(url, failed.address)
-        self._forget_lookup(url)
         for connection in (failed, *self._idle[url]):
             if connection.address == failed.address:
                 connection.close()
 
-    def _forget_lookup(self, url: str) -> None:
-        """Look the host up again for the next connection: its machines may have been replaced."""
-        _, lookup = self._lookups.get(self._endpoints[url], (0.0, None))
-        if lookup is not None and lookup.done():
-            del self._lookups[self._endpoints[url]]
-
     async def connect(self, url: str, until_s: float) -> Connection:
         """Open a connection, by this loop time. Raises OSError."""
+        self._endpoints.prefetch()
+        endpoint = self._endpoints[url]
+        found = await _names.resolve(endpoint.host, endpoint.port, until_s - self.loop.time())
         try:
-            return await self._connect(url, until_s)
+            return await self._connect(url, self._endpoints.in_order(url, found), until_s)
         except OSError:
-            self._forget_lookup(url)
+            _names.expire(endpoint.host, endpoint.port)
             raise
 
     async def adopt(self, sock: socket.socket) -> Connection:
@@ -93,13 +87,13 @@ class AsyncPool:
             self._lifetime = _close_with_loop(self._open, self._pid)
             await anext(self._lifetime)
 
-    async def _connect(self, url: str, until_s: float) -> Connection:
+    async def _connect(
+        self, url: str, addresses: list[_names.AddressInfo], until_s: float
+    ) -> Connection:
         await self._begin_lifetime()
         endpoint = self._endpoints[url]
         tls = self._endpoints.trust.context() if endpoint.tls else None
-        async with asyncio.timeout_at(until_s) as limit:
-            addresses = self._endpoints.in_order(url, await self._resolve(endpoint))
-            limit.reschedule(min(until_s, self.loop.time() + CONNECT_TIMEOUT_MS / 1_000))
+        async with asyncio.timeout_at(min(until_s, self.loop.time() + CONNECT_TIMEOUT_MS / 1_000)):
             sock = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
             try:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -130,34 +124,6 @@ class AsyncPool:
         else:
             with contextlib.suppress(RuntimeError):  # that loop is closed
                 self.loop.call_soon_threadsafe(_abort_all, self._open)
-
-    async def _resolve(self, endpoint: Endpoint) -> Sequence[AddrInfoType]:
-        """Return a host's addresses. Concurrent connects share one lookup."""
-        host, port = endpoint.host, endpoint.port
-        if _is_address(host):
-            flags = socket.AI_NUMERICHOST
-            return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
-        expires_s, lookup = self._lookups.get(endpoint, (0.0, None))
-        if lookup is None or (lookup.done() and (_failed(lookup) or expires_s < self.loop.time())):
-            found = self.loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            lookup = self.loop.create_task(found)
-            lookup.add_done_callback(_failed)  # retrieves the error if all callers have left
-            self._lookups[endpoint] = self.loop.time() + DNS_TTL_S, lookup
-        if not lookup.done():
-            await asyncio.wait([lookup])  # unlike `shield`, it logs nothing if all callers leave
-        return lookup.result()
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
-def _failed(lookup: asyncio.Task[Sequence[AddrInfoType]]) -> bool:
-    return lookup.cancelled() or lookup.exception() is not None
 
 
 async def _close_with_loop(connections: set[Connection], pid: int) -> AsyncGenerator[None, None]:

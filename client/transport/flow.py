@@ -366,9 +366,7 @@ class _Retries:
     def after(self, send: Send, reply: Reply | NoReply) -> Steps[Send]:
         """Return the attempt that follows a failed one, after a pause. Raise the call's error."""
         call = self._call
-        # An unreachable node may be found late because a lookup of the host's name has blocked.
-        if isinstance(reply, Reply) or reply.failure is not FailureKind.UNREACHABLE:
-            self.excuse_freeze(_limit_ms(send, reply))
+        self.excuse_freeze(_limit_ms(send, reply))
         failure, error = classify(reply, send.url)
         if failure is None:
             assert isinstance(reply, Reply)

@@ -75,6 +75,10 @@ class ThreadSignal:
         self._event.set()
 
     async def wait(self, seconds: float) -> bool:
+        return self.block(seconds)
+
+    def block(self, seconds: float) -> bool:
+        """Like `wait`, for a caller that is no coroutine."""
         if (check := periodic_check()) is not None:
             while seconds > SLICE_S and not self._event.wait(SLICE_S):
                 seconds -= SLICE_S

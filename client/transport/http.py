@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -77,10 +77,12 @@ class HttpTransport:
 
     _pools: PerLoop[AsyncPool] | PerProcess[SyncPool]
 
-    def __init__(self, trust: TrustStore, url: str) -> None:
-        """`url` is one of the client's. If it is that of a directory, the client has no other."""
-        self._endpoints = Endpoints(trust)
-        self._links = PerProcess(partial(DirectoryLink, url)) if is_directory(url) else None
+    def __init__(self, trust: TrustStore, urls: Sequence[str]) -> None:
+        """`urls` are those of the client. That of a directory is the only one."""
+        self._endpoints = Endpoints(trust, urls)
+        self._links: PerProcess[DirectoryLink] | None = None
+        if urls and is_directory(urls[0]):
+            self._links = PerProcess(partial(DirectoryLink, urls[0]))
         self._closed = False
 
     def drive(self, steps: Steps[T]) -> Coroutine[Any, Any, T]:
@@ -228,8 +230,8 @@ class AsyncTransport(HttpTransport):
 
     _pools: PerLoop[AsyncPool]
 
-    def __init__(self, connections: int, trust: TrustStore, url: str = "") -> None:
-        super().__init__(trust, url)
+    def __init__(self, connections: int, trust: TrustStore, urls: Sequence[str] = ()) -> None:
+        super().__init__(trust, urls)
         self._pools = PerLoop(partial(AsyncPool, self._endpoints, connections))
 
     async def close(self) -> None:
@@ -253,9 +255,9 @@ class SyncTransport(HttpTransport):
         now_ms: Callable[[], int],
         pause: Callable[[float], None],
         trust: TrustStore,
-        url: str = "",
+        urls: Sequence[str] = (),
     ) -> None:
-        super().__init__(trust, url)
+        super().__init__(trust, urls)
         self._pools = PerProcess(partial(SyncPool, self._endpoints, connections, now_ms))
         self._pause = pause
 

@@ -7,11 +7,13 @@ import ssl
 import time
 from collections.abc import Sequence
 from email.utils import mktime_tz, parsedate_tz
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import httptools
 from yarl import URL
 
+from timeball import _names
+from timeball._names import AddressInfo
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send
@@ -25,9 +27,6 @@ CONNECT_TIMEOUT_MS = 1_000
 MAX_IDLE_S = 15.0
 """A connection that was idle for longer is not reused: a firewall may have dropped it silently."""
 _AVOIDED_ADDRESSES = 16
-
-AddressInfo = tuple[Any, Any, int, str, Any]
-"""One result of `getaddrinfo`."""
 
 
 class Endpoint(NamedTuple):
@@ -67,8 +66,9 @@ class Endpoint(NamedTuple):
 class Endpoints(dict[str, Endpoint]):
     """The endpoints of one client by base URL, each parsed on first use, and their TLS context."""
 
-    def __init__(self, trust: TrustStore) -> None:
+    def __init__(self, trust: TrustStore, urls: Sequence[str]) -> None:
         self.trust = trust
+        self._urls = urls
         self._avoided: dict[str, list[str]] = {}
         """By base URL: the IP addresses that have failed, the latest last."""
 
@@ -76,8 +76,14 @@ class Endpoints(dict[str, Endpoint]):
         endpoint = self[base] = Endpoint.parse(base)
         return endpoint
 
+    def prefetch(self) -> None:
+        """Start the lookups of all nodes, so that a slow resolver delays no failover."""
+        for base in self._urls:
+            _names.prefetch(self[base].host, self[base].port)
+
     def avoid(self, base: str, address: str) -> None:
-        """Try this IP address of a URL's host last from now on."""
+        """Try this IP address of a URL's host last from now on, and look the host up again."""
+        _names.expire(self[base].host, self[base].port)
         others = [one for one in self._avoided.get(base, ()) if one != address]
         self._avoided[base] = [*others, address][-_AVOIDED_ADDRESSES:]
 

@@ -12,16 +12,12 @@ import ssl
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 
+from timeball import _names
 from timeball.client.runtime.running import SLICE_S, periodic_check
-from timeball.client.transport.gates import Gates
-from timeball.client.transport.http1 import (
-    CONNECT_TIMEOUT_MS,
-    MAX_IDLE_S,
-    AddressInfo,
-    Endpoints,
-    Response,
-)
+from timeball.client.transport.gates import Gates, ThreadSignal
+from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoints, Response
 from timeball.client.transport.injected import mark_injected
 
 READ_BYTES = 64 * 1024
@@ -159,22 +155,31 @@ class SyncPool:
 
     async def connect(self, url: str, until_s: float) -> SyncConnection:
         """Connect to the first address of the host that works. Raises OSError."""
-        limit_s = max(0.001, min(CONNECT_TIMEOUT_MS / 1_000, until_s - self.now_s()))
+        self._endpoints.prefetch()
         endpoint = self._endpoints[url]
         tls = self._endpoints.trust.context() if endpoint.tls else None
-        found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+        left_s = until_s - self.now_s()
+        found = _names.resolve_blocking(endpoint.host, endpoint.port, left_s, _wait_for_lookup)
         ordered = self._endpoints.in_order(url, found)
         for info in ordered:
+            limit_s = min(CONNECT_TIMEOUT_MS / 1_000, until_s - self.now_s())
+            if limit_s <= 0:
+                raise TimeoutError
             expires_s = _socket_time_s() + limit_s
             try:
                 sock = _open_socket(info, endpoint.host, tls, limit_s)
-                return SyncConnection(sock, info[4][0], self._now_ms)
             except OSError as error:
                 if isinstance(error, TimeoutError | InterruptedError):
                     _check_source(error, expires_s)  # a SOCKS socket's errors have no `errno`
                 self._endpoints.avoid(url, info[4][0])
                 if info is ordered[-1] or isinstance(error, ssl.SSLError):
                     raise
+                continue
+            connection = SyncConnection(sock, info[4][0], self._now_ms)
+            if self.now_s() >= until_s:  # an exchange that times out would count as sent
+                connection.close()
+                raise TimeoutError
+            return connection
         raise OSError(f"{endpoint.host} has no address")
 
     async def adopt(self, sock: socket.socket) -> SyncConnection:
@@ -201,6 +206,16 @@ class SyncPool:
             connection.close()
 
 
+def _wait_for_lookup(ended: Future[None], limit_s: float) -> None:
+    signal = ThreadSignal()
+    ended.add_done_callback(lambda _: signal.set())
+    try:
+        signal.block(limit_s)
+    except OSError as error:  # the wait itself has none, so this is from an alarm's handler
+        mark_injected(error)
+        raise
+
+
 def _socket_time_s(clock: Callable[[], float] = time.monotonic) -> float:
     """Read the clock of socket timeouts. freezegun does not replace a default argument."""
     return clock()
@@ -218,7 +233,7 @@ def _check_source(error: OSError, expires_s: float) -> None:
 
 
 def _open_socket(
-    info: AddressInfo, host: str, tls: ssl.SSLContext | None, limit_s: float
+    info: _names.AddressInfo, host: str, tls: ssl.SSLContext | None, limit_s: float
 ) -> socket.socket:
     sock = socket.socket(*info[:3])
     try:

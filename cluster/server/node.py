@@ -22,6 +22,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from timeball import _names
 from timeball.cluster.api.auth.authenticator import Authenticator
 from timeball.cluster.api.auth.origins import OriginPolicy
 from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
@@ -231,6 +232,8 @@ class Node:
             await self.group.start()
             if self._private is None:
                 await self.forwarder.start()
+                self._prefetch_names(self.group.roster.nodes)
+                self.group.roster.on_change.append(self._prefetch_names)
             await self.http.start()
         except OSError as error:
             await self._close()
@@ -347,6 +350,12 @@ class Node:
         await self.http.stop()
         await self.forwarder.stop()
         await self.group.stop()
+
+    def _prefetch_names(self, nodes: Iterable[NodeSettings]) -> None:
+        """Look up every node that may come to lead, so that forwarding does not wait for that."""
+        for node in nodes:
+            if node.name != self.me.name:
+                _names.prefetch(node.http.host, node.http.port)
 
     def _address_error(self, kind: str, address: Address, error: OSError) -> ConfigError:
         text = _ADDRESS_ERRORS.get(error.errno, f"cannot be used: {error.strerror or error}")

@@ -165,7 +165,9 @@ NEEDS_LINUX = {
         "unit/client/access/test_one_url.py",
         "unit/cluster/http/test_http_server.py::test_connections_are_limited_per_peer",
     ),
-    "uses namespaces": _in("integration/deployment", "backup_files containers hosting_platform"),
+    "uses namespaces": _in(
+        "integration/deployment", "backup_files containers hosting_platform name_servers"
+    ),
 }
 """Tests that are skipped on other systems, by the reason."""
 
@@ -181,6 +183,7 @@ NEEDS_UNIX = {
         "worker/test_worker.py::test_second_signal_ends",
     ),
     "forks": _of_client(
+        "access/test_name_lookups.py::test_forked_child",
         "api/test_client_shared_requests.py::test_a_forked_child",
         "api/test_failover_wait.py::test_configure_applies_to_both_forms",
     ),

@@ -3,15 +3,47 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import defaultdict
 from contextlib import nullcontext
 from typing import Any
 
 import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
+
+from timeball import _names
 
 MAX_HANDSHAKES = 4
 TURN_TIMEOUT_S = 3.0
 """How long a request waits for its turn to connect: less than a client's attempt."""
+LOOKUP_TIMEOUT_S = 3.0
+"""The limits of most requests end the wait sooner."""
+
+
+class _Resolver(AbstractResolver):
+    """Gives aiohttp the addresses that the rest of the process uses."""
+
+    async def resolve(
+        self,
+        host: str,
+        port: int = 0,
+        family: socket.AddressFamily = socket.AF_UNSPEC,  # noqa: ARG002 (the connector asks for any)
+    ) -> list[ResolveResult]:
+        found = await _names.resolve(host, port, LOOKUP_TIMEOUT_S)
+        return [
+            ResolveResult(
+                hostname=host,
+                host=_names.numeric_host(info),
+                port=port,
+                family=info[0],
+                proto=info[2],
+                flags=socket.AI_NUMERICHOST,
+            )
+            for info in found
+        ]
+
+    async def close(self) -> None:
+        """It holds nothing."""
 
 
 class PacedConnector(aiohttp.TCPConnector):
@@ -22,7 +54,9 @@ class PacedConnector(aiohttp.TCPConnector):
     """
 
     def __init__(self, limit: int) -> None:
-        super().__init__(limit=limit, keepalive_timeout=30)
+        super().__init__(
+            limit=limit, keepalive_timeout=30, resolver=_Resolver(), use_dns_cache=False
+        )
         self._turns: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(MAX_HANDSHAKES)
         )
@@ -36,5 +70,8 @@ class PacedConnector(aiohttp.TCPConnector):
             raise aiohttp.ConnectionTimeoutError from error
         try:
             return await super().connect(req, *args, **kwargs)
+        except BaseException:  # a timeout arrives here as a cancellation
+            _names.expire(req.url.raw_host or "", req.url.port or 0)
+            raise
         finally:
             turns.release()

@@ -20,6 +20,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
+from timeball import _names
 from timeball.cluster.raft.config import MAX_PING_INTERVAL_S, MIN_SECRET_BYTES, RaftSettings
 from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.storage.metadata import foundings_agree, is_restored
@@ -301,7 +302,6 @@ class TcpNetwork:
         cluster find itself after a majority has moved while it was down.
         """
         low = wait = self.settings.redial_min_s
-        loop = asyncio.get_running_loop()
         use_file = False
         while True:
             if self._connections[peer]:
@@ -314,10 +314,8 @@ class TcpNetwork:
                 host, port = self._configured.get(peer, member.raft) if use_file else member.raft
                 use_file = not use_file
                 try:
-                    # Not wait_for, which may lose a cancellation (Python 3.11).
-                    async with asyncio.timeout(self.settings.handshake_timeout_s):
-                        await loop.create_connection(lambda: PeerConnection(self, peer), host, port)
-                except (OSError, TimeoutError) as error:
+                    await self._dial(peer, host, port)
+                except OSError as error:
                     _logger.debug("node %s: cannot connect to node %s: %s", self.name, peer, error)
                 else:
                     await asyncio.sleep(low)
@@ -325,6 +323,25 @@ class TcpNetwork:
                 eager = self._members.index and not member.added_index
                 wait = min(2 * low if eager else self.settings.redial_max_s, wait * 2)
             await asyncio.sleep(wait * self._rng.uniform(0.5, 1.0))
+
+    async def _dial(self, peer: str, host: str, port: int) -> None:
+        """Connect to the first address of the host that works. Raises OSError."""
+        loop = asyncio.get_running_loop()
+        limit_s = self.settings.handshake_timeout_s
+        addresses = await _names.resolve(host, port, limit_s)
+        # Also if connecting succeeds: the address may have passed to another node.
+        _names.expire(host, port)
+        for info in addresses:
+            try:
+                # Not wait_for, which may lose a cancellation (Python 3.11).
+                async with asyncio.timeout(limit_s):
+                    await loop.create_connection(
+                        lambda: PeerConnection(self, peer), _names.numeric_host(info), port
+                    )
+                return
+            except OSError:
+                if info is addresses[-1]:
+                    raise
 
     async def _keep_alive(self) -> None:
         """Ping idle connections; close dead ones and handshakes that take too long."""
