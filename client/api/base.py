@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import re
 import time
@@ -179,6 +180,10 @@ class BaseClient:
         self._forwarded = methods
         vars(self).update(methods)
 
+    def _log_no_outages(self) -> None:
+        """Leave it to a worker to log that no node responds."""
+        self._policy.nodes.next_notice_ms = math.inf
+
     def _share_state(self, other: BaseClient) -> None:
         """Never read an older state than `other` has seen, or wait for an outage that it knows."""
         theirs = other._own.policy
@@ -257,7 +262,10 @@ class BaseClient:
     async def close(self) -> None:
         """Close all connections."""
         try:
-            await self._own_claims.finish()
+            if self._is_blocking:
+                self._own_claims.finish_threads()
+            else:
+                await self._own_claims.finish_tasks()
         finally:
             await self._own.transport.close()
 

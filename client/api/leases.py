@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import TypeVar
@@ -12,8 +13,9 @@ from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
 from timeball.client.api.job_keywords import as_tags
-from timeball.client.api.withdrawals import WITHDRAW_MS
+from timeball.client.api.withdrawals import WITHDRAW_MS, withdraw_now
 from timeball.client.definitions.times import Duration, duration_ms
+from timeball.client.errors import OutcomeUnknown
 from timeball.client.transport.flow import (
     HttpCall,
     Lane,
@@ -22,6 +24,7 @@ from timeball.client.transport.flow import (
     encode_request,
     in_batches,
 )
+from timeball.client.transport.http import HttpTransport
 
 T = TypeVar("T")
 
@@ -54,8 +57,9 @@ class LeaseCalls(BaseClient):
         The leases start before this call returns, so measure them on a monotonic clock from the
         moment of the call.
 
-        A call that is cancelled withdraws its claim, so that no job loses an attempt. If you pass a
-        `request_id`, that is left to you: repeat the claim, or call `withdraw_claims`.
+        A call that is cancelled or gets no response withdraws its claim in the background, so that
+        no job loses an attempt. If you pass a `request_id`, that is left to you: repeat the claim,
+        or call `withdraw_claims`.
 
         Args:
             worker: The worker's name, which is recorded in each attempt.
@@ -107,13 +111,34 @@ class LeaseCalls(BaseClient):
         call = lease_call(
             "/v1/claims", messages.Claimed, body, ", ".join(preferences), claim.wait_ms
         )
-        claiming = self._call(call, timeout_ms)
+        call = call._replace(on_timeout=partial(self._own_claims.note_timeout, claim_id))
         if request_id:
-            return await claiming
-        withdraw = partial(self.withdraw_claims, [claim_id], timeout_ms=WITHDRAW_MS)
-        if self._is_blocking:
-            return await self._own_claims.blocking(claiming, withdraw)
-        return await self._own_claims.in_loop(claiming, withdraw)
+            return await self._call(call, timeout_ms)
+        with self._own_claims.watching(claim_id) as watch:
+            try:
+                claimed = await self._call(call, timeout_ms)
+            except (asyncio.CancelledError, OutcomeUnknown):
+                await self._abandon_claim(claim_id)
+                raise
+            except (KeyboardInterrupt, SystemExit):
+                if self._is_blocking:  # the program is ending, and with it any thread
+                    await withdraw_now(claim_id, self._withdraw_briefly)
+                raise
+        if watch.has_timed_out and not claimed.executions:
+            await self._abandon_claim(claim_id)
+        return claimed
+
+    async def _abandon_claim(self, request_id: str) -> None:
+        """Withdraw a claim in the background."""
+        if not self._is_blocking:
+            await self._own_claims.withdraw_in_task(request_id, self._withdraw_briefly)
+        elif isinstance(self._transport, HttpTransport):
+            await self._own_claims.withdraw_in_thread(request_id, self._withdraw_briefly)
+        else:  # in a test's cluster, a thread would let virtual time pass
+            await withdraw_now(request_id, self._withdraw_briefly)
+
+    async def _withdraw_briefly(self, request_ids: list[str]) -> None:
+        await self.withdraw_claims(request_ids, timeout_ms=WITHDRAW_MS)
 
     @facts.changes(logged=False)
     async def withdraw_claims(

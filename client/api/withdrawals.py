@@ -1,73 +1,164 @@
-"""Withdraws the claims of `Client.claim` whose caller has stopped waiting.
+"""Withdraws claims whose response nobody waits for any more.
 
-Closing the connection is not enough: the node may have written its response already, and a proxy
-may keep the claim open. Each job that it then gets would lose an attempt without having run.
+Closing the connection is not enough: the node may have written its response already, a proxy may
+keep the claim open, and a frozen node may read it only later. Each job that it then gets would lose
+an attempt without having run.
+
+A withdrawal runs in the background, so that the caller's deadline holds. If it fails, it is
+repeated together with the others that have.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
 
-from timeball.client.errors import TimeballError
-from timeball.client.transport.scopes import PerLoop, current_loop
+from timeball.client.api import call_deadline
+from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
+from timeball.client.transport.http1 import ClientClosed
+from timeball.client.transport.scopes import PerLoop, PerProcess, current_loop
 
 log = logging.getLogger("timeball.client")
 
-T = TypeVar("T")
-Withdraw = Callable[[], Awaitable[Any]]
+Withdraw = Callable[[list[str]], Awaitable[Any]]
+"""Withdraws the claims with these request ids, within `WITHDRAW_MS`."""
 
 WITHDRAW_MS = 2_000
-"""How long a client tries to withdraw a claim. That outlasts a failover."""
-_CANCEL_WAIT_S = 0.1
-"""How long a withdrawal delays a cancellation. After that it continues in the background."""
+"""How long one try to withdraw a claim takes. That outlasts a failover."""
+_REPEATS = 60
+"""These take two minutes, after which a proxy has given the claim up."""
+_CALLER_WAIT_S = 0.1
+"""How long a withdrawal delays its caller, whose program may be about to end."""
+
+
+@dataclass(slots=True)
+class ClaimWatch:
+    """What has happened to the attempts of one claim."""
+
+    has_timed_out: bool = False
+    """Such an attempt may still get jobs, unless a later one has got some for the same id."""
+
+
+class _Backlog:
+    """The withdrawals that have failed, and how often each may still be repeated."""
+
+    def __init__(self) -> None:
+        self._repeats: dict[str, int] = {}
+        self._sending = threading.Lock()
+
+    async def repeat(self, request_id: str, withdraw: Withdraw) -> None:
+        """Add a withdrawal. Send them all until none is left, unless another caller does."""
+        self._repeats[request_id] = _REPEATS
+        while self._repeats and self._sending.acquire(blocking=False):
+            try:
+                request_ids = list(self._repeats)
+                is_settled = await _try_to(withdraw, request_ids)
+                for each in request_ids:
+                    self._repeats[each] -= 1
+                    if is_settled or not self._repeats[each]:
+                        del self._repeats[each]
+            finally:
+                self._sending.release()
 
 
 class OwnClaims:
-    """The claims whose request id only the client knows, so that nobody else can withdraw them."""
+    """The claims whose request id only this library knows, so nobody else can withdraw them."""
 
     def __init__(self) -> None:
-        self._open: set[Withdraw] = set()
-        self._withdrawals: PerLoop[set[asyncio.Task[None]]] = PerLoop(set)
+        self._watches: dict[str, ClaimWatch] = {}
+        self._backlog = PerProcess(_Backlog)
+        self._tasks: PerLoop[dict[asyncio.Task[None], asyncio.Event]] = PerLoop(dict)
+        self._threads: PerProcess[set[threading.Event]] = PerProcess(set)
+        """Both have an event for each withdrawal, which is set after its first try."""
 
-    async def in_loop(self, claiming: Awaitable[T], withdraw: Withdraw) -> T:
-        """Return the response to a claim, or withdraw the claim if this is cancelled."""
-        self._open.add(withdraw)
+    @contextmanager
+    def watching(self, request_id: str) -> Iterator[ClaimWatch]:
+        """Follow the claims with this id during a block."""
+        self._watches[request_id] = watch = ClaimWatch()
         try:
-            return await claiming
-        except asyncio.CancelledError:
-            # A task of its own survives a second cancellation, as from a scope of anyio.
-            task = asyncio.create_task(_try_to(withdraw))
-            withdrawals = self._withdrawals.get()
-            withdrawals.add(task)
-            task.add_done_callback(withdrawals.discard)
-            await asyncio.wait([task], timeout=_CANCEL_WAIT_S)
-            raise
+            yield watch
         finally:
-            self._open.discard(withdraw)
+            self._watches.pop(request_id, None)
 
-    async def blocking(self, claiming: Awaitable[T], withdraw: Withdraw) -> T:
-        """Like `in_loop`, for a `SyncClient` that Ctrl-C or a signal handler's exit interrupts."""
+    def note_timeout(self, request_id: str) -> None:
+        """Record that an attempt of a claim has timed out."""
+        if (watch := self._watches.get(request_id)) is not None:
+            watch.has_timed_out = True
+
+    async def withdraw_in_task(self, request_id: str, withdraw: Withdraw) -> None:
+        """Start a withdrawal. It survives a second cancellation, as from a scope of anyio."""
+        tried = asyncio.Event()
+        task = asyncio.create_task(self._withdraw(request_id, withdraw, tried.set))
+        tasks = self._tasks.get()
+        tasks[task] = tried
+        task.add_done_callback(lambda _: tasks.pop(task).set())  # it may never have started
+        await asyncio.wait([task], timeout=_CALLER_WAIT_S)
+
+    async def withdraw_in_thread(self, request_id: str, withdraw: Withdraw) -> None:
+        """Like `withdraw_in_task`, for a `SyncClient`, whose coroutines never suspend."""
+        tried = threading.Event()
+        threads = self._threads.get()
+
+        def run() -> None:
+            threads.add(tried)
+            with suppress(StopIteration):
+                self._withdraw(request_id, withdraw, tried.set).send(None)
+            threads.discard(tried)
+
         try:
-            return await claiming
-        except (KeyboardInterrupt, SystemExit):
-            await _try_to(withdraw)
-            raise
+            threading.Thread(target=run, name="timeball-withdrawal", daemon=True).start()
+        except RuntimeError:  # the interpreter is exiting, or the process has too many threads
+            await withdraw_now(request_id, withdraw)
+        else:
+            tried.wait(_CALLER_WAIT_S)
 
-    async def finish(self) -> None:
-        """Wait for this event loop's withdrawals, before the client closes."""
+    def finish_threads(self) -> None:
+        """Wait for the first try of each withdrawal. The repeats end with the client."""
+        until_s = time.monotonic() + WITHDRAW_MS / 1_000
+        for tried in self._threads.get().copy():
+            tried.wait(max(0.0, until_s - time.monotonic()))
+
+    async def finish_tasks(self) -> None:
+        """Like `finish_threads`, for the withdrawals in this event loop."""
         if current_loop() is None:
             return
-        if self._open:
+        if self._watches:
             await asyncio.sleep(0)  # a claim that was just cancelled starts its withdrawal
-        if withdrawals := self._withdrawals.get():
-            await asyncio.wait(withdrawals)
+        if tasks := self._tasks.get().copy():
+            for task, first_try in tasks.items():
+                await first_try.wait()
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _withdraw(
+        self, request_id: str, withdraw: Withdraw, on_tried: Callable[[], None]
+    ) -> None:
+        try:
+            is_settled = await _try_to(withdraw, [request_id])
+        finally:
+            on_tried()
+        if not is_settled:
+            await self._backlog.get().repeat(request_id, withdraw)
 
 
-async def _try_to(withdraw: Withdraw) -> None:
+async def withdraw_now(request_id: str, withdraw: Withdraw) -> None:
+    """Make one try, and wait for it."""
+    await _try_to(withdraw, [request_id])
+
+
+async def _try_to(withdraw: Withdraw, request_ids: list[str]) -> bool:
+    """Return False if a later try may still succeed."""
     try:
-        await withdraw()
+        await call_deadline.hidden_from(withdraw(request_ids))  # the claim may have used it up
+    except ClientClosed:
+        return True
     except TimeballError as error:
-        log.info("could not withdraw a claim; its leases, if any, expire: %s", error)
+        log.info("could not withdraw a claim, so a job may lose an attempt: %s", error)
+        return not isinstance(error, Unavailable | OutcomeUnknown | Overloaded)
+    return True

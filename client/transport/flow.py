@@ -124,6 +124,8 @@ class HttpCall(NamedTuple, Generic[T]):
     """Whether the caller can do without the route, so that a proxy's 404 is not retried."""
     on_freeze: Callable[[int], None] | None = None
     """Gets each time in ms by which a freeze has moved the deadline."""
+    on_timeout: Callable[[], None] | None = None
+    """Called when an attempt that was sent has timed out. A node may still act on it."""
 
 
 class Send(NamedTuple):
@@ -441,6 +443,8 @@ class _Retries:
             attempts.end_by(sent_ms + MAX_REPEAT_MS)
         if attempts.maybe_applied and call.on_lost is not None:
             call.on_lost()
+        if failure is FailureKind.TIMED_OUT and call.on_timeout is not None:
+            call.on_timeout()
         is_full = failure is FailureKind.OVERLOADED and not attempts.maybe_applied
         if following is not None and not call.once and (call.waits_for_room or not is_full):
             if not self._was_frozen:  # or the node's silence says nothing

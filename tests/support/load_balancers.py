@@ -97,6 +97,7 @@ class LoadBalancer:
         text = re.sub(r":?443 ssl", f"{LOOPBACK}:{self._port} ssl", text)
         for node in self._cluster.settings.nodes:
             text = text.replace(f"tb-{node.name}:7001", str(node.http))
+        text = re.sub(r"(?m)^ *server .*tb-\w:7001.*\n", "", text)  # of a smaller cluster
         text = text.replace("/etc/timeball/ca.pem", f'"{shared_ca_file()}"')
         text = text.replace("/etc/ssl/private/jobs.example.com", str(self._directory / "front"))
         (self._directory / name).write_text(text)

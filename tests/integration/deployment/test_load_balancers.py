@@ -13,6 +13,7 @@ import signal
 import sys
 import uuid
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -23,7 +24,7 @@ from support.api_keys import ADMIN, TESTER, WORKER
 from support.certificates import shared_ca_file
 from support.load_balancers import CONFIGS, LoadBalancer
 from support.real_clusters import RealCluster
-from timeball.client import NewJob, Retry, Success
+from timeball.client import NewJob, OutcomeUnknown, Retry, Success
 from timeball.client.messages import MAX_BODY_BYTES
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -209,6 +210,36 @@ async def test_claim_in_a_cancelled_scope_of_anyio_is_withdrawn(url, direct, que
         await wait_for_claims(direct, queue)
         group.cancel_scope.cancel()
     await assert_next_job_is_free(direct, queue)
+
+
+@contextlib.asynccontextmanager
+async def frozen(cluster):
+    cluster.signal("a", signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        cluster.signal("a", signal.SIGCONT)
+
+
+@pytest.mark.parametrize("is_blocking", [False, True], ids=["async", "blocking"])
+async def test_claim_that_times_out_at_a_frozen_node_uses_no_attempt(tmp_path, queue, is_blocking):
+    options = {"queue": queue, "worker": "w", "lease_ms": 600_000, "timeout_ms": 1_000}
+    async with (
+        RealCluster.in_directory(tmp_path / "cluster", names=["a"]) as cluster,
+        LoadBalancer("debian-haproxy", cluster, tmp_path) as balancer,
+        TESTER.client(cluster.urls) as direct,
+        WORKER.client(balancer.url) as client,
+    ):
+        with WORKER.sync_client(balancer.url) as blocking:
+            claim = partial(asyncio.to_thread, blocking.claim) if is_blocking else client.claim
+            await direct.create(queue=queue, retry=ONCE)
+            async with frozen(cluster):
+                with pytest.raises(OutcomeUnknown):
+                    await claim(**options)
+                await asyncio.sleep(3)  # longer than one try to withdraw it
+            await asyncio.sleep(1)  # for the claim to reach the node
+            claimed = await direct.claim(queue=queue, worker="next", wait_ms=20_000)
+            assert [one.attempt for one in claimed.executions] == [1]
 
 
 async def test_cancelled_claim_with_the_callers_request_id_can_be_repeated(url, direct, queue):
