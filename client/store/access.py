@@ -17,7 +17,8 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import cached_property
+from contextvars import copy_context
+from functools import cached_property, partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from timeball.client.errors import Unavailable
@@ -239,10 +240,14 @@ class StoreAccess:
         await self._call("delete", lambda _: self._backend.delete(key))
 
     async def compute(self, work: Callable[[], T]) -> T:
-        """Hash or decode a large value outside the event loop."""
+        """Hash or decode a large value outside the event loop and its pool, which may be full."""
         if not self._runner.is_in_real_loop:
             return work()
-        return (await asyncio.to_thread(_without_references(work))).pop()
+        call = _without_references(partial(copy_context().run, work))
+        attempt = StoreAttempt(lambda _: call())
+        start_in_thread(attempt)
+        await asyncio.wait([attempt.ended])
+        return attempt.future.result().pop()
 
     def _deadline(self) -> int | None:
         by_ms, each_ms = self._give_up.by_ms, self._give_up.each_ms

@@ -9,7 +9,7 @@ import socket
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator
 
-from aiohappyeyeballs import start_connection
+from aiohappyeyeballs import SocketFactoryType, start_connection
 
 from timeball import _names
 from timeball._system import local_sockets
@@ -24,10 +24,13 @@ NEXT_ADDRESS_S = 0.25
 class AsyncPool:
     """Opens connections, keeps idle ones, and closes all of them when its loop ends."""
 
-    def __init__(self, endpoints: Endpoints, connections: int) -> None:
+    def __init__(
+        self, endpoints: Endpoints, connections: int, open_socket: SocketFactoryType | None = None
+    ) -> None:
         self.loop = asyncio.get_running_loop()
         self.gates = Gates(self.loop, connections)
         self._endpoints = endpoints
+        self._open_socket = open_socket
         self._pid = os.getpid()
         self._open: set[Connection] = set()
         self._idle: defaultdict[str, deque[Connection]] = defaultdict(deque)
@@ -94,7 +97,9 @@ class AsyncPool:
         endpoint = self._endpoints[url]
         tls = self._endpoints.trust.context() if endpoint.tls else None
         async with asyncio.timeout_at(min(until_s, self.loop.time() + CONNECT_TIMEOUT_MS / 1_000)):
-            sock = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
+            sock = await start_connection(
+                addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=self._open_socket
+            )
             try:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 connection = Connection(sock, self._open)

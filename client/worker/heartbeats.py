@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Callable, Iterator
 
 from timeball.client.api.client import Client
@@ -12,12 +11,13 @@ from timeball.client.compatibility.older_servers import NewerField, lacks_route
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Hold, Instruction, Suspension
+from timeball.client.runtime.log_thread import DeferringLogger
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.freezes import has_missed_heartbeat
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.lease import BEATS_PER_LEASE, IMPORT_MS, IMPORTING_NOTE, NEVER_MS, Lease
 
-log = logging.getLogger("timeball.worker")
+log = DeferringLogger("timeball.worker")
 
 PROGRESS_MS = 1_000
 """New progress is sent this long after the previous heartbeat at the earliest."""
@@ -271,6 +271,18 @@ class LeaseKeeper:
             if lease.progress_due_ms <= now_ms
             or lease.beat_due_ms <= now_ms + lease.delivery.lease_ms // _BATCH_FRACTION
         ]
+
+    def unanswered(self) -> list[Lease]:
+        """List the leases whose heartbeat has been due for a while, and has had no response."""
+        now_ms = self.now_ms()
+        found = []
+        for lease in list(self.leases.values()):
+            beat_ms = lease.delivery.lease_ms // BEATS_PER_LEASE
+            due_ms = max(lease.extended_ms + beat_ms, lease.arrived_ms)
+            is_denied = lease.beat_due_ms == NEVER_MS
+            if now_ms > due_ms + beat_ms // 2 and not is_denied:
+                found.append(lease)
+        return found
 
     async def beat(self, due: list[Lease], client: Client) -> None:
         """Send one request with the heartbeats of these leases, and apply the response."""

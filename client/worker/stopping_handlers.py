@@ -11,7 +11,6 @@ feature level 5 ends the lease at the timeout; `Redeliveries` then delays a retr
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -24,12 +23,13 @@ from timeball.client.handlers.context import post
 from timeball.client.handlers.run_hooks import OBSERVED, STORED, deadline_error
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
+from timeball.client.runtime.log_thread import DeferringLogger, defer
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.shared import Shared
 
-log = logging.getLogger("timeball.worker")
+log = DeferringLogger("timeball.worker")
 _REPLACING = "replacing this process, which ends the task once the process's other jobs have ended"
 _KEEPING = (
     "it keeps its slot, and holds up its retry and its schedule. To end a plain task that hangs, "
@@ -53,6 +53,7 @@ class _Interrupted:
     noticed: bool = False
     """Whether the cluster has been sent its timeout."""
     stuck: bool = False
+    is_check_deferred: bool = False
 
 
 class StoppingHandlers:
@@ -134,9 +135,8 @@ class StoppingHandlers:
 
     async def while_blocked(self, client: Client, timeout_ms: int) -> None:
         """Act on an interrupted handler that blocks the event loop. The watchdog calls this."""
-        task = asyncio.current_task(self._loop)
         for entry in list(self.entries.values()):
-            if task is None or entry.lease.task is not task:
+            if not self._blocks_loop(entry):
                 continue
             if self._needs_notice(entry):
                 try:
@@ -146,8 +146,20 @@ class StoppingHandlers:
                     entry.noticed = True
                 except TimeballError as error:
                     log.debug("could not report a timeout: %s", error)
-            if self._keeper.now_ms() >= entry.since_ms + self.grace_ms + _KILL_MS:
-                self._mark_stuck(entry, blocks_loop=True)
+            is_stuck = self._keeper.now_ms() >= entry.since_ms + self.grace_ms + _KILL_MS
+            if is_stuck and not entry.is_check_deferred:
+                entry.is_check_deferred = True
+                # Hooks, error trackers and the flush before an exit could all hold up heartbeats.
+                defer(partial(self._check_blocking, entry))
+
+    def _blocks_loop(self, entry: _Interrupted) -> bool:
+        task = asyncio.current_task(self._loop)
+        return task is not None and entry.lease.task is task
+
+    def _check_blocking(self, entry: _Interrupted) -> None:
+        if self._blocks_loop(entry):  # it may only have waited for the log, as this call has
+            self._mark_stuck(entry, blocks_loop=True)
+        entry.is_check_deferred = False
 
     def _log_timeout(self, lease: Lease) -> None:
         if isinstance(error := lease.context.loss, AttemptTimedOut):

@@ -1,8 +1,17 @@
-"""A thread that stands in for a worker whose event loop is blocked, for example by `time.sleep`.
+"""A thread that keeps a worker's leases when its event loop cannot.
 
-While the loop does not respond, the watchdog sends the heartbeats, enforces `timeout_ms`, returns
-executions that have not started to their queues, reports the successes of other handlers, and logs
-which handler blocks the loop.
+While the loop does not respond, for example during a `time.sleep`, the watchdog sends the
+heartbeats, enforces `timeout_ms`, returns executions that have not started to their queues, reports
+the successes of other handlers, and logs which handler blocks the loop. While the loop runs, it
+repeats the heartbeats that the loop has not got through.
+
+It must need nothing that a task can block or use up:
+
+    resource                  what the watchdog has instead
+    event loop, connections   its own; the loop is created at the start, since that takes files
+    open files                `transport/reserve.py`
+    the log and its locks     `runtime/log_thread.py`; the modules that it calls use that logger
+    name lookups, any pool    `timeball._names`, which keeps the last answer
 
 It does nothing otherwise. Doing all I/O in a second thread would add two thread switches to every
 job, and would not work in virtual time.
@@ -11,7 +20,6 @@ job, and would not work in virtual time.
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 import threading
 import traceback
@@ -23,14 +31,16 @@ from timeball.client.compatibility.older_servers import ReportFallback
 from timeball.client.errors import OutcomeUnknown, TimeballError, Unavailable
 from timeball.client.handlers.context import post
 from timeball.client.messages import Hold, Success
+from timeball.client.runtime.log_thread import DeferringLogger, logging_in_background
+from timeball.client.transport.reserve import RESERVE, ReservedTransport
 from timeball.client.worker.fetcher import Fetcher
-from timeball.client.worker.lease import BEATS_PER_LEASE
+from timeball.client.worker.lease import BEATS_PER_LEASE, Lease
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner
 from timeball.client.worker.shared import Shared
 from timeball.client.worker.stopping_handlers import StoppingHandlers
 
-log = logging.getLogger("timeball.worker")
+log = DeferringLogger("timeball.worker")
 
 INTERVAL_MS = 50
 BLOCKED_MS = 100
@@ -44,6 +54,8 @@ _WITHDRAW_AFTER_MS = 1_000
 slow in every iteration would never get any work."""
 _WITHDRAW_INTERVAL_MS = 200
 _IDLE_AFTER_MS = 3_000
+_CHECKS_PER_BEAT = 4
+"""How often it looks for unanswered heartbeats."""
 _FRAMES = 8
 
 
@@ -69,6 +81,8 @@ class Watchdog:
         self._withdraw_after_ms = min(_WITHDRAW_AFTER_MS, self._beat_ms)
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
+        self._own_loop = asyncio.Runner()
+        self._check_at_ms = 0
         self._responded = threading.Event()
         self._stopped = threading.Event()
         self._needed = threading.Event()
@@ -76,11 +90,15 @@ class Watchdog:
     def start(self) -> None:
         """Start the thread, unless the client has a custom transport, which belongs to its loop."""
         if self._client.direct_urls:
-            threading.Thread(target=self._watch, name="timeball-watchdog", daemon=True).start()
+            threading.Thread(target=self._run, name="timeball-watchdog", daemon=True).start()
 
     def stop(self) -> None:
         self._stopped.set()
         self._needed.set()
+
+    def _run(self) -> None:
+        with logging_in_background(), RESERVE.get().kept(), self._own_loop:
+            self._watch()
 
     def _watch(self) -> None:
         needed_ms = self._keeper.now_ms()
@@ -91,6 +109,7 @@ class Watchdog:
             elif since_ms - needed_ms >= _IDLE_AFTER_MS:
                 responded_ms = self._rest()
                 since_ms = needed_ms = self._keeper.now_ms()
+            has_unanswered = self._finds_unanswered()
             self._responded.clear()
             post(self._loop, self._responded.set)
             # Count waits as well as time: a process that was suspended as a whole is not blocked.
@@ -98,10 +117,21 @@ class Watchdog:
             while not self._stopped.wait(INTERVAL_MS / 1_000) and self._is_unresponsive():
                 waits += 1
                 if min(waits * INTERVAL_MS, self._keeper.now_ms() - since_ms) >= BLOCKED_MS:
-                    asyncio.run(self._stand_in(since_ms, responded_ms))
+                    self._own_loop.run(self._stand_in(since_ms, responded_ms))
                     needed_ms = self._keeper.now_ms()
             while not (self._responded.wait(1) or self._stopped.is_set() or self._loop.is_closed()):
                 pass  # the loop is not running
+            # Only now: after a freeze, the loop has to notice that first.
+            if has_unanswered and not self._stopped.is_set():
+                self._own_loop.run(self._repeat_unanswered())
+
+    def _finds_unanswered(self) -> bool:
+        now_ms = self._keeper.now_ms()
+        if now_ms < self._check_at_ms:
+            return False
+        self._check_at_ms = now_ms + self._beat_ms // _CHECKS_PER_BEAT
+        RESERVE.get().refill()
+        return bool(self._keeper.unanswered())
 
     def _rest(self) -> int:
         """Wait until leases arrive or the loop is slow, and return when it last responded.
@@ -127,14 +157,35 @@ class Watchdog:
     def _is_unresponsive(self) -> bool:
         return not (self._responded.is_set() or self._stopped.is_set()) and self._loop.is_running()
 
+    def _new_client(self) -> Client:
+        settings = self._client.connection_settings
+        client = Client(settings, transport=ReservedTransport(settings.trust, settings.urls))
+        client._log_no_outages()
+        return client
+
+    async def _repeat_unanswered(self) -> None:
+        if leases := self._keeper.unanswered():
+            async with self._new_client() as client:
+                await self._beat(leases, client)
+
+    async def _beat(self, leases: list[Lease], client: Client) -> None:
+        """Send heartbeats. Meanwhile enforce deadlines, and give up if the worker stops."""
+        async with asyncio.TaskGroup() as group:
+            beating = group.create_task(self._keeper.beat(leases, client))
+            await asyncio.wait([beating], timeout=INTERVAL_MS / 1_000)
+            while not (beating.done() or self._stopped.is_set()):
+                self._keeper.expire_overdue()
+                await asyncio.wait([beating], timeout=INTERVAL_MS / 1_000)
+            beating.cancel()
+
     async def _stand_in(self, since_ms: int, responded_ms: int) -> None:
         warned, withdraw_at_ms = False, responded_ms + self._withdraw_after_ms
         reported: set[int] = set()
-        async with Client(self._client.connection_settings) as client:
+        async with self._new_client() as client:
             while self._is_unresponsive():
                 self._keeper.expire_overdue()
                 if due := self._keeper.due():
-                    await self._keeper.beat(due, client)
+                    await self._beat(due, client)
                 is_brief = self._keeper.now_ms() < since_ms + self._withdraw_after_ms
                 if is_brief or await self._report_successes(client, reported):
                     # This may end the process.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import subprocess
 import sys
@@ -12,9 +11,10 @@ from typing import Any
 
 from timeball._system import processes, users
 from timeball.client.runtime.extras import needs_extra
+from timeball.client.runtime.log_thread import DeferringLogger
 from timeball.client.transport.directory.access import UnusableDirectory, is_short_command
 
-log = logging.getLogger("timeball.client")
+log = DeferringLogger("timeball.client")
 
 _NODE = "timeball.cluster.directory"
 _INHERITED = ("PATH", "PYTHON", "LANG", "LC_", "TZ", *processes.SYSTEM_VARIABLES)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import logging
 import os
 import re
 import socket
@@ -21,11 +20,12 @@ from timeball.client.runtime.directory_layout import (
     START_LOCK,
     USERS_LOCK,
 )
+from timeball.client.runtime.log_thread import DeferringLogger
 from timeball.client.runtime.release import VERSION
 from timeball.client.transport.directory.access import UnusableDirectory, open_private
 from timeball.client.transport.directory.launch import launch, require_server
 
-log = logging.getLogger("timeball.client")
+log = DeferringLogger("timeball.client")
 
 POLL_S = 0.02
 """The pause between calls of `DirectoryLink.poll`."""

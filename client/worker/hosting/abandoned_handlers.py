@@ -19,10 +19,12 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.messages import Success
+from timeball.client.runtime.log_thread import DeferringLogger, logging_in_background
 from timeball.client.worker.hosting.link import Abandoned
 from timeball.client.worker.late_reports import late_report
 from timeball.client.worker.lease import BEATS_PER_LEASE, Lease
-from timeball.client.worker.shared import log
+
+log = DeferringLogger("timeball.worker")
 
 _CHECK_S = 0.2
 
@@ -42,7 +44,7 @@ class _Keeper:
 
     def run(self) -> None:
         beat_s = 0.0
-        with SyncClient(self._connection, timeout_ms=self._beat_ms) as client:
+        with logging_in_background(), self._new_client(self._beat_ms) as client:
             while held := self._jobs.copy():
                 if time.monotonic() >= beat_s:
                     beat_s = time.monotonic() + self._beat_ms / 1_000
@@ -62,12 +64,17 @@ class _Keeper:
     def report_all(self) -> None:
         self.report(list(self._jobs))
 
+    def _new_client(self, timeout_ms: int) -> SyncClient:
+        client = SyncClient(self._connection, timeout_ms=timeout_ms)
+        client.stepped._log_no_outages()
+        return client
+
     def _send_outcome(self, job: Lease) -> bool:
         report = late_report(job)
         if report is None:
             return False
         try:
-            with SyncClient(self._connection, timeout_ms=job.delivery.lease_ms) as client:
+            with self._new_client(job.delivery.lease_ms) as client:
                 if isinstance(report, Success):
                     client.complete([report])
                 elif self._has_shutdown:  # a hook may have closed what the handler was using

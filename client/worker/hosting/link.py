@@ -12,7 +12,6 @@ so a supervised process treats a second signal like the first.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import threading
 import time
@@ -33,10 +32,11 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import MAX_BATCH, Failure, Hold
+from timeball.client.runtime.log_thread import DeferringLogger
 from timeball.client.worker.hosting.health.probe import Report
 from timeball.client.worker.lease import Lease
 
-log = logging.getLogger("timeball.worker")
+log = DeferringLogger("timeball.worker")
 
 _REPORT_MS = 3_000
 LINK_VARIABLE = "_TIMEBALL_SUPERVISOR"
@@ -77,6 +77,7 @@ class Abandoned(msgspec.Struct, frozen=True):
                 self.access[URLS_VARIABLE], key, ca_file=ca_file, use_environment=False
             )
             with SyncClient(connection, timeout_ms=_REPORT_MS) as client:
+                client.stepped._log_no_outages()
                 client.release(self.released)
                 client.fail(failures)
         except (TimeballError, ValueError) as error:

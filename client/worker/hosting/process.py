@@ -129,7 +129,7 @@ class HostedWorker(Worker):
         self._declarer.max_claim_delay_s = MAX_CLAIM_DELAY_S
         session = super()._start()
         cluster = self.client.connection_settings
-        self.client._policy.nodes.next_notice_ms = math.inf  # the worker logs outages itself
+        self.client._log_no_outages()
         readiness = asyncio.create_task(log_readiness(session, self.name, cluster))
         session.task.add_done_callback(lambda _: readiness.cancel())
         if self._probe is not None:

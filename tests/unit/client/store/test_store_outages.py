@@ -7,6 +7,8 @@ import os
 import shutil
 import sqlite3
 import stat
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from datetime import timedelta
 
@@ -15,6 +17,7 @@ import pytest
 from support.object_stores import objects_in
 from timeball.client import (
     App,
+    Client,
     InvalidRequest,
     Outbox,
     Retry,
@@ -25,7 +28,7 @@ from timeball.client import (
 )
 from timeball.client.messages import RateLimit
 from timeball.client.outbox.sender import Sender
-from timeball.client.store.access import StoreAttempt, wait_in_loop
+from timeball.client.store.access import GiveUpPolicy, StoreAttempt, wait_in_loop
 from timeball.client.store.backends import Directory
 from timeball.client.store.objects import Store
 from timeball.client.testing import ImmediateCluster, VirtualCluster
@@ -382,3 +385,16 @@ async def test_the_clean_up_goes_on_after_a_search_that_never_responds(store, mo
         await upload_unused(cluster.client(), 1)
         await cluster.advance(seconds=90)
         assert (hangs, objects_in(store.url)) == ([], [])
+
+
+async def test_a_large_value_is_encoded_while_the_default_pool_is_full(tmp_path):
+    loop, is_over = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    busy = loop.run_in_executor(None, is_over.wait)
+    try:
+        async with Client("http://127.0.0.1:1") as client, asyncio.timeout(20):
+            access = client._access(Store(str(tmp_path)), GiveUpPolicy())
+            assert await access.compute(LARGE.encode) == LARGE.encode()
+    finally:
+        is_over.set()
+        await busy
