@@ -205,7 +205,7 @@ def _is_address(host: str) -> bool:
 
 def _is_unknown_name(error: Exception) -> bool:
     """Whether a name server has said so. The old address may then belong to someone else."""
-    unknown = (socket.EAI_NONAME, socket.EAI_NODATA)
+    unknown = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
     return isinstance(error, socket.gaierror) and error.errno in unknown
 
 

@@ -22,6 +22,7 @@ from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps, needs_another_node
 from timeball.client.transport.gates import Gate, Gates, Ticket
 from timeball.client.transport.http1 import (
+    CONNECT_TIMEOUT_MS,
     Endpoints,
     Response,
     closed_error,
@@ -201,8 +202,12 @@ class HttpTransport:
             if failure := await gate.enter(ticket, pool.now_s):
                 return failure
             freed = pool.take(url) if may_reuse else None
+            began_s = pool.now_s()
             connection = freed or await self._connect(pool, url, ticket.until_s)
             gate.record(ticket, connection, pool.now_s)
+            was_slow = pool.now_s() - began_s > CONNECT_TIMEOUT_MS / 1_000
+            if was_slow and not isinstance(connection, NoReply):
+                ticket.restart(pool.now_s())  # a slow lookup must not cut a long poll short
             return connection
         finally:
             gate.leave(ticket)

@@ -136,6 +136,18 @@ async def test_lookup_that_outlasts_an_attempt_serves_the_next_and_is_logged(
     assert caplog.text.count(f"the lookup of the name {host} took") == 1
 
 
+@pytest.mark.slow
+async def test_long_poll_has_its_whole_time_after_a_slow_lookup(resolver, host, kit):
+    resolver.answers.clear()
+    threading.Timer(3, resolver.answers.set).start()
+    async with (
+        kit.peers(1) as [peer],
+        Client(peer.url.replace("127.0.0.1", host), attempt_timeout_ms=2_500) as client,
+    ):
+        await client.claim(worker="w", wait_ms=3_000)
+        assert len(peer.seen) == 1
+
+
 async def test_clients_of_a_process_share_an_answer(resolver, host, url, call, monkeypatch):
     monkeypatch.setattr(_names, "FRESH_S", 600)
     for _ in range(3):
