@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from timeball._names import AddressInfo
+from timeball._system import files
 from timeball.client.transport.async_pool import AsyncPool
 from timeball.client.transport.directory.link import DirectoryLink
 from timeball.client.transport.http import AsyncTransport
@@ -61,7 +62,7 @@ class Reserve:
         """Replace the descriptors that are missing, as far as the process has any left."""
         with self._lock, suppress(OSError):
             while self._users and len(self._held) < size:
-                self._held.append(os.open(os.devnull, os.O_RDONLY))
+                self._held.append(files.open_descriptor(os.devnull, os.O_RDONLY))
 
     def _close(self, count: int) -> None:
         for _ in range(min(count, len(self._held))):
