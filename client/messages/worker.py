@@ -123,6 +123,9 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     `may_gather` responds to `Prefer: delivery=ahead`. It means that the queue has no backlog, no
     limits and no job that is about to come due, so a short pause before the next claim delays only
     jobs that were just enqueued.
+
+    `expires_in_ms` has an item for each execution, or is empty if none has an expiry. Release one
+    that has not started this long after the response has arrived.
     """
 
     request_id: str
@@ -136,6 +139,7 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     other_apps: tuple[str, ...] = ()
     start_within_ms: int | None = None
     may_gather: bool = False
+    expires_in_ms: tuple[int | None, ...] = ()
 
 
 class Hold(Request, frozen=True, omit_defaults=True):

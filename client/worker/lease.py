@@ -61,10 +61,10 @@ class Lease:
 
     __slots__ = (
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "call", "cancellable", "context",
-        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "in_doubt", "left_ms",
-        "limit_ms", "needs_store", "paused_ms", "pauses", "progress_due_ms", "queue", "reserved",
-        "slot_taken_s", "start_by_s", "started", "started_wall_ms", "stored_bytes", "task",
-        "timed_out",
+        "deadline_ms", "delivery", "expires_ms", "extended_ms", "finished", "handler", "in_doubt",
+        "left_ms", "limit_ms", "needs_store", "paused_ms", "pauses", "progress_due_ms", "queue",
+        "reserved", "slot_taken_s", "start_by_s", "started", "started_wall_ms", "stored_bytes",
+        "task", "timed_out",
     )  # fmt: skip
 
     def __init__(
@@ -86,6 +86,8 @@ class Lease:
         """The call that it shares with other jobs, until it is reported."""
         self.start_by_s = 0.0
         """If it uses a limit and is buffered, the time after which it must not get a slot."""
+        self.expires_ms = NEVER_MS
+        """From this time on its handler must not start, because the job has expired."""
         self.slot_taken_s = 0.0
         self.began_s = 0.0
         self.started = False
@@ -297,4 +299,8 @@ def has_references(delivery: Delivery) -> bool:
 def leases_of(claimed: Claimed, queue: str, sent_ms: int, now_ms: int) -> list[Lease]:
     """Return the leases of the response to a claim that was sent at `sent_ms`."""
     reserved = claimed.reserved
-    return [Lease(one, queue, sent_ms, now_ms, reserved) for one in claimed.executions]
+    leases = [Lease(one, queue, sent_ms, now_ms, reserved) for one in claimed.executions]
+    for place, left_ms in enumerate(claimed.expires_in_ms):
+        if left_ms is not None:
+            leases[place].expires_ms = now_ms + left_ms
+    return leases

@@ -176,6 +176,8 @@ class Slots:
         now_ms = int(lease.began_s * 1_000)
         if lease.deadline_ms <= now_ms:
             lease.expire()
+        if lease.expires_ms <= now_ms and not lease.started:
+            lease.context.stop()  # so it is released, and the cluster skips it
         if lease.context.must_stop:
             raise ExecutionCancelled
         lease.started = True

@@ -1,4 +1,4 @@
-"""How long a worker may keep a lease unstarted, so that limits apply to real starts.
+"""How long a worker may keep a lease unstarted, so that limits and expiry apply to real starts.
 
 Workers prefetch jobs with limits, because short jobs would otherwise each wait for a commit. A
 window counts a lease up to a short time after its grant, and the worker releases one that has no
@@ -11,10 +11,12 @@ have started.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.expiry import NEVER_MS, expires_ms
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.start_window import MAX_DELIVERY_MS, delivery_ms
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
@@ -39,8 +41,25 @@ def start_within_ms(state: StateMachine, queue: str, leases: list[Lease]) -> int
     return within_ms
 
 
+def expires_in_ms(leases: list[Lease], clock_ms: Callable[[], int]) -> tuple[int | None, ...]:
+    """Return how long each lease of a claim may take to start; () if none has an expiry."""
+    for lease in leases:
+        if _start_before_ms(lease.execution) != NEVER_MS:
+            now_ms = clock_ms()
+            times = [_start_before_ms(one.execution) for one in leases]
+            return tuple([None if at_ms == NEVER_MS else max(at_ms - now_ms, 0) for at_ms in times])
+    return ()
+
+
+def _start_before_ms(execution: Execution) -> int:
+    # The expiry of a cancelled execution is the deadline of its clean-up, which heartbeats enforce.
+    return NEVER_MS if execution.cancel_requested else expires_ms(execution)
+
+
 def is_recalled(state: StateMachine, execution: Execution, now_ms: int) -> bool:
-    """Return whether a lease that has not started is stopped by a pause or a hold."""
+    """Return whether a lease that has not started is stopped by its expiry, a pause or a hold."""
+    if NEVER_MS < _start_before_ms(execution) <= now_ms:
+        return True
     share = state.limits.shares.get(execution.token)
     for limit, key in () if share is None else share.places:
         usage = state.limits.usage(limit, key, now_ms)
