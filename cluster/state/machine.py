@@ -218,6 +218,8 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
         deadlocks.adopt_key_rights(store)
     if operation.current < feature_levels.COMPACTION < operation.level:
         queues.keep_failures(store)
+    if operation.current < feature_levels.KEY_COSTS <= operation.level:
+        budget.charge_keys(store)
     _start_features(store)
     return True
 

@@ -29,6 +29,7 @@ from timeball.cluster.state.indexes.erasures import Erasures
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.indexes.key_costs import KeyCosts
 from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
 from timeball.cluster.state.indexes.memory import AUDIT_PART, BULK_PART, RULES_PART, MemoryAccount
 from timeball.cluster.state.indexes.named_limits import NamedLimits
@@ -207,6 +208,7 @@ class Store:
         """Leased and running executions by token, that is, in the order of their grants."""
         self.retrying: dict[Execution, None] = {}
         """The pending executions that have used an attempt."""
+        self.key_costs = KeyCosts(self.memory)
         self.debounced = DebounceLines()
         self.deadlines = Deadlines()
         self.durable = DurableIndex(self.memory)
@@ -405,10 +407,18 @@ class Store:
         """Measure an execution, and add it to the total for its state."""
         execution.size = execution_bytes(execution)
         self._add_bytes(execution, execution.size)
+        if execution.state not in TERMINAL:
+            self.charge_key(execution, self.queues[execution.job.queue])
+
+    def charge_key(self, execution: Execution, counts: QueueCounts) -> None:
+        """Count the key of an unfinished execution; see `key_costs`."""
+        if self.level >= feature_levels.KEY_COSTS:
+            self.key_costs.add(execution, counts)
 
     def refund(self, execution: Execution) -> None:
         """Undo `charge`. Call it before the execution changes its state."""
         self._add_bytes(execution, -execution.size)
+        self.key_costs.discard(execution)
 
     def recharge(self, execution: Execution) -> None:
         """Measure an execution again after its content has changed."""

@@ -156,6 +156,7 @@ CRASHES = Scenario(
     6, *repeated("crash_worker", 500, 6), patches=[misbehaving(1.0)], workers=2, submitters=2
 )
 STALLS = Scenario(10, *repeated(STALL, 1_000, 10, 900), workers=3, submitters=3)
+BACKLOG = Scenario(10, workers=1, submitters=6)
 TASKS = Scenario(10, workers=3, submitters=3, tasks=True)
 BLACKOUTS = Scenario(15, *repeated("blackout", 3_000, 15, 20), workers=1, submitters=3)
 BAD_PATHS = Scenario(
@@ -356,6 +357,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "store-call-outlasts-its-deadline": (STALLING_STORE, {"deadline"}),
     "search-for-references-skips-the-state": (STORE, {"store_missing"}),
     "sweep-writes-no-notes": (FORGOTTEN_STORE, {"store_left"}),
+    "served-key-keeps-its-turn": (BACKLOG, {"turns"}),
     "task-goes-to-any-claim": (TASKS, {"task"}),
     "child-released-at-first-parent": (WORKFLOWS, {"step_order"}),
     "children-ignore-added-steps": (WORKFLOWS, {"step_outcome"}),

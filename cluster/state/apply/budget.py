@@ -36,6 +36,15 @@ def set_budget(store: Store, operation: SetBudget) -> bool:
     return True
 
 
+def charge_keys(store: Store) -> None:
+    """Count the keys of the jobs that the cluster had before it reached `KEY_COSTS`."""
+    executions = list(store.leased.values())
+    for _, bucket in store.pending.upto(bounds.MAX_TIME_MS):
+        executions += bucket
+    for execution in executions:
+        store.charge_key(execution, store.queues[execution.job.queue])
+
+
 def has_room(store: Store, count: int) -> bool:
     """Return whether `max_pending` allows this many more jobs or steps."""
     return store.backlog + count <= store.settings.max_pending

@@ -105,6 +105,8 @@ def _charge_unfinished(store: Store, execution: Execution, counts: QueueCounts) 
     size = execution.size = execution_bytes(execution)
     counts.size += size
     store.memory.jobs += size
+    if execution.job.partition_key or execution.job.options is not NO_OPTIONS:
+        store.charge_key(execution, counts)
 
 
 def lease_execution(store: Store, execution: Execution, token: int) -> None:
@@ -460,6 +462,8 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
         return
     counts.size -= execution.size
     store.memory.jobs -= execution.size
+    if store.key_costs.kinds:
+        store.key_costs.discard(execution)
 
 
 def complete_if_idle(store: Store, job: Job) -> None:

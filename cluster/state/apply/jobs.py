@@ -161,7 +161,7 @@ def create(
     planner goes on from the record.
     """
     fields: _Fields = astuple(new)
-    queue, _, first_ms, delay_ms, _, _, _, _, _, key, _, _, key_rule = fields
+    queue, _, first_ms, delay_ms, _, _, partition_key, _, _, key, _, _, key_rule = fields
     if key:
         known = holder_of_key(store, new)
         if known is not None:
@@ -184,7 +184,10 @@ def create(
     if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):
         return _KEYS_FULL
     size = _size_of(fields, settings)
-    refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
+    key_size = 0
+    if store.level >= feature_levels.KEY_COSTS:
+        key_size = store.key_costs.growth(queue, partition_key, settings.options)
+    refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + key_size)
     if refusal is None and settings.reaction_queue:  # which cannot refuse the reaction later
         queue = settings.reaction_queue
         refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)

@@ -210,3 +210,5 @@ RETRIED_OVERDUE: Final = 21  # a replay resumes a child that missed its deadline
 
 ROUNDS: Final = 22  # a schedule's name stands for the unfinished runs of all its jobs
 RUN_DEFINITIONS: Final = 22  # a run keeps its task, tags and queue too, also after its end
+
+KEY_COSTS: Final = 22  # the memory budget counts what the leader keeps for each key

@@ -140,6 +140,13 @@ FEATURE_BUGS = (
         "True",
     ),
     Mutant(
+        "served-key-keeps-its-turn",
+        "A key that was served goes to the end of the round.",
+        "wheel/fair_queue.py::FairQueue._serve",
+        "if len(holders) > 1 or holders[0].turn is not None:",
+        "if False:",
+    ),
+    Mutant(
         "lost-batch-uses-every-attempt",
         "A lost attempt that shared its call is not counted.",
         "cluster/state/model/batches.py::refund_if_shared",

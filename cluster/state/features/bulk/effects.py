@@ -96,7 +96,9 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
     store.durable.discard_pinned(execution)
     store.durable.discard_paused(execution)
+    store.key_costs.discard(execution)
     job.queue = target.name
+    store.charge_key(execution, target)
     if execution.suspended:
         store.durable.add_awaiting(execution)
     store.durable.add_paused(execution)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 
+from timeball.cluster.state.indexes.key_costs import key_bytes
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.feature_levels import KEY_COSTS
 from timeball.cluster.state.store import EndedJob
 
 
@@ -30,11 +32,19 @@ def check_sizes(machine: StateMachine) -> None:
     assert totals(twin) == totals(machine)
 
 
+def kind_of(job):
+    options = job.options
+    keys = job.partition_key, options.concurrency_key, options.batch
+    places = tuple((use.limit, use.key) for use in options.limits)
+    return job.queue, keys, options.task, options.requires, places
+
+
 def sizes_add_up(machine: StateMachine) -> bool:
     store, memory = machine._store, machine.memory
     unfinished: Counter[str] = Counter()
     finished = sum(one.job.size for one in store.finished if isinstance(one, EndedJob))
     dead = 0
+    kinds = {}
     for job in store.jobs.newest_first():
         if job.size != job_bytes(job):
             return False
@@ -48,6 +58,9 @@ def sizes_add_up(machine: StateMachine) -> bool:
                 finished += size
             else:
                 unfinished[job.queue] += size
+                kinds[kind_of(job)] = job
+    for job in kinds.values() if store.level >= KEY_COSTS else ():
+        unfinished[job.queue] += key_bytes(job.partition_key, job.options)
     return (
         (memory.jobs, memory.finished, memory.dead) == (unfinished.total(), finished, dead)
         and Counter(totals(machine)["queues"]) == unfinished

@@ -13,6 +13,7 @@ from support.sim.checks.cluster_pause import PauseChecker
 from support.sim.checks.queues import LimitsChecker
 from support.sim.checks.sizes import sizes_add_up
 from support.sim.checks.states import find_violations
+from support.sim.checks.turns import TurnChecker
 from support.sim.node import Place, SimNode
 from timeball.cluster.raft.errors import ConsensusError, Corrupted
 from timeball.cluster.raft.observer import Applied, Observer
@@ -34,6 +35,7 @@ class Witness(Observer):
         self._life = place.lives
         self._limits = LimitsChecker()
         self._pauses = PauseChecker(run.history.counts)
+        self._turns = TurnChecker(run.history.counts)
         self._follows_time = False
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
@@ -63,6 +65,7 @@ class Witness(Observer):
         if not self._run.durable.has_leapt(index, ahead_ms) and ahead_ms > self._run._max_skew_ms:
             lines.append(f"log time: it is {ahead_ms} ms ahead of the true time")
         lines += self._pauses.find_violations(state, index, entry, applied)
+        lines += self._turns.find_violations(self._place.node.group, index, entry, applied)
         examined = judge.examined
         lines += judge.find_violations(state, index, entry, applied)
         self._run.limited += judge.examined - examined

@@ -286,7 +286,7 @@ class Submitter(Client):
             payload={"order": rng.randrange(12)},
             schedule=schedule,
             priority=rng.choice([5, 5, 5, 1, 9]),
-            partition_key=rng.choice(["", "", "a", "b"]),
+            partition_key=rng.choice(["", "", "a", "a", "b", f"customer-{rng.randrange(40)}"]),
             retry=messages.Retry(
                 max_attempts=rng.choice([1, 3, 5, 8]),
                 initial_ms=rng.choice([0, 50, 400]),

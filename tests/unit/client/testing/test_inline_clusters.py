@@ -346,3 +346,29 @@ def test_the_clusters_work_with_unittest():
 def test_within_is_no_number(timeball_immediate):
     with pytest.raises(TypeError, match="within: expected a timedelta, got 60"):
         timeball_immediate.run_until_idle(within=60)
+
+
+@pytest.mark.parametrize("kind", [RecordingCluster, ImmediateCluster])
+def test_jobs_run_in_the_order_of_enqueueing_whatever_their_keys(kind):
+    app, order = App("shop"), []
+    keys = ["a", "a", "b", "", "a", "c"]
+    api = app.limit("api", max_concurrency=5)
+
+    @app.task
+    def plain(number: int) -> None:
+        order.append(number)
+
+    @app.task(limits=[api])
+    def limited(number: int) -> None:
+        order.append(number)
+
+    @app.task
+    def fan_out() -> None:
+        for number, key in enumerate(keys * 2):
+            chosen = plain if number < len(keys) else limited
+            chosen.with_options(partition_key=key).enqueue(number)
+
+    with kind() as cluster:
+        fan_out.enqueue()
+        cluster.run_due()
+    assert order == list(range(12))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import tracemalloc
 from collections import Counter
 from random import Random
 
@@ -224,6 +225,31 @@ async def test_emptied_queue_keeps_nothing_of_its_keys(world, options, ending):
     assert not texts_in(scheduler.ready.sets_of("q")) & set(CUSTOMERS)
     assert not texts_in(scheduler.limits.gates.table._partitions)
     assert not scheduler.limits.gates._lanes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "new",
+    [
+        job,
+        lambda key: job(concurrency_key=key),
+        lambda key: job(key, limits=API),
+        lambda key: job(limits=(LimitUse("api", key),)),
+        lambda key: job(task="t", batch=Batch(10, 0, key)),
+    ],
+    ids=["partition", "concurrency", "partition at a limit", "limit", "batch"],
+)
+async def test_due_jobs_with_a_key_each_take_no_more_memory_than_the_budget_counts(world, new):
+    await declare(world, places=5)
+    tracemalloc.start()
+    try:
+        for first in range(0, 5_000, 1_000):
+            await world.create(*[new(f"customer-{n}") for n in range(first, first + 1_000)])
+            world.commit.entries.clear()
+        taken, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert taken <= world.state.memory.used
 
 
 def texts_in(root):
