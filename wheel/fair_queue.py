@@ -258,8 +258,12 @@ class FairQueue(Generic[T]):
         while left:
             holders = rotation.holders_in(view, view.turns.first().owner)
             # A key that is alone gets every turn, so it needs only the last one.
-            run = left if len(holders) == 1 and rotation.count_keys() == 1 else 1
-            taken += [self._remove(_first_of(holders)) for _ in range(run)]
+            if len(view.shelves) == 1 and holders[0].shelf.turns.size == 1:
+                run = left
+                taken += [self._remove(holders[0].first()) for _ in range(run)]
+            else:
+                run = 1
+                taken.append(self._remove(_first_of(holders)))
             left -= run
             if level % 2 == 0:
                 self._keyless_taken[priority] += run

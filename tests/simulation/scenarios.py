@@ -37,7 +37,7 @@ from support.sim.clients import (
     tasks,
     timekeeper,
 )
-from support.sim.clients.base import Worker
+from support.sim.clients.base import Submitter, Worker
 from support.sim.clients.durable_worker import DurableWorker, Program, Step
 from support.sim.clients.task_programs import filling_program
 from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, STALL, Fault
@@ -47,7 +47,7 @@ from support.sim.mixed.draws import Mix
 from support.sim.plans import Plan
 from support.sim.run import simulate
 from support.sim.unsafe import unsafe
-from timeball.client.messages import Every
+from timeball.client.messages import Every, NewJob
 
 Patch = tuple[object, str, object]
 
@@ -76,6 +76,19 @@ def repeated(kind: str, every_ms: int, until_s: int, for_ms: int = 0) -> list[Fa
 def misbehaving(rate: float) -> Patch:
     """Workers mishandle this share of their deliveries."""
     return Worker, "_misbehaviour_rate", lambda self: 0.0 if self.around.honest else rate
+
+
+def flooding() -> Patch:
+    """Submitters send more due jobs than a worker takes: half of one key, the rest of 30 others."""
+    new_job = Submitter._new_job
+
+    def keyed_job(self: Submitter) -> NewJob:
+        self._pause_s = 0.1
+        key = self.rng.choice(["flood", f"customer-{self.rng.randrange(30)}"])
+        job = new_job(self)
+        return replace(job, schedule=None, priority=5, partition_key=key, concurrency_key="")
+
+    return Submitter, "_new_job", keyed_job
 
 
 def timetables(
@@ -156,7 +169,7 @@ CRASHES = Scenario(
     6, *repeated("crash_worker", 500, 6), patches=[misbehaving(1.0)], workers=2, submitters=2
 )
 STALLS = Scenario(10, *repeated(STALL, 1_000, 10, 900), workers=3, submitters=3)
-BACKLOG = Scenario(10, workers=1, submitters=6)
+FLOODS = Scenario(6, *repeated("kill", 3_000, 6), patches=[flooding()], workers=1, submitters=3)
 TASKS = Scenario(10, workers=3, submitters=3, tasks=True)
 BLACKOUTS = Scenario(15, *repeated("blackout", 3_000, 15, 20), workers=1, submitters=3)
 BAD_PATHS = Scenario(
@@ -357,7 +370,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "store-call-outlasts-its-deadline": (STALLING_STORE, {"deadline"}),
     "search-for-references-skips-the-state": (STORE, {"store_missing"}),
     "sweep-writes-no-notes": (FORGOTTEN_STORE, {"store_left"}),
-    "served-key-keeps-its-turn": (BACKLOG, {"turns"}),
+    "served-key-keeps-its-turn": (FLOODS, {"turns"}),
     "task-goes-to-any-claim": (TASKS, {"task"}),
     "child-released-at-first-parent": (WORKFLOWS, {"step_order"}),
     "children-ignore-added-steps": (WORKFLOWS, {"step_outcome"}),
