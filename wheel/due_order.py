@@ -36,6 +36,10 @@ class DueEntry:
         """How often it was next in its round, and the other round went first; see `FairQueue`."""
 
     def __lt__(self, other: DueEntry) -> bool:
+        return self.is_before(other)
+
+    def is_before(self, other: DueEntry) -> bool:
+        """Compare two entries. The interpreter calls this faster than an operator."""
         if self.due_ms != other.due_ms:
             return self.due_ms < other.due_ms
         if self.sequence != other.sequence:
@@ -73,13 +77,13 @@ class DueOrder:
         """Add an entry. Return False if it is certainly not the first."""
         self.size += 1
         in_order = self._sorted
-        if not in_order or in_order[-1] < entry:
-            in_order.append(entry)
-            return self.size == 1 or self._heap is not None
-        if self._heap is None:
-            self._heap = []
-        heappush(self._heap, (entry.due_ms, entry.sequence, entry.number, entry))
-        return True
+        if in_order and entry.is_before(in_order[-1]):
+            if self._heap is None:
+                self._heap = []
+            heappush(self._heap, (entry.due_ms, entry.sequence, entry.number, entry))
+            return True
+        in_order.append(entry)
+        return self.size == 1 or self._heap is not None
 
     def first(self) -> DueEntry:
         """Return the first entry. There must be one."""
@@ -93,7 +97,7 @@ class DueOrder:
         if heap is not None:
             while heap and heap[0][3].owner is None:
                 heappop(heap)
-            if heap and (start == end or heap[0][3] < in_order[start]):
+            if heap and (start == end or heap[0][3].is_before(in_order[start])):
                 return heap[0][3]
         return in_order[start]
 
@@ -128,7 +132,7 @@ class MergedOrder:
     def report(self, source: DueOrder, entry: DueEntry) -> None:
         """Note an entry that may be the first of a source. For a new source, it must be."""
         front = self._fronts.get(source)
-        if front is None or entry < front:
+        if front is None or entry.is_before(front):
             self._fronts[source] = entry
             heappush(self._heap, (entry.due_ms, entry.sequence, entry.number, entry, source))
             self._sweep()
@@ -142,6 +146,8 @@ class MergedOrder:
         """Return the first entry of all sources. There must be one."""
         heap = self._heap
         fronts = self._fronts
+        if len(heap) == 1:  # the usual queue, with one task, has nothing to merge
+            return heap[0][4].first()
         while True:
             _, _, _, entry, source = heap[0]
             if fronts.get(source) is not entry:

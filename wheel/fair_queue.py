@@ -256,18 +256,20 @@ class FairQueue(Generic[T]):
         priority = level // 2
         left = min(count, view.size)
         while left:
-            holders = rotation.holders_in(view, view.turns.first().owner)
-            # A key that is alone gets every turn, so it needs only the last one.
-            if len(view.shelves) == 1 and holders[0].shelf.turns.size == 1:
-                run = left
-                taken += [self._remove(holders[0].first()) for _ in range(run)]
-            else:
-                run = 1
+            holder: TurnHolder = view.turns.first().owner
+            holders = rotation.holders_in(view, holder)
+            run = 1
+            if len(holders) > 1:
                 taken.append(self._remove(_first_of(holders)))
+            elif holder.shelf.turns.size > 1 or len(view.shelves) > 1:
+                taken.append(self._remove(holder.first()))
+            else:  # a key that is alone gets every turn, so it needs only the last one
+                run = left
+                taken += [self._remove(holder.first()) for _ in range(run)]
             left -= run
             if level % 2 == 0:
                 self._keyless_taken[priority] += run
-            if len(holders) > 1 or holders[0].turn is not None:
+            if len(holders) > 1 or holder.turn is not None:
                 rotation.move_turns(holders, self._clock.end(), self._keyless_taken[priority])
 
     def _choose_round(self, level: int, keyed: ShelfView, keyless: ShelfView) -> int:
@@ -283,7 +285,7 @@ class FairQueue(Generic[T]):
         without_key = _first_of(rotation.holders_in(keyless, keyless.turns.first().owner))
         has_share = self._keyless_taken[level // 2] - holder.keyless_taken < KEYLESS_SHARE
         if with_key.passes == without_key.passes:
-            key_goes = not has_share or turn < without_key
+            key_goes = not has_share or turn.is_before(without_key)
         else:
             key_goes = with_key.passes > without_key.passes
         if key_goes:
@@ -435,6 +437,6 @@ def _first_of(holders: list[TurnHolder]) -> DueEntry:
     first = holders[0].first()
     for index in range(1, len(holders)):
         entry = holders[index].first()
-        if entry < first:
+        if entry.is_before(first):
             first = entry
     return first

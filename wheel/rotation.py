@@ -174,8 +174,8 @@ class Rotation:
         partition.shelf.size -= 1
         for view in partition.shelf.views:
             view.size -= 1
-        partition.items.note_stale()
-        if partition.items.size:
+        if partition.items.size > 1:
+            partition.items.note_stale()
             return
         del partition.shelf.holders[partition.key]
         if partition.bundle is None:
@@ -205,7 +205,10 @@ class Rotation:
             _set_turn(holder, position, keyless_taken)
 
     def _end_turn(self, holder: TurnHolder) -> None:
-        _drop_turn(holder)
+        if holder.turn is not None:
+            holder.turn.make_stale()
+            holder.turn = None
+            holder.shelf.turns.note_stale()
         if self._sole.pop(holder.key, None) is not None:
             return
         spread = self._spread[holder.key]
@@ -335,19 +338,14 @@ def detach_shelf(shelf: Shelf) -> None:
 
 
 def _set_turn(holder: TurnHolder, position: TurnPosition, keyless_taken: int) -> None:
-    _drop_turn(holder)
+    shelf = holder.shelf
+    if holder.turn is not None:
+        holder.turn.make_stale()
+        shelf.turns.note_stale()
     due_ms, sequence, number = position
     turn = DueEntry(due_ms, sequence, number, None, holder)
     holder.turn = turn
     holder.keyless_taken = keyless_taken
-    shelf = holder.shelf
     if shelf.turns.add(turn):
         for view in shelf.views:
             view.turns.report(shelf.turns, turn)
-
-
-def _drop_turn(holder: TurnHolder) -> None:
-    if holder.turn is not None:
-        holder.turn.make_stale()
-        holder.turn = None
-        holder.shelf.turns.note_stale()

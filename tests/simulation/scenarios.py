@@ -169,7 +169,9 @@ CRASHES = Scenario(
     6, *repeated("crash_worker", 500, 6), patches=[misbehaving(1.0)], workers=2, submitters=2
 )
 STALLS = Scenario(10, *repeated(STALL, 1_000, 10, 900), workers=3, submitters=3)
-FLOODS = Scenario(6, *repeated("kill", 3_000, 6), patches=[flooding()], workers=1, submitters=3)
+FLOODS = Scenario(
+    6, *repeated("kill", 3_000, 6, 150), patches=[flooding()], workers=1, submitters=3
+)
 TASKS = Scenario(10, workers=3, submitters=3, tasks=True)
 BLACKOUTS = Scenario(15, *repeated("blackout", 3_000, 15, 20), workers=1, submitters=3)
 BAD_PATHS = Scenario(

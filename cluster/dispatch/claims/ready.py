@@ -105,15 +105,23 @@ class ReadyWork:
             key = ""
             is_keyless = True
             turn = NO_TURN
-        name = execution.job.queue
-        priority = definition_of(execution).priority
+        job = execution.job
+        name = job.queue
+        if job.recurrence is None:
+            priority = job.priority
+            payload = job.payload
+        else:
+            priority = definition_of(execution).priority
+            payload = payload_of(execution)
         due_ms = execution.due_ms
         sequence = execution.sequence
-        ready = self._queue_named(name)
+        ready = self._queues.get(name)
+        if ready is None:
+            ready = self._queues[name] = FairQueue(self.clock)
         ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, turn)
-        if execution.table is not None or len(payload_of(execution)) > _USUAL_BYTES:
+        if execution.table is not None or len(payload) > _USUAL_BYTES:
             self._with_large.add(name)
-        if is_resumption(execution):
+        if execution.table is not None and is_resumption(execution):
             if name not in self._resumptions:
                 self._resumptions[name] = FairQueue(self.clock)
             ready = self._resumptions[name]
@@ -229,12 +237,6 @@ class ReadyWork:
                     del by_needs[needs]
                 if not by_needs:
                     del self.keyed[queue]
-
-    def _queue_named(self, name: str) -> FairQueue[Execution]:
-        queue = self._queues.get(name)
-        if queue is None:
-            queue = self._queues[name] = FairQueue(self.clock)
-        return queue
 
     def _drop_if_idle(self, name: str, ready: FairQueue[Execution]) -> None:
         if self._with_large and not ready:

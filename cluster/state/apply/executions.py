@@ -105,8 +105,8 @@ def _charge_unfinished(store: Store, execution: Execution, counts: QueueCounts) 
     size = execution.size = execution_bytes(execution)
     counts.size += size
     store.memory.jobs += size
-    if execution.job.partition_key or execution.job.options is not NO_OPTIONS:
-        store.charge_key(execution, counts)
+    if store.level >= feature_levels.KEY_COSTS:
+        store.key_costs.add(execution, counts)
 
 
 def lease_execution(store: Store, execution: Execution, token: int) -> None:

@@ -22,6 +22,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     key_name,
     short_fingerprint,
 )
+from timeball.cluster.state.indexes.key_costs import MAX_KEY_BYTES
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     AT_INSTANT,
@@ -184,10 +185,13 @@ def create(
     if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):
         return _KEYS_FULL
     size = _size_of(fields, settings)
-    key_size = 0
-    if store.level >= feature_levels.KEY_COSTS:
-        key_size = store.key_costs.growth(queue, partition_key, settings.options)
-    refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + key_size)
+    # Only near a limit does it matter what the job's key really adds.
+    refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + MAX_KEY_BYTES)
+    if refusal is not None:
+        key_size = 0
+        if store.level >= feature_levels.KEY_COSTS:
+            key_size = store.key_costs.growth(queue, partition_key, settings.options)
+        refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + key_size)
     if refusal is None and settings.reaction_queue:  # which cannot refuse the reaction later
         queue = settings.reaction_queue
         refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)

@@ -17,13 +17,13 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options
 
 PARTITION_BYTES: Final = 700
 CONCURRENCY_KEY_BYTES: Final = 1_100
 LANE_BYTES: Final = 2_500
 """The sizes of a kind, with its entry here. A lane is for limits, a batch, or a second key."""
+MAX_KEY_BYTES: Final = LANE_BYTES
 
 
 @mypyc_attr(acyclic=True)
@@ -54,12 +54,15 @@ class KeyCosts:
     def add(self, execution: Execution, counts: QueueCounts) -> None:
         """Count an unfinished execution, and charge its queue if it is the first of its kind."""
         job = execution.job
-        size = key_bytes(job.partition_key, job.options)
-        if not size:
+        options = job.options
+        if not (job.partition_key or options.concurrency_key or options.limits or options.batch):
             return
-        name = _name_of(job.queue, job.partition_key, job.options)
+        name = _name_of(job.queue, job.partition_key, options)
         kind = self._by_name.get(name)
         if kind is None:
+            size = key_bytes(job.partition_key, options)
+            if not size:
+                return
             kind = self._by_name[name] = _Kind(name, counts, size)
             counts.size += size
             self._memory.jobs += size
@@ -80,8 +83,6 @@ class KeyCosts:
 
 def key_bytes(partition_key: str, options: Options) -> int:
     """Return the size of a job's kind; 0 if it has no key."""
-    if options is NO_OPTIONS:
-        return PARTITION_BYTES if partition_key else 0
     if options.batch is not None and options.batch.key:
         return LANE_BYTES
     for use in options.limits:

@@ -143,7 +143,7 @@ FEATURE_BUGS = (
         "served-key-keeps-its-turn",
         "A key that was served goes to the end of the round.",
         "wheel/fair_queue.py::FairQueue._serve",
-        "if len(holders) > 1 or holders[0].turn is not None:",
+        "if len(holders) > 1 or holder.turn is not None:",
         "if False:",
     ),
     Mutant(
