@@ -39,10 +39,15 @@ async def run(world, *jobs):
 async def fill(world):
     """Run jobs of new users until some do not run. Return the number of users that have run."""
     users = 0
-    while (ran := await run(world, *map(job, range(users, users + 50)))) == 50:
+    while (ran := await run(world, *map(job, range(users, users + 10)))) == 10:
         users += ran
         assert users < 1_000, "the keys are not bounded"
     return users + ran
+
+
+def left_waiting(users):
+    """Return how many jobs of the last step of `fill` have not run."""
+    return 10 - users % 10
 
 
 async def test_keys_of_a_daily_rate_stop_no_other_work(world):
@@ -53,7 +58,8 @@ async def test_keys_of_a_daily_rate_stop_no_other_work(world):
     (hold,) = await world.create(job("new"))
     waits = world.dispatcher.limit_waits(world.state.execution(*hold))
     assert [(one.key, one.reason) for one in waits] == [("user-new", "too_many_keys")]
-    assert (world.dispatcher.waiting_by_limit(), world.seen.refused) == ({"daily": 301 - users}, 0)
+    assert world.dispatcher.waiting_by_limit() == {"daily": left_waiting(users) + 1}
+    assert world.seen.refused == 0
     loaded = StateMachine()
     loaded.load(list(world.state.dump()))
     assert (loaded.memory.used, loaded.limits.free_keys("daily")) == (world.state.memory.used, 0)
@@ -86,7 +92,7 @@ async def test_waiting_keys_start_once_an_operator_has_made_room(world, remedy):
     users = await fill(world)
     for operation in remedy:
         await world.write(operation)
-    assert await run(world) == 300 - users
+    assert await run(world) == left_waiting(users)
 
 
 async def test_acquire_of_a_new_key_waits_until_its_key_needs_no_memory(world):
