@@ -207,7 +207,8 @@ async def test_receiver_finishes_although_the_others_in_its_full_queue_wait_for_
                 views = [await world.client.execution(job.execution_id) for job in jobs]
                 job = next(job for job, view in zip(jobs, views, strict=True) if view.waiting_for)
                 await world.client.send_message(job.execution_id, "go", "x" * 60_000)
-                await asyncio.wait_for(job.result(), 5)
+                # If both holders wait for ever, it needs the last resort.
+                await asyncio.wait_for(job.result(), 15)
                 jobs = [other for other in jobs if other is not job]
             await world.drain(12)
 
@@ -509,7 +510,8 @@ async def test_several_holders_that_wait_for_requests_do_not_block_their_askers(
 async def test_holders_that_ask_do_not_block_a_recipient_that_has_not_started(level):
     server = task(serve, queue="big", retry=ONCE)
     async with full(64 * MIB, level, big=100_000) as world:
-        job = await server.with_options(delay=timedelta(minutes=1)).submit(world.client, 3, 4)
+        # Not a whole second: each of its tries would come just as the holders' snoozes end.
+        job = await server.with_options(delay=timedelta(seconds=60.5)).submit(world.client, 3, 4)
         for _ in range(3):
             await large_asker.submit(world.client, job.id)
         async with Worker(world.client, tasks=[server, large_asker], concurrency=1):
