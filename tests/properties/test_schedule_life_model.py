@@ -42,7 +42,7 @@ def test_known_life_of_a_schedule_follows_the_model(kind, name):
 TIMER, DELETE, SLOW = ("timer", 30, 1, "put"), ("delete", "put"), ("attempt", "slow")
 TIMERS = {
     "snoozed and deleted": [TIMER, ("timer", 150, 2, "put"), DELETE],
-    "put again during its run": [TIMER, SLOW, TIMER, ("attempt", "retry"), SLOW],
+    "put again during its run": [TIMER, SLOW, TIMER, ("claim",), SLOW],
     "put by a run that a delete has cancelled": [TIMER, SLOW, DELETE, ("in_run", TIMER)],
 }
 

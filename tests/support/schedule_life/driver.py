@@ -168,13 +168,14 @@ class Driver:
 
     async def claim(self):
         claimed = await self.client.claim(worker="w", max_executions=100, lease_ms=3_600_000)
-        self._leases = sorted(claimed.executions, key=lambda each: each.nominal_ms)
-        for each in self._leases:
+        new = sorted(claimed.executions, key=lambda each: each.nominal_ms)
+        self._leases = sorted([*self._leases, *new], key=lambda each: each.nominal_ms)
+        for each in new:
             self.received[each.execution_id] = (each.payload.get("task", ""), each.payload["args"])
             self.claimed_at[each.execution_id] = self.cluster.now
         return [
             (_time(x.nominal_ms), x.payload["args"]["card"], _time(x.previous_success_ms))
-            for x in self._leases
+            for x in new
         ]
 
     async def history(self):

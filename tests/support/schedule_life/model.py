@@ -316,15 +316,16 @@ class Model:
         waiting = {run: record for record in self.rounds for run in record.line}
         free = [run for run, record in waiting.items() if record.may_overlap]
         line = [run for run in waiting if run not in free]
-        line.sort(key=lambda run: (not run.retries_at, run.retries_at or run.time))
+        line.sort(key=lambda x: (not x.is_running, not x.retries_at, x.retries_at or x.time))
         if len({waiting[run] for run in line}) > 1:  # rule 6: the rounds share one line
             self.decided_by.append(6)
-        for run in free + line[:1]:
+        starting = [run for run in free + line[:1] if not run.is_running]
+        for run in starting:
             record = waiting[run]
             previous = max((x for x in record.successes if x < run.time), default=None)
             run.began_with = run.began_with or (run.time, record.definition.card, previous)
             run.is_running = True
-        return [run.began_with for run in self.running]
+        return [run.began_with for run in self.running if run in starting]
 
     def report(self, outcome):
         """End the running attempts with "succeed", "retry" or "die"."""

@@ -45,7 +45,7 @@ def stories():
         _step("attempt", ["slow", "retry", "die"]),
         _step("outage", [0, 12, 40, 70]),
         _step("pause", [None, 5, 25]),
-        *map(_step, ["resume", "trigger", "compact", "deploy", "skip_next"]),
+        *map(_step, ["resume", "trigger", "compact", "deploy", "skip_next", "claim"]),
         _step("skip", ["next", "skipped", "other"]),
         *map(_step, ["skip_twice", "unskip"]),
         _step("pause_for", [5, 25]),
@@ -70,6 +70,7 @@ def timer_story(seed):
             *[change] * 6,
             *[("in_run", change)] * 4,
             *[("attempt", pick(["slow", "slow", "retry", "die"]))] * 4,
+            *[("claim",)] * 3,
             ("report", pick(["succeed", "retry", "die"])),
             ("edit", "card", pick(range(9)), pick(WAYS)),
             ("wait", pick([1, 3, 9]), pick([True, False, False])),
@@ -190,10 +191,15 @@ class Telling:
     async def attempt(self, outcome):
         """A slow attempt outlasts the edits that follow it."""
         await self.report("succeed")
-        runs = self.model.claim()
-        self._compare("runs", await self.driver.claim(), runs)
+        runs = await self.claim()
         if outcome != "slow":
             await self.report(outcome)
+        return runs
+
+    async def claim(self):
+        """A worker has a free slot, whatever is running."""
+        runs = self.model.claim()
+        self._compare("runs", await self.driver.claim(), runs)
         return runs
 
     async def report(self, outcome):
