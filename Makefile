@@ -325,6 +325,7 @@ test-upgrade: $(TOOLS) core-0
 	$(SCRIPT) -P tests/compatibility/digests/upgrade.py
 	$(SCRIPT) -m compatibility.released_tests.run --numprocesses=auto --dist=worksteal
 	$(SCRIPT) -m compatibility.suspended.runs downgrade
+	$(SCRIPT) -m compatibility.suspended.scripts
 	$(SCRIPT) -m compatibility.live_data.compare
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).

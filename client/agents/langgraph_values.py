@@ -25,6 +25,7 @@ from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
 from timeball.client.agents import calls, runs
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 
 _TYPE, _MESSAGES, _ID = "$type", "$messages", "$id of message"
 _COLLECTIONS = (tuple, set, frozenset)
@@ -99,7 +100,8 @@ class ResultCodec:
             content = base64.b64encode(value).decode()
         else:
             content = TypeAdapter(kind).dump_python(value, mode="json")
-        return {_TYPE: f"{kind.__module__}:{kind.__qualname__}", "value": content}
+        name = f"{kind.__module__}:{kind.__qualname__}"
+        return {_TYPE: name, "value": content, **script_field(kind.__module__)}
 
     def _encode_list(self, values: list[Any]) -> list[Any]:
         items: list[Any] = []
@@ -128,7 +130,8 @@ class ResultCodec:
         if _ID in data:
             return self._messages(data[_ID], data[_ID] + 1)[0].id
         if _TYPE in data:
-            return _build(_find(data[_TYPE]), self._decode(data["value"]))
+            kind = _find(data[_TYPE], data.get(SCRIPT_FIELD))
+            return _build(kind, self._decode(data["value"]))
         return {key: self._decode(each) for key, each in data.items()}
 
     def _messages(self, start: int, stop: int) -> list[BaseMessage]:
@@ -156,9 +159,10 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
     return None
 
 
-def _find(name: str) -> Any:
+def _find(name: str, script: str | None) -> Any:
     """Stored data must not choose what is imported, so only loaded modules count."""
     module, _, path = name.partition(":")
+    module = module_here(module, path, script)
     try:
         return functools.reduce(getattr, path.split("."), sys.modules[module])
     except (AttributeError, KeyError):

@@ -14,6 +14,8 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel, TypeAdapter
 
+from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
+
 
 class _Shown(str):
     """Replaces an object that cannot be rebuilt. A model sees only its text anyway."""
@@ -40,8 +42,9 @@ def dump_value(value: Any) -> Any:
         return {"@items": [dump_value(list(pair)) for pair in value.items()]}
     with suppress(Exception):  # the class may be local, or have any validators
         name = f"{kind.__module__}:{kind.__qualname__}"
-        data = _adapter(_class_named(name)).dump_python(value, mode="json", by_alias=True)
-        stored = {"@class": name, "value": data}
+        adapter = _adapter(_class_named(name, script=kind.__module__))
+        data = adapter.dump_python(value, mode="json", by_alias=True)
+        stored = {"@class": name, "value": data, **script_field(kind.__module__)}
         if zones := _dump_zones(value):
             stored["zones"] = zones
         if repr(load_value(stored)) == repr(value):
@@ -58,7 +61,8 @@ def load_value(stored: Any) -> Any:
             return dict(load_value(pairs))
         case {"@class": name, "value": data}:
             try:
-                value = _adapter(_class_named(name)).validate_python(data, strict=False)
+                kind = _class_named(name, stored.get(SCRIPT_FIELD))
+                value = _adapter(kind).validate_python(data, strict=False)
                 return _with_zones(value, stored["zones"]) if "zones" in stored else value
             except (KeyError, AttributeError, ValueError):  # a deploy has changed the class
                 return data
@@ -124,9 +128,10 @@ def _datetimes_in(value: Any) -> Iterator[datetime]:
             yield from _datetimes_in(each)
 
 
-def _class_named(name: str) -> type:
+def _class_named(name: str, script: str | None) -> type:
     """Stored data imports nothing."""
     module, _, path = name.partition(":")
+    module = module_here(module, path, script)
     found: object = functools.reduce(getattr, path.split("."), sys.modules[module])
     if not isinstance(found, type):
         raise KeyError(name)

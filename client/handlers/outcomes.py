@@ -34,6 +34,7 @@ from timeball.client.messages import (
     MAX_PAYLOAD_BYTES,
     MAX_STORED_BYTES,
 )
+from timeball.client.runtime.script_names import SCRIPTS, importable_name
 from timeball.client.store.references import escaped
 from timeball.client.transport.flow import encode_request
 
@@ -112,8 +113,15 @@ def is_one_of(error: BaseException, names: Collection[str]) -> bool:
         for each in (error, *leaves(error))
         if not isinstance(each, RetryLater)
         for base in type(each).__mro__
-        for prefix in ("", f"{base.__module__}.", f"{stored_module(base)}.")
+        for prefix in _prefixes(base)
     )
+
+
+def _prefixes(kind: type) -> list[str]:
+    modules = [kind.__module__, stored_module(kind)]
+    if kind.__module__ in SCRIPTS:
+        modules += ["__main__", importable_name(kind.__module__) or "__main__"]
+    return ["", *(f"{module}." for module in modules)]
 
 
 def _unwrapped(error: BaseException) -> BaseException:

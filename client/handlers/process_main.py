@@ -17,6 +17,8 @@ and the process kills itself and its descendants after `ORPHAN_GRACE_MS`.
 from __future__ import annotations
 
 import contextlib
+import importlib
+import io
 import logging
 import multiprocessing
 import os
@@ -28,7 +30,7 @@ from collections.abc import Callable
 from functools import partial
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
-from typing import NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
@@ -84,6 +86,24 @@ class Run(NamedTuple):
     durable: bytes
     """A pickled function that creates the durable state. Only a durable call imports it."""
     reports_import: bool = False
+    package_script: str = ""
+    """The worker's script, if it is `PACKAGE.__main__`."""
+
+
+class _HandlerUnpickler(pickle.Unpickler):
+    """Loads the script of `python -m PACKAGE`, which `multiprocessing` leaves out.
+
+    Many such scripts have no main guard, so only a handler that refers to it loads it.
+    """
+
+    def __init__(self, run: Run) -> None:
+        super().__init__(io.BytesIO(run.function))
+        self._script = run.package_script
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == "__main__" and self._script:
+            sys.modules[module] = importlib.import_module(self._script)
+        return super().find_class(module, name)
 
 
 class Imported:
@@ -218,7 +238,7 @@ class _Child:
             run, context = self._runs.get()
             ended: bytes | BaseException
             try:
-                function = pickle.loads(run.function)
+                function = _HandlerUnpickler(run).load()
                 observe_sqlalchemy()
                 if run.reports_import:
                     self._send(Imported())

@@ -52,6 +52,7 @@ from timeball.client.handlers.outcomes import Failed, RemoteError
 from timeball.client.handlers.process_client import ClientCall, ClientReply, ProxiedCalls
 from timeball.client.handlers.process_main import Finished, Imported, Interrupt, Run, serve
 from timeball.client.messages import Suspension
+from timeball.client.runtime.script_names import variables_of
 from timeball.client.transport import guards
 from timeball.client.workflows.follow_ups import FollowUps
 
@@ -146,6 +147,8 @@ class ProcessPool:
     ) -> None:
         assert access.target is not None
         self._durable = pickle.dumps(durable)
+        script = getattr(variables_of("__main__").get("__spec__"), "name", "")
+        self._package_script = script if script.endswith(".__main__") else ""
         self._worker = access.name
         self._importing = access.importing
         self._target = access.target
@@ -163,11 +166,12 @@ class ProcessPool:
         `raise_if_cancelled` raises if the handler ended because it was interrupted.
         """
         run = Run(
-            pickle.dumps(scoped(for_process(function, context))),
-            msgspec.msgpack.encode(context.delivery),
-            self._worker,
-            logging.root.level,
-            self._durable,
+            function=pickle.dumps(scoped(for_process(function, context))),
+            delivery=msgspec.msgpack.encode(context.delivery),
+            worker=self._worker,
+            log_level=logging.root.level,
+            durable=self._durable,
+            package_script=self._package_script,
         )
         process = self._take()
         reusable = False

@@ -42,6 +42,7 @@ from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.runtime.internals import internal
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.runtime.running import calling_execution
+from timeball.client.runtime.script_names import importable_name, note_definer
 from timeball.client.store.objects import set_store
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.batch import BatchDecorator, BatchTask, checked_batch
@@ -64,7 +65,7 @@ from timeball.client.tasks.running import (
     late_warning,
     log_late_schedule,
 )
-from timeball.client.tasks.script import importable_name, share_if_script
+from timeball.client.tasks.script import share_if_script
 from timeball.client.tasks.stops import StopRequests
 from timeball.client.tasks.time_zones import checked_zone
 from timeball.client.values import codecs
@@ -168,9 +169,11 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         self.version = version
         self.time_zone = checked_zone(time_zone, name)
         self._hooks = Hooks()
+        variables = sys._getframe(1).f_globals
+        note_definer(variables)
         vars(self).update(
             include=tuple(include),
-            module=sys._getframe(1).f_globals.get("__name__", ""),
+            module=variables.get("__name__", ""),
             middleware=tuple(middleware),
             create_middleware=tuple(create_middleware),
         )
@@ -439,6 +442,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
     ) -> Task[..., Any]:
         if not callable(function):
             raise TypeError(f"expected a function, got {function!r}; write @app.task(name=...)")
+        note_definer(getattr(inspect.unwrap(function), "__globals__", {}))
         defaults = dict(self._defaults)
         if (defaults.get("run_in") == "loop") != is_async(function):
             defaults.pop("run_in", None)

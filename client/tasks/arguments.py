@@ -93,6 +93,8 @@ class Parameters:
         """That of the schedule in the task's decorator, for a job that brings none."""
         self.code: LoadedCode | None = None
         """That of the task, by which a replay is judged."""
+        self.modules: tuple[str, ...] = ()
+        """Those that define the task and its app."""
         self.sensitive = sensitive_names(sensitive, f"task {task!r}")
         for name in self.sensitive:
             if not takes_argument(self.signature, name):

@@ -215,6 +215,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         self._result_type = ResultType(function, self.name, check_result, is_lenient)
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
+        self._parameters.modules = (self.__module__,)
+        if app is not None:
+            self._parameters.modules += (app.module,)
         self.__name__ = str(getattr(function, "__name__", self.name))
         self.__qualname__ = getattr(function, "__qualname__", self.name)
         vars(self).update(

@@ -16,6 +16,7 @@ from timeball.client.definitions.job_names import name_of
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, At, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import ANY_MODULE, app_module
+from timeball.client.runtime.script_names import importable_name, variables_of
 from timeball.client.tasks.app import App
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
@@ -32,7 +33,6 @@ from timeball.client.tasks.named_limits import with_call_limits
 from timeball.client.tasks.queues import declaring_versions
 from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.schedules import DeclaredSchedule
-from timeball.client.tasks.script import importable_name
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
 
@@ -207,7 +207,7 @@ def _is_periodic(task: Task[..., Any]) -> bool:
 
 
 def _tasks_in(module: str) -> list[Task[..., Any]]:
-    values = list(getattr(sys.modules.get(module), "__dict__", {}).values())
+    values = list(variables_of(module).values())
     return [value for value in values if issubclass(type(value), Task)]
 
 

@@ -20,11 +20,12 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.worker import MAX_WORKER_APPS
 from timeball.client.runtime.loaded_sources import record_new_modules
+from timeball.client.runtime.script_names import importable_name
 from timeball.client.tasks.app import APPS, App
 from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
-from timeball.client.tasks.script import file_of, importable_name
+from timeball.client.tasks.script import file_of
 
 
 class UnknownTask(Exception):
@@ -58,11 +59,16 @@ def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]
 
 
 def check_second_copies(
-    apps: Iterable[App], served: Sequence[Task[..., Any]], queues: Sequence[str] = ()
+    apps: Iterable[App],
+    served: Sequence[Task[..., Any]],
+    queues: Sequence[str] = (),
+    *,
+    prunes: bool = False,
 ) -> None:
     """Log the tasks that are not `served`, because their app's file was imported under two names.
 
-    Raises ValueError if the app includes their module, and so is meant to have them.
+    Raises ValueError if the app includes their module, and either nothing is served or the caller
+    `prunes`, and so would delete their schedules.
     """
     names = {task.name for task in served}
     for app in apps:
@@ -76,7 +82,7 @@ def check_second_copies(
                 f"{copy.module!r}; start the worker with `timeball worker {copy.module}`, or "
                 "create the App in a module that all others import under one name"
             )
-            if modules.intersection(app.include):
+            if modules.intersection(app.include) and (prunes or not served):
                 raise ValueError(text)
             if modules:
                 logging.getLogger("timeball.worker").warning("%s", text)

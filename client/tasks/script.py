@@ -11,11 +11,11 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-SCRIPTS = ("__main__", "__mp_main__")
+from timeball.client.runtime.script_names import importable_name
+
 _SERVERS = ("uvicorn", "gunicorn", "granian", "hypercorn.run")
 """Web servers that a script can start with its own name, as in "main:web"."""
 
@@ -23,24 +23,6 @@ _shared: dict[str, ModuleType] = {}
 """The running script, by its `importable_name`. Under another name, its tasks have other names."""
 _included: set[str] = set()
 """The modules that the script's own apps include."""
-
-
-def importable_name(module: str) -> str | None:
-    """Return the name under which other programs import a module; None if it has no file."""
-    if module not in SCRIPTS:
-        return module
-    script = sys.modules.get(module)
-    spec = getattr(script, "__spec__", None)
-    if spec is not None and spec.name not in SCRIPTS:  # python -m
-        return str(spec.name)
-    file = getattr(script, "__file__", None)
-    if not file or file.startswith("<"):
-        return None
-    path = Path(file).absolute()
-    parts = [path.stem]
-    while ((path := path.parent) / "__init__.py").is_file() and path.name:
-        parts.insert(0, path.name)
-    return ".".join(parts)
 
 
 def share_if_script(module: str, include: Sequence[str] = ()) -> None:

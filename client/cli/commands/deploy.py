@@ -58,7 +58,7 @@ def apply(cli: CliContext, /, modules: tuple[str, ...], **options: Any) -> None:
     Changing a limit needs the role `admin`.
     """
     with exit_on_error(WorkerStartError):
-        application = discover(modules, allow_empty=True)
+        application = discover(modules, allow_empty=True, prunes=options["prune"])
         cli = cli._replace(connection=application.choose_cluster(cli.connection))
         results = cli.call(Deploy(application, **options).send)
     shown = declarations.without_routine_tasks(results)
@@ -103,7 +103,7 @@ def check(
     if (sampling := only_given(sampling)) and not replay:
         raise click.UsageError("--sample, --sample-time and --show-sensitive require --replay")
     with exit_on_error(WorkerStartError), redirect_stdout(sys.stderr):  # the modules may print
-        application = discover(modules, allow_empty=True)
+        application = discover(modules, allow_empty=True, prunes=prune)
         cli = cli._replace(connection=application.choose_cluster(cli.connection))
         changes = cli.call(
             lambda client: declarations.changes_of(Deploy(application, prune), client)

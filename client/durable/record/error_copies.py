@@ -25,6 +25,7 @@ from timeball.client.compatibility.import_paths import current_name, stored_modu
 from timeball.client.definitions.sensitive import Masker
 from timeball.client.durable.record import psycopg_errors
 from timeball.client.durable.record.checkpoint_values import decode_value, encode_value
+from timeball.client.runtime.script_names import module_here
 from timeball.client.values import surrogates
 from timeball.client.values.value_types import ANY
 
@@ -236,8 +237,11 @@ class StandIn:
     __hash__ = __len__ = __iter__ = __getitem__ = __contains__ = __call__ = _refuse
 
 
-def rebuilt(part: list[Any], place: str, fail: Fail) -> Any:
-    """Reverse `Copier`. Raises any exception if a class is missing or has changed."""
+def rebuilt(part: list[Any], place: str, fail: Fail, script: str | None = None) -> Any:
+    """Reverse `Copier`. Raises any exception if a class is missing or has changed.
+
+    `script` is that of the error's class; see `module_here`.
+    """
     match part:
         case ["plain", stored]:
             return decode_value(ANY, stored)
@@ -254,7 +258,7 @@ def rebuilt(part: list[Any], place: str, fail: Fail) -> Any:
             return _validation_error(title, [_rebuilt_attributes(x, place, fail) for x in faults])
         case ["error", names, args, attributes]:
             arguments = rebuilt(["list", args], f"{place}.args", fail)
-            error = new_error(psycopg_errors.settable(error_class(names)), arguments)
+            error = new_error(psycopg_errors.settable(error_class(names, script)), arguments)
             for name, value in _rebuilt_attributes(attributes, place, fail).items():
                 _set(error, name, value)
             psycopg_errors.restore_diagnostics(error)
@@ -296,19 +300,25 @@ def _validation_error(title: str, faults: list[dict[str, Any]]) -> Exception:
     return core.ValidationError.from_exception_data(title, lines)  # type: ignore[no-any-return]
 
 
-def _find(module: str, qualname: str) -> Any:
-    found: Any = sys.modules.get(current_name(module))
+def _module_of(module: str, qualname: str, script: str | None) -> Any:
+    return sys.modules.get(module_here(current_name(module), qualname, script))
+
+
+def _find(module: str, qualname: str, script: str | None = None) -> Any:
+    found = _module_of(module, qualname, script)
     for name in qualname.split("."):
         found = getattr(found, "__dict__", {}).get(name)
     return found
 
 
-def error_class(names: list[list[str]]) -> type:
+def error_class(names: list[list[str]], script: str | None) -> type:
     """Return the first class whose module is imported: the task cannot name an earlier one."""
-    module, qualname = next(name for name in names if current_name(name[0]) in sys.modules)
-    if isinstance(kind := _find(module, qualname), type):
+    module, qualname = next(x for x in names if _module_of(x[0], x[1], script) is not None)
+    if isinstance(kind := _find(module, qualname, script), type):
         return kind
-    [kind] = {each for each in subclasses_of(Exception) if _name_of(each) == [module, qualname]}
+    home = _module_of(module, qualname, script)
+    namesakes = (each for each in subclasses_of(Exception) if each.__qualname__ == qualname)
+    [kind] = {each for each in namesakes if sys.modules.get(each.__module__) is home}
     return kind  # it was made by a function, as botocore's are
 
 

@@ -14,6 +14,7 @@ import msgspec
 
 from timeball.client.messages import JobCreated
 from timeball.client.outbox import destination
+from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.results import SyncTaskJob, TaskJob
 from timeball.client.workflows.workflow import SyncWorkflowRun, Workflow, WorkflowRun
@@ -69,7 +70,8 @@ def _encode(value: object) -> object:
     place = "", ""
     if (task := task_of(value)) is not None:
         _seen[place := (task.__module__, task.__qualname__)] = task
-    return {_KEY: type(value).__name__, "job": msgspec.to_builtins(value), "task": list(place)}
+    stored = {_KEY: type(value).__name__, "job": msgspec.to_builtins(value), "task": list(place)}
+    return stored | script_field(place[0])
 
 
 def _decode(owner: Any, value: Any) -> Any:
@@ -79,7 +81,8 @@ def _decode(owner: Any, value: Any) -> Any:
     is_async = kind in (TaskJob, WorkflowRun)
     if "job" in value and not isinstance(owner, Task):
         module, name = value["task"]
-        found = getattr(sys.modules.get(module), name, None)
+        home = sys.modules.get(module_here(module, name, value.get(SCRIPT_FIELD)))
+        found = getattr(home, name, None)
         owner = found if isinstance(found, Task) else _seen.get((module, name))
     read = _unknown_owner
     if isinstance(owner, Task if "job" in value else Workflow):

@@ -57,6 +57,7 @@ from timeball.client.handlers.threads import PoolWork
 from timeball.client.messages import Checkpoint, digest_of
 from timeball.client.messages.internal_records import FAILED, is_internal
 from timeball.client.runtime.running import IN_POOL
+from timeball.client.runtime.script_names import SCRIPT_FIELD, script_field
 
 KINDS_WITH_EFFECTS = ("value", "call")
 _COPY = "copy"
@@ -238,12 +239,15 @@ def encode_error(error: Exception, context: ExecutionContext) -> dict[str, Any]:
     """Return the value to store. It has a "state" only if the error can be rebuilt."""
     report, masker = failed(error, context), masker_of(context)
     record: dict[str, Any] = {RAISED_KEY: report.error_type, "message": report.message}
+    module = type(error).__module__
+    record |= script_field(module)
     with suppress(Exception):  # this runs the user's code, such as `__str__`
         if (state := _whole_state(error, masker)) is not None:
             return {**record, "state": state, "bases": bases_of(error)}
     with suppress(Exception):
         parts = msgspec.msgpack.decode(msgspec.msgpack.encode(Copier(masker).error(error)))
-        if (copy := rebuilt(parts, "error", _not_stored)).__class__ is error.__class__:
+        copy = rebuilt(parts, "error", _not_stored, script=module)
+        if copy.__class__ is error.__class__:
             record["state"] = {_COPY: parts, "has_text": _has_same_text(copy, error)}
     return record
 
@@ -258,7 +262,7 @@ def _whole_state(error: Exception, masker: Masker | None) -> Any:
     encoded, text = msgspec.msgpack.encode(state), _describe(error)
     if len(encoded) > _MAX_STATE_BYTES or (masker is not None and masker.mask(text) != text):
         return None
-    copy = _rebuild(msgspec.msgpack.decode(encoded), [])
+    copy = _rebuild(msgspec.msgpack.decode(encoded), [], script=kind.__module__)
     return state if type(copy) is kind and _describe(copy) == text else None
 
 
@@ -288,11 +292,12 @@ def decode_error(
 
     try:
         state = record["state"]
+        script = record.get(SCRIPT_FIELD)
         is_copy = isinstance(state, dict) and _COPY in state
         error: Exception = (
-            rebuilt(state[_COPY], "error", refuse)
+            rebuilt(state[_COPY], "error", refuse, script)
             if is_copy
-            else _rebuild(state, record.get("bases", []))
+            else _rebuild(state, record.get("bases", []), script)
         )
         error.add_note(f"This error is stored in {name!r}. {advice}")
     except Exception:  # noqa: BLE001 (no state, or a deploy has changed the class)
@@ -317,9 +322,9 @@ def how_to_run_again(name: str, context: ExecutionContext) -> str:
     )
 
 
-def _rebuild(state: Any, bases: list[list[str]]) -> Exception:
+def _rebuild(state: Any, bases: list[list[str]], script: str | None) -> Exception:
     module, qualname, args, attributes = decode_value(value_type(Any), state)
-    error = new_error(error_class([[module, qualname], *bases]), args)
+    error = new_error(error_class([[module, qualname], *bases], script), args)
     vars(error).update(attributes)
     return error
 

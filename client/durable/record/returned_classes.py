@@ -19,6 +19,7 @@ from typing import Any
 from timeball.client.compatibility.import_paths import current_name, stored_module
 from timeball.client.durable.record.checkpoint_values import decode_value, encode_value
 from timeball.client.messages import TYPES_KEY, split_result
+from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 from timeball.client.values.annotations import members
 from timeball.client.values.pydantic_models import is_model_class
 from timeball.client.values.value_types import ANY, ValueType, value_type
@@ -64,23 +65,26 @@ def _encode(value: Any) -> dict[str, Any]:
         return {"dict": {key: _encode(each) for key, each in value.items()}}
     if is_model_class(kind):
         kind = kind.__pydantic_generic_metadata__["origin"] or kind
-    if _find(name := f"{stored_module(kind)}:{kind.__qualname__}") is not kind:
+    name = f"{stored_module(kind)}:{kind.__qualname__}"
+    if _find(name, script=kind.__module__) is not kind:
         raise ValueError(f"{name} is another class")
+    named = {"class": name, **script_field(kind.__module__)}
     try:
-        return {"class": name, "value": encode_value(value_type(kind), value)}
+        return {**named, "value": encode_value(value_type(kind), value)}
     except _UNFIT:
         if not is_model_class(kind) or value.__pydantic_private__:
             raise
     fields = {field: _encode(each) for field, each in value}
-    return {"class": name, "fields": fields, "set": sorted(value.model_fields_set)}
+    return {**named, "fields": fields, "set": sorted(value.model_fields_set)}
 
 
 def _decode(part: dict[str, Any]) -> Any:
+    script = part.get(SCRIPT_FIELD)
     match part:
         case {"class": name, "fields": fields, "set": given}:
-            return _construct(_find(name), _decode({"dict": fields}), set(given))
+            return _construct(_find(name, script), _decode({"dict": fields}), set(given))
         case {"class": name, "value": stored}:
-            return decode_value(value_type(_find(name)), stored)
+            return decode_value(value_type(_find(name, script)), stored)
         case {"list": items}:
             return list(map(_decode, items))
         case {"tuple": items}:
@@ -106,12 +110,13 @@ def _construct(kind: type, fields: dict[str, Any], given: set[str]) -> Any:
     return model
 
 
-def _find(name: str) -> type:
+def _find(name: str, script: str | None) -> type:
     """An SDK imports its modules on first use. Stored data never loads a new package or script."""
     module, _, qualname = name.partition(":")
+    module = module_here(module, qualname, script)
     if (package := module.partition(".")[0]) not in sys.modules:
         raise ValueError(f"it is a {name}, so import {package} at module level")
-    if ".__" not in module:
+    if module in sys.modules or ".__" not in module:
         with suppress(ImportError, AttributeError):
             if isinstance(kind := pkgutil.resolve_name(f"{current_name(module)}:{qualname}"), type):
                 return kind

@@ -8,7 +8,7 @@ import logging
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from types import FunctionType, ModuleType
@@ -25,6 +25,7 @@ from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime import django_project
 from timeball.client.runtime.dev_ports import is_dev_worker
 from timeball.client.runtime.logs import printable
+from timeball.client.runtime.script_names import variables_of
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
 from timeball.client.tasks.other_queues import copies_in
@@ -135,6 +136,7 @@ def discover(
     allow_empty: bool = False,
     queues: Sequence[str] = (),
     owns_process: bool = True,
+    prunes: bool = False,
 ) -> Discovered:
     """Collect tasks, given as such or as the names of their modules. Raises `WorkerStartError`.
 
@@ -144,6 +146,7 @@ def discover(
     contributes its tasks, and the hooks in its modules.
 
     Unless the caller `owns_process`, Django's connections are left alone: they may be a test's.
+    A caller that `prunes` must have all tasks of an app.
     """
     found = Discovered()
     alias = None
@@ -167,7 +170,7 @@ def discover(
     found.tasks = _distinct(found.tasks)
     warn_of_plain_tasks(found.apps, found.tasks)
     try:
-        check_second_copies(found.apps, found.tasks, queues)
+        check_second_copies(found.apps, found.tasks, queues, prunes=prunes)
     except ValueError as error:
         raise WorkerStartError(str(error)) from None
     if django_project.is_ready():
@@ -227,8 +230,7 @@ def _add_apps(found: Discovered) -> None:
         tasks = app.tasks.values()
         found.tasks += tasks
         for name in dict.fromkeys((app.module, *app.include, *(each.__module__ for each in tasks))):
-            if name in sys.modules:
-                _collect_hooks(sys.modules[name], found)
+            _collect_hooks(variables_of(name), found)
 
 
 def _import_in_project(name: str) -> ModuleType:
@@ -359,7 +361,7 @@ def _collect(root: ModuleType, found: Discovered) -> bool:
                 found.apps.append(value)
             elif django_project.is_django_task(value):
                 found.django_tasks.append(value)
-        _collect_hooks(module, found)
+        _collect_hooks(vars(module), found)
     return len(found.tasks) + len(found.django_tasks) + len(found.apps) > before
 
 
@@ -392,8 +394,8 @@ def _is_task(value: object) -> bool:
     return issubclass(type(value), Task) or django_project.is_django_task(value)
 
 
-def _collect_hooks(module: ModuleType, found: Discovered) -> None:
-    for value in list(vars(module).values()):
+def _collect_hooks(variables: Mapping[str, Any], found: Discovered) -> None:
+    for value in list(variables.values()):
         for kind in kinds_of(value):
             hooks = found.startup if kind == "startup" else found.shutdown
             if value not in hooks:

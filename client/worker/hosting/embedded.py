@@ -47,6 +47,7 @@ from timeball.client.worker.hosting.run import run_in_program
 from timeball.client.worker.hosting.start_mistakes import (
     BacklogCheck,
     is_django_maintenance,
+    refuse_handler_process,
     warn_if_in_pool,
     warn_if_uwsgi_forks,
     warn_of_other_loop,
@@ -114,7 +115,7 @@ class EmbeddedWorker(Running):
 
     def __enter__(self) -> Self:
         self._is_unused = False
-        _refuse_handler_process("with app.running():")
+        refuse_handler_process("with app.running():")
         if (plan := self._plan()) is not None:
             self._backlog = BacklogCheck()
             self._start(plan)
@@ -239,7 +240,7 @@ class EmbeddedWorker(Running):
 
     def _run(self, *, tracebacks: bool) -> None:
         self._is_unused = False
-        _refuse_handler_process("app.run()")
+        refuse_handler_process("app.run()")
         if SETTING_UP.get():
             return
         if _current_test() is not None:
@@ -528,14 +529,6 @@ def warn_of_real_workers() -> None:
 
 def _current_test() -> guards.Guard | None:
     return next((each for each in guards.ACTIVE[::-1] if each.has_cluster), None)
-
-
-def _refuse_handler_process(call: str) -> None:
-    if is_handler_process():
-        raise RuntimeError(
-            'the process of a task with run_in="process" imports this module too: put '
-            f'`{call}` under `if __name__ == "__main__":`'
-        )
 
 
 async def _wait_for(future: concurrent.futures.Future[None]) -> None:

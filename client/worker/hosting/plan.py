@@ -21,8 +21,9 @@ from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.hooks.registry import is_generator
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime.directory_layout import is_directory
+from timeball.client.runtime.script_names import SCRIPTS
 from timeball.client.tasks import App, Task
-from timeball.client.tasks.script import SCRIPTS, imported_name
+from timeball.client.tasks.script import imported_name
 from timeball.client.tasks.stops import TICKS
 from timeball.client.worker.hosting.discovery import (
     Source,
@@ -81,7 +82,10 @@ class WorkerPlan:
         sources = [settings.tasks] if isinstance(settings.tasks, App) else settings.tasks
         self._settings = settings
         self._program = program = discover(
-            sources, queues=settings.queues, owns_process=not settings.is_embedded
+            sources,
+            queues=settings.queues,
+            owns_process=not settings.is_embedded,
+            prunes=settings.prune,
         )
         is_by_name = all(isinstance(each, str) for each in sources)
         self._imports_script = is_by_name and any(imported_name(x) != x for x in SCRIPTS)

@@ -20,6 +20,7 @@ from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.process_tree import reap_orphans
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime.logs import LogFormat
+from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks import App
 from timeball.client.worker.hosting.console import configure_logging, log_banner, settle_logging
 from timeball.client.worker.hosting.discovery import Source, WorkerStartError
@@ -29,6 +30,7 @@ from timeball.client.worker.hosting.link import Status, SupervisorLink
 from timeball.client.worker.hosting.locations import source_directories
 from timeball.client.worker.hosting.plan import WorkerPlan, WorkerSettings
 from timeball.client.worker.hosting.process import Recycler, StopTimeouts, WorkerProcess
+from timeball.client.worker.hosting.start_mistakes import refuse_handler_process
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.stopping_handlers import KILL_GRACE_MS
 from timeball.client.worker.worker import CONCURRENCY
@@ -115,6 +117,8 @@ def run_worker(
             used, or the cluster refused a supervised process.
         TimeballError: As for `Worker.run`, without a supervisor.
     """
+    if calling_execution() is None:  # a task itself may run a worker
+        refuse_handler_process("run_worker()")
     settings = WorkerSettings(
         tasks=tasks,
         queues=queues,

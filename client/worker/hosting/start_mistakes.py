@@ -15,6 +15,7 @@ from typing import Any
 from timeball.client.api.blocking_waits import is_in_coroutine
 from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
+from timeball.client.handlers.process_pool import is_handler_process
 from timeball.client.handlers.threads import running_branch
 from timeball.client.runtime import django_project
 from timeball.client.runtime.web_requests import is_in_flask_or_django_view
@@ -48,6 +49,15 @@ def is_django_maintenance() -> bool:
     is_of_django = program.stem in ("manage", "django-admin") or program.parent.name == "django"
     # A script of another name is known by starting the worker in `AppConfig.ready`.
     return django_project.has_models() and (is_of_django or not django_project.is_ready())
+
+
+def refuse_handler_process(call: str) -> None:
+    """Raise RuntimeError in the process of a task, where `call` would start another worker."""
+    if is_handler_process():
+        raise RuntimeError(
+            'the process of a task with run_in="process" imports this module too: put '
+            f'`{call}` under `if __name__ == "__main__":`'
+        )
 
 
 def warn_if_in_pool() -> None:
