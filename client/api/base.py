@@ -216,6 +216,10 @@ class BaseClient:
         transport: Transport = self._route.transport
         return transport
 
+    def _release_directory(self) -> None:
+        if isinstance(self._own.transport, HttpTransport):
+            self._own.transport.release_directory()
+
     @property
     def _policy(self) -> Policy:
         return self._route.policy

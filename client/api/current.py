@@ -86,6 +86,14 @@ class Configuration:
             self.refuse_waits_in(self._worker_loop)
         return cached[1]
 
+    def release_directory(self, urls: Sequence[str]) -> None:
+        """See the function of this name."""
+        if self._cached is not None:
+            pair = self._cached[1]
+            if pair.client.connection_settings.urls == urls:
+                pair.client._release_directory()
+                pair.sync_client.stepped._release_directory()
+
     def refuse_waits_in(self, worker_loop: object) -> None:
         """Set the `loop_and_thread` in which the blocking client must not wait for a job."""
         self._worker_loop = worker_loop
@@ -250,6 +258,13 @@ def _guard_worker_loop() -> None:
     pairs = [*_overrides, *_workers]
     loops = [each.sync_client._worker_loop for each in pairs if each.is_only_for_tasks]
     _of_environment.refuse_waits_in(loops[-1] if loops else None)
+
+
+def release_directory(urls: Sequence[str]) -> None:
+    """If the program's clients use this directory, let its node end until their next call."""
+    for configuration in (_configured, _of_django, _of_environment):
+        if configuration is not None:
+            configuration.release_directory(urls)
 
 
 def configured_connection(given: ConnectionSettings) -> ConnectionSettings | None:

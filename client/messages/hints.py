@@ -6,7 +6,7 @@ Errors quote these hints; none of the names works.
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Self, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -134,6 +134,8 @@ HANDLE_KEYWORDS = _by_name(
 APP_ATTRIBUTES = _by_name(
     {
         "actor job": "use @app.task",
+        "start": "use app.run(), or app.running().start() for a worker in the background",
+        "astart": "use `await app.running().astart()`",
         "periodic_task add_periodic_task cron": _SCHEDULE,
         "send_task enqueue enqueue_job enqueue_in enqueue_at": "call the task's own enqueue(...)",
         "AsyncResult fetch_job": "call the task's own job(id)",
@@ -182,15 +184,20 @@ JOB_ATTRIBUTES = _by_name(
 
 
 class _Missing:
-    """An attribute that an instance lacks, unless it is assigned."""
+    """An attribute that an instance lacks, unless it is assigned or another base class has it."""
 
-    def __init__(self, message: str) -> None:
+    def __init__(self, cls: type, name: str, message: str) -> None:
+        self._cls = cls
+        self._name = name
         self._message = message
 
-    def __get__(self, instance: object, owner: type | None = None) -> Self:
-        if instance is None:
-            return self
-        raise AttributeError(self._message)
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        try:
+            return getattr(super(self._cls, owner if instance is None else instance), self._name)
+        except AttributeError:
+            if instance is None:
+                return self
+            raise AttributeError(self._message) from None
 
 
 def explain_attributes(cls: type, noun: str, hints: Mapping[str, str]) -> None:
@@ -199,7 +206,7 @@ def explain_attributes(cls: type, noun: str, hints: Mapping[str, str]) -> None:
     Unlike `__getattr__`, this does not slow down the access to other attributes.
     """
     for name, hint in hints.items():
-        setattr(cls, name, _Missing(f"{noun} has no {name!r}: {hint}"))
+        setattr(cls, name, _Missing(cls, name, f"{noun} has no {name!r}: {hint}"))
 
 
 def refuse_keywords(caller: str, unknown: Iterable[str], hints: Mapping[str, str]) -> None:

@@ -66,7 +66,7 @@ from timeball.client.tasks.running import (
     log_late_schedule,
 )
 from timeball.client.tasks.script import share_if_script
-from timeball.client.tasks.stops import StopRequests
+from timeball.client.tasks.stops import TICKS, StopRequests
 from timeball.client.tasks.time_zones import checked_zone
 from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
@@ -286,10 +286,12 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             WorkerStartError: A task or start-up hook is broken, or the directory cannot be used.
             TimeballError: The cluster has stopped the worker, as by refusing its API key.
         """
+        began_tick = next(TICKS)  # now, because importing the worker takes a while
         worker = _embedded_worker(
             self,
             drain,
             lease,
+            began_tick=began_tick,
             until_empty=until_empty,
             queues=queues,
             concurrency=concurrency,

@@ -176,8 +176,8 @@ class TaskRoute:
         except (KeyError, TypeError):
             return None
 
-    def decline(self, delivery: Delivery) -> Decline | None:
-        """Return the report for a job that should wait for a worker with other code."""
+    def decline(self, delivery: Delivery, code: str) -> Decline | None:
+        """Return the report for a job that should wait for a worker with other `code`."""
         try:
             payload = delivery.payload
             fit = self._tasks[payload["task"]].fit
@@ -186,7 +186,7 @@ class TaskRoute:
             return None
         if not (misfit and fit.wait_ms) or "ending" in payload:
             return None
-        return Decline(delivery.execution_id, delivery.token, self.code, misfit, fit.wait_ms)
+        return Decline(delivery.execution_id, delivery.token, code, misfit, fit.wait_ms)
 
     def __call__(self, context: ExecutionContext) -> HandlerSpec:
         try:

@@ -94,7 +94,12 @@ class HttpTransport:
         """Send a request for a stream; anything but a success is read whole."""
         pool: Pool[Any] = self._pools.get()
         ticket = Ticket(send._replace(left_ms=0), pool.now_s(), pool.gates.stalls)
-        opened = await self._wait_for_node(pool, ticket) or await self._open(pool, ticket)
+        calls = self._calls()
+        calls.add(ticket)
+        try:
+            opened = await self._wait_for_node(pool, ticket) or await self._open(pool, ticket)
+        finally:
+            calls.discard(ticket)
         return opened if isinstance(opened, OpenedStream) else ticket.with_queued_time(opened)
 
     async def send(self, send: Send) -> Reply | NoReply:
@@ -102,6 +107,8 @@ class HttpTransport:
         pool: Pool[Any] = self._pools.get()
         ticket = Ticket(send, pool.now_s(), pool.gates.stalls)
         reply: Reply | NoReply
+        calls = self._calls()
+        calls.add(ticket)
         try:
             if self._links is not None and (failure := await self._wait_for_node(pool, ticket)):
                 reply = failure
@@ -112,7 +119,25 @@ class HttpTransport:
         except TimeballError as error:  # only a flow raises those of the request
             mark_injected(error)
             raise
+        finally:
+            calls.discard(ticket)
         return ticket.with_queued_time(reply)
+
+    def release_directory(self) -> None:
+        """See `DirectoryLink.release`; from any thread."""
+        if self._links is not None:
+            self._links.get().release()
+
+    def _calls(self) -> set[object]:
+        """Return the calls in flight, which only a directory keeps."""
+        return set() if self._links is None else self._links.get().calls
+
+    def _take(self, pool: Pool[C], url: str) -> C | None:
+        while (connection := pool.take(url)) is not None:
+            if self._links is None or connection.idle_since_s >= self._links.get().opened_s:
+                return connection
+            connection.close()
+        return None
 
     async def _exchange_in_turn(self, pool: Pool[C], ticket: Ticket, gate: Gate) -> Reply | NoReply:
         try:
@@ -167,7 +192,7 @@ class HttpTransport:
                 await connection.wait(ticket.until_s)
             if response.status >= 300:
                 return _noted(response.reply(), send, pool, connection)
-            stream = OpenedStream(connection, response, pool.now_s)
+            stream = OpenedStream(connection, response, pool.now_s, self._calls())
             return stream
         except OSError as error:
             return _noted(interrupted(error, send.timeout_ms), send, pool, connection)
@@ -179,7 +204,7 @@ class HttpTransport:
         if self._closed:
             raise closed_error()
         send = ticket.send
-        connection = pool.take(send.url) or await self._connect_in_turn(pool, ticket)
+        connection = self._take(pool, send.url) or await self._connect_in_turn(pool, ticket)
         if isinstance(connection, NoReply):
             return connection
         try:
@@ -201,7 +226,7 @@ class HttpTransport:
         try:
             if failure := await gate.enter(ticket, pool.now_s):
                 return failure
-            freed = pool.take(url) if may_reuse else None
+            freed = self._take(pool, url) if may_reuse else None
             began_s = pool.now_s()
             connection = freed or await self._connect(pool, url, ticket.until_s)
             gate.record(ticket, connection, pool.now_s)
@@ -287,7 +312,10 @@ class OpenedStream:
         connection: Connection | SyncConnection,
         response: Response,
         now_s: Callable[[], float],
+        calls: set[object],
     ) -> None:
+        self._calls = calls
+        calls.add(self)
         self._connection = connection
         self._response = response
         self._now_s = now_s
@@ -304,6 +332,7 @@ class OpenedStream:
 
     async def close(self) -> None:
         """Stop reading."""
+        self._calls.discard(self)
         self._connection.close()
 
 

@@ -239,7 +239,6 @@ class Reporter:
         )
         self._declines = ReportQueue[Decline](self._send_declines, self._settle_declines, 0, rng)
         self._if_refused: dict[Lease, Callable[[], None]] = {}
-        self._logged_misfits: set[str] = set()
         self._large_results: set[Lease] = set()
         self._garbage_bytes = 0
         self.uploads: dict[asyncio.Task[None], Lease] = {}
@@ -410,9 +409,6 @@ class Reporter:
         lease.finished = True
         self._if_refused[lease] = if_refused
         self._declines.put(lease, report)
-        if report.message not in self._logged_misfits and len(self._logged_misfits) < MAX_BATCH:
-            self._logged_misfits.add(report.message)
-            log.warning("jobs whose arguments do not fit wait for other code: %s", report.message)
 
     def suspend(self, lease: Lease) -> None:
         """Report that a handler has suspended its execution."""

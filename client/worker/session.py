@@ -118,6 +118,8 @@ class Session:
         self._target = target
         self._stopped_by: set[int] = set()
         """The tokens of the jobs that have requested the stop."""
+        self._tasks_with_pools: set[str] = set()
+        """Those of which a job has been left to other workers, which is logged once."""
         writer = writer_of(target)._replace(
             may_stay=self._may_stay,
             task_of=self._task_of,
@@ -156,7 +158,7 @@ class Session:
             access,
             stopping_handlers.ended,
             options.on_outcome,
-            self._leave_task,
+            self._leave_job,
         )
         self.fetchers: dict[str, Fetcher] = {}
         self._runners: list[HandlerRunner] = []
@@ -289,11 +291,13 @@ class Session:
         self.fetchers[lease.queue].slots.interrupt(lease)
         self.stopping_handlers.watch(lease)
 
-    def _leave_task(self, lease: Lease) -> None:
-        if self.fetchers[lease.queue].leave_task(lease.delivery.task):
+    def _leave_job(self, lease: Lease) -> None:
+        self.fetchers[lease.queue].leave_job(lease.delivery)
+        if lease.delivery.task not in self._tasks_with_pools:
+            self._tasks_with_pools.add(lease.delivery.task)
             log.warning(
-                "%s needs a pool, but Python closed all pools when the main thread ended, so the "
-                "jobs of its task are left to other workers; keep the main thread running, as "
+                "%s needs a pool, but Python closed all pools when the main thread ended, so "
+                "such jobs are left to other workers; keep the main thread running, as "
                 "with thread.join()",
                 self._shared.describe(lease),
             )

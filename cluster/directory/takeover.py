@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -41,6 +42,14 @@ class HeldDisk(RealDisk):
 
     def lock(self, directory: Path, waiting: Callable[[], None] = lambda: None) -> Lock:  # noqa: ARG002
         return ExitStack()
+
+    def confirm_locks(self) -> None:
+        """The lock notices a deletion within seconds, but a program may go on at once."""
+        try:
+            os.stat(DATA)
+        except FileNotFoundError:
+            raise OSError(errno.ESTALE, "the directory has been deleted", DATA) from None
+        super().confirm_locks()
 
     def open(self, path: Path) -> DiskFile:
         return _LoadedFile(path, self)

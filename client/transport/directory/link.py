@@ -57,6 +57,10 @@ class DirectoryLink:
     def __init__(self, url: str) -> None:
         self.path = Path(url.removeprefix(SCHEME))
         self.is_up = False
+        self.calls: set[object] = set()
+        """The requests and streams in flight. Add one before reading `is_up`."""
+        self.opened_s = float("-inf")
+        """When the directory was opened. An earlier connection may be to another one's node."""
         self._pid = os.getpid()
         self._polling = threading.Lock()
         self._directory: int | None = None
@@ -82,6 +86,16 @@ class DirectoryLink:
         self._take_error()
 
     __del__ = close
+
+    def release(self) -> None:
+        """Let the node end until the next call, unless one is in flight."""
+        with self._polling:
+            was_up = self.is_up
+            self.is_up = False  # first, so that a call that begins now polls afterwards
+            if self.calls:
+                self.is_up = was_up
+            else:
+                self.close()
 
     def connect(self) -> socket.socket:
         """Return a non-blocking connection to the node, at once. Raises OSError."""
@@ -116,6 +130,7 @@ class DirectoryLink:
             if not self.path.exists():
                 require_server()
             self._directory = open_private(self.path)
+            self.opened_s = time.monotonic()
         if not self._is_user:
             self._is_user = locks.try_lock(self._directory, shared=True)
         return self._is_user

@@ -41,6 +41,7 @@ from timeball.client.worker.hosting.console import configure_logging, settle_log
 from timeball.client.worker.hosting.embedded_sessions import Sessions
 from timeball.client.worker.hosting.hooks import SETTING_UP, Hook
 from timeball.client.worker.hosting.newer_workers import ChildWorkers
+from timeball.client.worker.hosting.old_code import OldCodeCheck
 from timeball.client.worker.hosting.plan import WorkerPlan, WorkerSettings
 from timeball.client.worker.hosting.process import HostedWorker, shut_down, start_up
 from timeball.client.worker.hosting.run import run_in_program
@@ -64,8 +65,6 @@ _CANCEL_S = 2.0
 """How long a second Ctrl-C waits for the worker to hand over its leases."""
 _LOOP_THREADS = min(32, (os.cpu_count() or 1) + 4)
 """As in asyncio's own executor."""
-_CELL_S = 1.0
-"""A cell that defines tasks reaches its `start` within this time."""
 _TOO_MANY_EQUAL = 3
 """Two are no mistake: a web server may import its script a second time."""
 
@@ -94,7 +93,7 @@ class EmbeddedWorker(Running):
         """Whether the program has asked for a stop without waiting for it."""
         self._script_started_s: float | None = None
         """When a script's `start` has returned, if the worker has schedules."""
-        self._has_warned_of_cell = False
+        self._old_code: OldCodeCheck | None = None
         self._backlog: BacklogCheck | None = None
         self._sessions: Sessions | None = None
         self._stopping = asyncio.Event()
@@ -145,6 +144,7 @@ class EmbeddedWorker(Running):
 
     async def astop(self) -> None:
         self._is_unused = False
+        self._warn_if_never_started()
         if self._is_called_by_job():
             self._stop_soon()
             return
@@ -180,6 +180,7 @@ class EmbeddedWorker(Running):
             warn_of_other_loop(plan.tasks)
         if self._app.module == "__main__":  # any other module may be a web server's
             self._backlog = BacklogCheck()
+        self._old_code = OldCodeCheck(self._app.name, plan.functions)
         self._start(plan)
         _started[self] = plan
         if plan.schedule_names and self._app.module == "__main__":
@@ -203,6 +204,7 @@ class EmbeddedWorker(Running):
 
     def stop(self) -> None:
         self._is_unused = False
+        self._warn_if_never_started()
         if self._is_called_by_job() or threading.current_thread() is self._thread:
             self._stop_soon()
             return
@@ -224,6 +226,14 @@ class EmbeddedWorker(Running):
             self._cancel()
             concurrent.futures.wait([self._ended], _CANCEL_S)
             raise
+
+    def _warn_if_never_started(self) -> None:
+        if self._pid is None and self._app._stop_requests.has_listeners:
+            log.warning(
+                "each app.running() is a new worker, and this one was never started; to stop the "
+                "running worker of app %r, call app.stop()",
+                self._app.name,
+            )
 
     def _is_called_by_job(self) -> bool:
         return self._sessions is not None and self._sessions.is_called_by_job()
@@ -317,6 +327,7 @@ class EmbeddedWorker(Running):
         """Take no more jobs. The running ones go on, unless the hooks need an end first."""
         _started.pop(self, None)
         self._backlog = None
+        self._old_code = None
         if self._pid != os.getpid():
             return
         # A shutdown hook would close what the next worker has opened under the same global name.
@@ -444,6 +455,8 @@ class EmbeddedWorker(Running):
                         stack.callback(SCHEDULED_APPS.remove, self._app)
             if self._backlog is not None and self._test is None:
                 stack.enter_context(self._backlog.watching())
+            if self._old_code is not None:
+                stack.enter_context(self._old_code.watching())
             stack.enter_context(
                 self._app._stop_requests.calling(self._stop_soon, plan.created_tick)
             )
@@ -477,19 +490,8 @@ class EmbeddedWorker(Running):
             await self._backlog.warn(worker.client, plan.slots)
 
     def _on_claim(self, has_jobs: bool) -> None:
-        if has_jobs and self._app.name in DEFINED_IN_CELLS and not self._has_warned_of_cell:
-            asyncio.get_running_loop().call_later(_CELL_S, self._warn_of_cell)
-
-    def _warn_of_cell(self) -> None:
-        if (plan := _started.get(self)) is None or self._has_warned_of_cell:
-            return
-        if names := plan.functions.keys() & DEFINED_IN_CELLS.get(self._app.name, set()).copy():
-            self._has_warned_of_cell = True
-            log.warning(
-                "task %r has been defined again, but the worker still runs its old code; call "
-                "app.running().start() again",
-                min(names),
-            )
+        if has_jobs and self._old_code is not None:
+            self._old_code.note_jobs()
 
     def _on_end(self, error: BaseException | None) -> None:
         if self._work_ended.done():

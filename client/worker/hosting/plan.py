@@ -14,7 +14,7 @@ from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
-from timeball.client.api.current import configured_middleware
+from timeball.client.api.current import configured_middleware, release_directory
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Unavailable
 from timeball.client.handlers.attempt_output import KeepLogs
@@ -63,6 +63,8 @@ class WorkerSettings:
     prune: bool
     is_embedded: bool = False
     """Whether it shares its process with the application; see `App.running`."""
+    began_tick: int | None = None
+    """When its start began, if that was before its plan was made; see `TICKS`."""
 
     def __post_init__(self) -> None:
         for what, given in (("tasks", self.tasks), ("queues", self.queues)):
@@ -78,7 +80,7 @@ class WorkerPlan:
     """
 
     def __init__(self, settings: WorkerSettings, connection: ConnectionSettings) -> None:
-        self.created_tick = next(TICKS)
+        self.created_tick = settings.began_tick or next(TICKS)
         sources = [settings.tasks] if isinstance(settings.tasks, App) else settings.tasks
         self._settings = settings
         self._program = program = discover(
@@ -121,9 +123,11 @@ class WorkerPlan:
             await start_directory_node(client)
             if self.declares_schedules:
                 await check_schedules(self.connection, self._periodic)
-            with ExitStack() as announced:
+            with ExitStack() as stack:
+                if self._settings.is_embedded:  # the program may go on, and replace the directory
+                    stack.callback(release_directory, self.connection.urls)
                 for app in self._program.apps:
-                    announced.enter_context(announcing(self.key_of(app)))
+                    stack.enter_context(announcing(self.key_of(app)))
                 yield worker
 
     def key_of(self, app: App) -> WorkerKey:

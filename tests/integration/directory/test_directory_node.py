@@ -120,6 +120,14 @@ def test_node_of_a_deleted_directory_leaves_the_new_one_alone(product):
         assert (payloads(product.url), product.node_starts) == ([2], 1)
 
 
+def test_node_of_a_deleted_directory_acknowledges_nothing(product):
+    with SyncClient(product.url) as client:
+        client.create(payload=1)
+        shutil.rmtree(product.jobs)
+        client.create(payload=2)
+        assert payloads(product.url) == [2]
+
+
 def test_only_a_directory_of_its_own_is_made_private(product):
     product.write("data/jobs/shop.db", "")
     product.jobs.chmod(0o775)

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from support.directories import until
+from support.directories import payloads, processes_in, until
 from timeball.cluster.dev.local_cluster import free_ports
 
 TASKS = """
@@ -439,3 +439,120 @@ def test_wait_in_migrate_says_that_start_was_skipped(product):
     main = "app.running().start()\nseven.enqueue().result(wait=timedelta(seconds=2))"
     product.write("manage.py", TASKS + DJANGO % "" + main)
     assert "start() was skipped in `migrate`" in product.python("manage.py", "migrate", code=1)
+
+
+def test_jobs_that_need_no_pool_run_beside_one_of_their_task_that_does(product):
+    main = """
+@app.task
+def resize(is_large: bool) -> int:
+    print("large" if is_large else "small")
+    if is_large:
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(int, 3).result()
+    return 1
+
+def serve():
+    print(resize.enqueue(True).id, file=open("id", "w", buffering=1))
+    for _ in range(3):
+        resize.enqueue(False).result(wait=WAIT)
+        time.sleep(0.3)
+
+app.running(concurrency=1).start()
+if os.path.exists("id"):
+    print(resize.job(open("id").read().strip()).result(wait=WAIT))
+else:
+    after_main_thread(serve)
+"""
+    large, warning, *rest = run(product, main).splitlines()
+    assert (large, "left to other workers" in warning, rest) == ("large", True, ["small"] * 3)
+    assert run(product, main) == "large\n3\n"
+
+
+def test_stop_ends_a_run_that_is_still_importing_its_worker_but_no_later_run(product):
+    main = """
+class StopAtImport:
+    def find_spec(self, name, *_):
+        if name == "timeball.client.worker.hosting.embedded":
+            in_thread(app.stop)
+
+sys.meta_path.insert(0, StopAtImport())
+app.run()
+job = seven.enqueue()
+app.run(until_empty=True)
+print("result", job.result(wait=WAIT))
+"""
+    assert run(product, main).endswith("result 7\n")
+
+
+RESTORE = """
+import shutil, subprocess
+
+def timeball(*arguments):
+    command = [sys.executable, "-m", "timeball.client.cli", *arguments]
+    subprocess.run(command, check=True, timeout=60, capture_output=True)
+
+def in_block():
+    with app.running():
+        job = seven.enqueue()
+        job.result()
+        timeball("cluster", "backup", "saved", "--url", "dir:data/jobs")
+    return job
+
+async def in_async_block():
+    async with app.running():
+        job = await seven.aenqueue()
+        await job.result()
+        await asyncio.to_thread(timeball, "cluster", "backup", "saved", "--url", "dir:data/jobs")
+"""
+
+
+@pytest.mark.parametrize("block", ["in_block()", "asyncio.run(in_async_block())"])
+def test_program_restores_its_directory_after_the_block(product, block):
+    main = f"""
+{block}
+timeball("restore", "saved", "--into", "dir:data/jobs", "--replace")
+with app.running():
+    print(seven.enqueue().result(wait=WAIT))
+"""
+    assert run(product, RESTORE + main) == "7\n"
+
+
+def test_handle_starts_the_node_again_after_the_block(product):
+    program = start(
+        product, RESTORE + "job = in_block()\nprint('left')\ninput()\nprint(job.result())"
+    )
+    until(program.output)
+    until(lambda: product.node not in processes_in(product.root))
+    program.stdin.write(b"\n")
+    assert (product.finish(program), product.node_starts) == ("left\n7\n", 2)
+
+
+@pytest.mark.parametrize("call", ["job.result()", "next(current_sync_client().events())"])
+def test_call_of_another_thread_keeps_the_node_after_the_block(product, call):
+    main = f"""
+with app.running():
+    job = seven.with_options(delay=timedelta(days=1)).enqueue()
+    thread = threading.Thread(target=lambda: {call})
+    thread.start()
+    time.sleep(1)
+time.sleep(5)  # the node outlives its last user by three seconds
+with app.running():
+    job.run_now()
+    job.result()
+    thread.join()
+"""
+    assert (run(product, main), product.node_starts) == ("", 1)
+
+
+@pytest.mark.parametrize("remove", ["shutil.rmtree('data')", "os.rename('data', 'old')"])
+def test_job_goes_to_a_new_directory_if_the_program_has_removed_the_old_one(product, remove):
+    main = f"""
+import shutil
+with app.running():
+    seven.enqueue().result()
+{remove}
+print(len(list(current_sync_client().jobs())))
+current_sync_client().create(payload="kept")
+"""
+    assert run(product, main).startswith("0\n")
+    assert payloads(product.url) == ["kept"]

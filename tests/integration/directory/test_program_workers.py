@@ -331,6 +331,26 @@ sys.stdin.read()
     until(lambda: "still runs its old code" in program.output())
 
 
+def test_each_cell_that_enqueues_after_a_new_definition_is_warned(product):
+    main = f"""
+import logging
+logging.basicConfig(stream=sys.stdout, format="%(threadName)s: %(message).36s")
+exec({CELL % 1!r})
+app.running().start()
+for _ in range(2):
+    exec({CELL % 2!r})
+    print("defined")
+    print(version.enqueue().result(), version.enqueue().result())
+exec({CELL % 3!r})
+version.enqueue()
+app.running().start()
+print(version.enqueue().result())
+time.sleep(1.5)
+"""
+    warned = "defined\nMainThread: task 'shop.version' has been defined\n1 1\n"
+    assert run(product, main) == 2 * warned + "3\n"
+
+
 def test_replaced_worker_finishes_its_job_without_delaying_the_new_one(product):
     main = f"""
 exec({CELL % 1!r})

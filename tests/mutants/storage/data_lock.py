@@ -46,4 +46,12 @@ RULES = (
         "pass",
         [_REPLACED],
     ),
+    Mutant(
+        "deleted-directory-acknowledges",
+        "A node whose directory has been deleted acknowledges nothing.",
+        "cluster/directory/takeover.py::HeldDisk.confirm_locks",
+        "os.stat(DATA)",
+        "pass",
+        ["test_sync_fails_as_soon_as_the_directory_is_deleted"],
+    ),
 )
