@@ -127,9 +127,11 @@ class HttpServer(ConnectionOwner):
             self._listeners.append(listener)
 
     def _make_connection(self) -> asyncio.BaseProtocol:
-        if self._tls is not None:
-            return TlsLayer(Connection(self), self._tls, self._handshakes)
-        return cast(asyncio.BaseProtocol, Connection(self))  # compiled, so it cannot inherit
+        # Both classes are compiled, so they cannot inherit from a protocol.
+        connection = Connection(self)
+        if self._tls is None:
+            return cast(asyncio.BaseProtocol, connection)
+        return cast(asyncio.BaseProtocol, TlsLayer(connection, self._tls, self._handshakes))
 
     async def stop_accepting(self) -> None:
         """Stop accepting connections. Requests in flight are still served."""

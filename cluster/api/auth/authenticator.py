@@ -4,6 +4,8 @@ Keys are looked up by their SHA-256 digest and never kept. They are long random 
 hash is enough, and the timing of a lookup reveals nothing about any key.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 import re

@@ -4,6 +4,8 @@ Roles and queues are never combined across grants. A request runs in the queues 
 grants that have its permission, so a reader of all queues who operates one operates only that one.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -16,8 +18,6 @@ from timeball.cluster.state.schema.api_keys import LIMIT_GRANT, Scope, in_scope,
 
 class Person(Principal):
     """A signed-in person, as the requests that need one permission see them."""
-
-    is_person = True
 
     def __init__(
         self,
@@ -33,6 +33,7 @@ class Person(Principal):
         if scope is None:
             raise self._lacks(permission)
         super().__init__(name, (), scope, revalidate)
+        self.is_person = True
         if self.scope is not None:
             self.scope.holder = f"this request of {name}"
         self.roles = frozenset(one.role for one in grants if self.has(Permission((one.role,))))
@@ -61,7 +62,8 @@ class Person(Principal):
         if permission.cluster_wide or not grants:
             return None
         queues = [queue for grant in grants for queue in grant.queues]
-        return (*queues, *(LIMIT_GRANT + limit for grant in grants for limit in grant.limits))
+        limits = [LIMIT_GRANT + limit for grant in grants for limit in grant.limits]
+        return (*queues, *limits)
 
     def _lacks(self, permission: Permission) -> PermissionDenied:
         if not self.grants:

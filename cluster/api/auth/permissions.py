@@ -1,5 +1,7 @@
 """The permissions that endpoints declare, and the API keys whose roles grant them."""
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -45,8 +47,6 @@ ADMIN_CLUSTER = Permission(("admin",), cluster_wide=True)
 class Principal:
     """One API key that has been authenticated. It never holds the key's text."""
 
-    is_person = False
-
     def __init__(
         self,
         name: str,
@@ -54,6 +54,7 @@ class Principal:
         queues: Sequence[str] = (),
         revalidate: Callable[[], None] = lambda: None,
     ) -> None:
+        self.is_person = False
         self.name = name
         self.roles = frozenset(roles)
         self.scope = QueueScope(queues) if queues else None

@@ -5,6 +5,8 @@ honours replicated keys only for a limited time after a strong read last confirm
 keys are in use, that read is repeated in the background and no request waits for it.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 import asyncio
@@ -108,7 +110,11 @@ class OpenRequests:
 
     def add(self, principal: Principal, request: OpenRequest) -> None:
         """Watch a request until it is removed."""
-        self._requests.setdefault(principal, set()).add(request)
+        requests = self._requests.get(principal)
+        if requests is None:
+            requests = set()
+            self._requests[principal] = requests
+        requests.add(request)
         if self._timer is None:
             self._schedule()
 

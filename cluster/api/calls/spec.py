@@ -234,9 +234,10 @@ class Endpoints(list[Endpoint]):
         """Return a decorator that adds its function as a handler. `fields` are `Endpoint`'s."""
 
         def add(handler: H) -> H:
-            name = re.sub("_(.)", lambda found: found[1].upper(), handler.__name__)
             kind = "read" if method == "GET" else "write"
-            given = {"id": name, "tag": self._tag, "kind": kind, **fields}
+            given = {"tag": self._tag, "kind": kind, **fields}
+            if "id" not in given:  # a compiled nested function may have no name
+                given["id"] = re.sub("_(.)", lambda found: found[1].upper(), handler.__name__)
             self.append(Endpoint(method=method, path=path, handler=handler, **given))
             return handler
 

@@ -29,6 +29,7 @@ from timeball.cluster.api.calls.spec import PREFER_MINIMAL, Endpoints, Reply
 from timeball.cluster.api.encoding.handler_results import (
     APPLIED,
     MINIMAL,
+    Deferred,
     HandlerResult,
     prefers_minimal,
 )
@@ -54,6 +55,8 @@ endpoints: Final = Endpoints("workers")
 
 MAX_OPERATION_BYTES: Final = 256 * 1024
 _OVERHEAD_BYTES: Final = 256
+_SMALL_BATCH_BYTES: Final = 4_096
+"""A larger batch gets a coroutine, which waits for memory and for a time slice."""
 _CLIPPED: Final = " […]"
 _CUT_BEFORE: Final = "[…] "
 _NO_ROOM_FOR_RESULT: Final = (
@@ -97,10 +100,41 @@ Reporter = Callable[[ApiCall, Ids, Items, str], PendingVerdicts]
 with `{}` for the item's position."""
 
 
+class _PendingReports(Deferred):
+    """A batch of reports that is a single operation, waiting for its commit."""
+
+    def __init__(self, request: Request, ids: Ids, future: InlineFuture[Any]) -> None:
+        super().__init__(future)
+        self._request = request
+        self._ids = ids
+
+    def finish(self) -> HandlerResult:
+        return _batch_result(self._request, self._ids, self.future.result())
+
+
+def _begin_successes(call: ApiCall) -> Deferred | Awaitable[HandlerResult]:
+    """A fleet sends thousands of small batches a second, so the usual one needs no coroutine."""
+    items = call.body().items
+    ids = [item.execution_id for item in items]
+    pending: Any = _complete(call, ids, items, _IN_BATCH)
+    if isinstance(pending, InlineFuture):
+        return _PendingReports(call.request, ids, pending)
+    return _when_reported(call.request, ids, pending)
+
+
+async def _when_reported(request: Request, ids: Ids, pending: PendingVerdicts) -> HandlerResult:
+    return _batch_result(request, ids, await pending)
+
+
 def _declare_report(
     verb: str, summary: str, reporter: Reporter, batch: type[Any], single: type[Any]
 ) -> None:
     """Declare both forms of a report that is written to the log."""
+
+    def begin_batch(call: ApiCall) -> Deferred | Awaitable[HandlerResult]:
+        if verb == "complete" and len(call.request.body) <= _SMALL_BATCH_BYTES:
+            return _begin_successes(call)
+        return handle_batch(call)
 
     async def handle_batch(call: ApiCall) -> HandlerResult:
         items = call.body().items
@@ -124,7 +158,7 @@ def _declare_report(
         body=batch,
         parameters=(PREFER_MINIMAL,),
         replies={200: Reply(messages.Reports, "One verdict per item, in order (see `Prefer`).")},
-    )(handle_batch)
+    )(begin_batch)
     endpoints.post(
         "/v1/executions/{execution_id}/" + verb,
         id=f"{verb}Execution",

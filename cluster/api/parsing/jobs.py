@@ -144,6 +144,11 @@ class _Settings:
         return self._stored
 
 
+_plain_settings: Final[dict[str, _Settings]] = {}
+"""By task, the settings of its latest call without options. Single enqueues share them."""
+_MAX_PLAIN_SETTINGS: Final = 1_024
+
+
 class JobParser:
     """Parses the jobs of one request.
 
@@ -293,11 +298,20 @@ class JobParser:
             given = self._parse_options(spec, plan, value, called, app, prefix)
         named = called and self._tasks().accepts(queue, called)
         reusable = not expires and plan.timetable is None and spec.debounce is None
+        is_plain = bool(named) and reusable and policy is None and not any(optional)
+        known = _plain_settings.get(called) if is_plain else None
+        if known is not None and known.come_from(source):
+            return known
         options = with_task(given, called, app) if named else given
         if spec.on_end is not None:  # not in `given`: a deploy that adds it must not break keys
             reaction = self._parse_reaction(spec.on_end, called, plan, f"{prefix}on_end")
             options = replace(options or NO_OPTIONS, on_end=reaction)
-        return _Settings(source, reusable, policy, given, options)
+        settings = _Settings(source, reusable, policy, given, options)
+        if is_plain:
+            if len(_plain_settings) >= _MAX_PLAIN_SETTINGS:
+                _plain_settings.clear()
+            _plain_settings[called] = settings
+        return settings
 
     def _parse_reaction(
         self, given: messages.Reaction, called: str, plan: SchedulePlan, field: str
