@@ -126,6 +126,10 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
 
     `expires_in_ms` has an item for each execution, or is empty if none has an expiry. Release one
     that has not started this long after the response has arrived.
+
+    `crowded` means that the leader leases thousands of jobs a second, and knows of nothing that
+    waits for these. Keep a single claim open, and gather their successes for up to 50 ms. With
+    `others_wait`, another worker's claim waits for such jobs, so the next claim may wait too.
     """
 
     request_id: str
@@ -140,6 +144,8 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     start_within_ms: int | None = None
     may_gather: bool = False
     expires_in_ms: tuple[int | None, ...] = ()
+    crowded: bool = False
+    others_wait: bool = False
 
 
 class Hold(Request, frozen=True, omit_defaults=True):

@@ -14,6 +14,11 @@ then, the next claim is sent at once:
 
 A report or a checkpoint that can make another job due ends all flows, before it is sent. So a claim
 is waiting when the next step of a workflow, a child or its parent becomes due.
+
+A *crowded* leader wants fewer requests from the workers that do not prefetch (decision 0058). Their
+queue then has a single claim, and the successes of that response's jobs wait `HOLD_S` for others.
+While other workers' claims wait in line, the worker spends most of its own wait at home. Slots
+become free meanwhile, so its next claim is larger.
 """
 
 from __future__ import annotations
@@ -21,10 +26,14 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from timeball.client.messages import CheckpointWrite, Claimed
+from timeball.client.messages import CheckpointWrite, Claimed, Success
 from timeball.client.worker.lease import Lease
 
 MAX_DELAY_S = 0.012
+HOLD_S = 0.05
+MAX_REST_S = 0.1
+_REST_SHARE = 0.8
+_LEASE_LEFT_MS = 500
 _DELAY_COMMITS = 2
 _MIN_GAIN = 4
 """Below this, the delay saves little. A few callers that wait for their results stay below it."""
@@ -90,6 +99,22 @@ class Gathering:
         self._flows.clear()
         self._flows_ended.set_result(None)
         self._flows_ended = self._loop.create_future()
+
+
+def rest_after(idle_s: float, commit_s: float) -> float:
+    """Return the pause before a claim, if the previous one and its pause together took `idle_s`."""
+    in_line_s = max(idle_s - _DELAY_COMMITS * commit_s, 0)
+    return min(_REST_SHARE * in_line_s, MAX_REST_S)
+
+
+def may_wait_for_others(lease: Lease, success: Success, now_ms: int) -> bool:
+    """Whether to hold a success that the leader has allowed to be held.
+
+    The leader cannot know what the handler went on to do, nor of a task's very first wait.
+    """
+    if success.result is not None or _may_have_successor(lease):
+        return False
+    return lease.deadline_ms - now_ms > _LEASE_LEFT_MS  # or a timeout could overtake it
 
 
 def _may_have_successor(lease: Lease) -> bool:

@@ -62,9 +62,9 @@ class Lease:
     __slots__ = (
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "call", "cancellable", "context",
         "deadline_ms", "delivery", "expires_ms", "extended_ms", "finished", "handler", "in_doubt",
-        "left_ms", "limit_ms", "needs_store", "paused_ms", "pauses", "progress_due_ms", "queue",
-        "reserved", "slot_taken_s", "start_by_s", "started", "started_wall_ms", "stored_bytes",
-        "task", "timed_out",
+        "left_ms", "limit_ms", "may_hold", "needs_store", "paused_ms", "pauses", "progress_due_ms",
+        "queue", "reserved", "slot_taken_s", "start_by_s", "started", "started_wall_ms",
+        "stored_bytes", "task", "timed_out",
     )  # fmt: skip
 
     def __init__(
@@ -94,6 +94,8 @@ class Lease:
         self.started_wall_ms = 0
         self.finished = False
         """Whether only its report is outstanding."""
+        self.may_hold = False
+        """Whether a crowded leader allows its success to wait for others; see `gathering`."""
         self.task: asyncio.Task[None] | None = None
         self.paused_ms: int | None = None
         """While its execution is paused, when a response last said so."""

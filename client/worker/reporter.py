@@ -42,6 +42,7 @@ from timeball.client.messages import (
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Parts
 from timeball.client.worker.failures import FailureNotifier
+from timeball.client.worker.gathering import HOLD_S, may_wait_for_others
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.shared import Shared
 from timeball.client.worker.transfers import Transfers
@@ -82,7 +83,8 @@ class ReportQueue(Generic[Item]):
 
     One request is in flight, so batches grow with the round trip. Only a full batch goes beside it.
     A report waits `gather_ms` for others only if the previous batch was sent just before it, and
-    the worker holds other leases. `held` counts the worker's leases.
+    the worker holds other leases. `held` counts the worker's leases. A report that is passed to
+    `hold` leaves with the next other report, or after `HOLD_S`.
     """
 
     def __init__(
@@ -109,12 +111,35 @@ class ReportQueue(Generic[Item]):
         self._batches: dict[int, tuple[list[Lease], list[Item]]] = {}
         """The batches of reports in flight."""
         self._sendable = asyncio.Event()
+        self._hold_ends: asyncio.TimerHandle | None = None
+        """Set while all of `_items` are held."""
 
     def put(self, lease: Lease, item: Item) -> None:
         self._leases.append(lease)
         self._items.append(item)
-        if len(self._items) == (MAX_BATCH if self._in_flight else 1):
+        if self._hold_ends is not None:
+            self._end_hold()
+        elif len(self._items) == (MAX_BATCH if self._in_flight else 1):
             self._sendable.set()
+
+    def hold(self, lease: Lease, item: Item) -> None:
+        """Like `put`, for a report that may wait for those of the worker's other leases."""
+        is_urgent = bool(self._items) and self._hold_ends is None
+        is_last = len(self._items) + 1 >= min(self._held() - self._in_flight, MAX_BATCH)
+        if is_urgent or is_last or not self._gather_ms:
+            self.put(lease, item)
+            return
+        self._leases.append(lease)
+        self._items.append(item)
+        if self._hold_ends is None:
+            self._hold_ends = asyncio.get_running_loop().call_later(HOLD_S, self._end_hold)
+
+    def _end_hold(self) -> None:
+        assert self._hold_ends is not None
+        self._hold_ends.cancel()
+        self._hold_ends = None
+        self._busy_until_s = 0.0  # they have gathered already
+        self._sendable.set()
 
     def __len__(self) -> int:
         return len(self._items) + self._in_flight
@@ -156,7 +181,7 @@ class ReportQueue(Generic[Item]):
         del self._batches[id(leases)]
         took_s = clock() - sent_s
         self.latency_s += (took_s - self.latency_s) / 4 if self.latency_s else took_s
-        if self._items:
+        if self._items and self._hold_ends is None:
             self._sendable.set()
 
     async def _deliver(self, leases: list[Lease], items: list[Item]) -> None:
@@ -322,6 +347,8 @@ class Reporter:
         if is_large or (context.follow_ups is not None and holds_values(success)):
             self._large_results.add(lease)
             self._upload(lease, success, self._successes, self._settle_successes)
+        elif lease.may_hold and may_wait_for_others(lease, success, self._keeper.now_ms()):
+            self._successes.hold(lease, success)
         else:
             self._successes.put(lease, success)
 

@@ -83,7 +83,8 @@ class Worker:
             are redelivered after this long.
         wait_ms: The duration of a long poll; capped at half the lease.
         gather_ms: How long a busy worker collects reports into one batch. Default: 2. A step of a
-            workflow starts no such wait, because other steps depend on its report.
+            workflow starts no such wait, because other steps depend on its report. Unless it is 0,
+            a success that nothing waits for may wait 50 ms while the leader is crowded.
         name: The name shown in attempts and used by `Client.terminate_worker`. Default:
             host-pid-random.
         tags: The worker's capabilities. It receives only jobs whose `requires` are all among them.

@@ -28,6 +28,10 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Across all queues. Further claims are rejected, unless work is due for them."""
     max_offers: int = 10_000
     """Distinct tag sets among the claims waiting on one queue."""
+    crowded_leases_per_s: int = 3_000
+    """From this rate on, the leader and its workers save requests; see `claims.crowding`."""
+    admitted_per_iteration: int = 100
+    """The requests for new work that an overrun leader accepts in one loop iteration."""
     max_executions_per_claim: int = 1_000
     executions_per_entry: int = 1_000
     """Executions bound per log entry, so that applying many grants does not block other work."""

@@ -19,6 +19,7 @@ import msgspec
 from timeball.client.messages import NodeProblem, Severity, clip
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.derived.failures import ROSTER, DerivedViews
+from timeball.cluster.health.awaited_tasks import AwaitedTasks
 from timeball.cluster.health.probes import AddressProbe, Ask, ProbeTarget
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.raft.interface import Member, PeerStatus, Replica
@@ -49,6 +50,8 @@ class Report(msgspec.Struct, frozen=True):
     failures: dict[str, str] = {}
     """Why it has not found each of these peers."""
     compacted_index: int = 0
+    awaited: tuple[int, ...] = ()
+    """See `AwaitedTasks`."""
 
 
 _decode = msgspec.msgpack.Decoder(Report).decode
@@ -62,6 +65,7 @@ class HealthMonitor:
         self.sources: list[Callable[[], Iterable[Found]]] = []
         """Each gives some of this node's current problems, and is called every `PERIOD_S`."""
         self.own_compacted_index: Callable[[], int] = lambda: 0
+        self.awaited_tasks = AwaitedTasks()
         self._name = name
         self._replica = replica
         self._url = url
@@ -186,6 +190,7 @@ class HealthMonitor:
             for peer in peers
             if peer.report or (peer.name in self._reports and not peer.connected)
         }
+        self.awaited_tasks.of_peers = {x for one in self._reports.values() for x in one.awaited}
         self._probes = {}
         for peer in peers:
             if peer.connected and peer.incarnation and (url := self._url(peer.name)):
@@ -202,7 +207,13 @@ class HealthMonitor:
     def _announce(self) -> None:
         own, now_s = self._live_reports()[self._name], asyncio.get_running_loop().time()
         problems, compacted = tuple(self._own_problems()), self.own_compacted_index()
-        report = Report(problems, own.reached, own.failures, compacted)
+        report = Report(
+            problems=problems,
+            reached=own.reached,
+            failures=own.failures,
+            compacted_index=compacted,
+            awaited=self.awaited_tasks.own(),
+        )
         if report != self._announced or now_s >= self._repeat_at_s:
             self._announced, self._repeat_at_s = report, now_s + REPEAT_S
             self._replica.announce(msgspec.msgpack.encode(report))

@@ -256,6 +256,7 @@ class RaftGroup(StateObserver):
             event_log=self.event_log,
             completion_waiters=self.completion_waiters,
             cancel_waiters=self.cancel_waiters,
+            awaited_tasks=self.roster.health.awaited_tasks,
             dispatcher=self.dispatcher,
             propose=Proposals(self.commit, clock, metrics.commit.observe_ms).propose,
             take_snapshot=self.consensus.take_snapshot,
@@ -370,7 +371,7 @@ class RaftGroup(StateObserver):
         self.pacer.note(self.state.applied_index if may_rest else None, now_s)
 
     def _refuses_new_work(self) -> bool:
-        if not self.commit.congested:
+        if self.dispatcher.admits_new_work() and not self.commit.congested:
             return False
         self.refusals += 1
         return True

@@ -18,6 +18,7 @@ from timeball.cluster.config import NodeSettings, Settings
 from timeball.cluster.derived.event_log import EventLog
 from timeball.cluster.derived.failures import HEALTH, DerivedViews
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.health.awaited_tasks import AwaitedTasks
 from timeball.cluster.health.diagnosis import Diagnosis
 from timeball.cluster.health.expiries import Expiry
 from timeball.cluster.health.roster import Roster
@@ -109,7 +110,7 @@ class Services:
     propose: Propose
     """Submits one operation to the log. Awaiting the future returns its result or raises."""
     congested: Callable[[], bool]
-    """Whether proposals wait so long that new jobs should be rejected."""
+    """Whether to reject new jobs: proposals wait too long, or the loop is overrun."""
     serving: Callable[[], bool]
     """Whether this node is the active leader."""
     take_snapshot: Callable[[], int]
@@ -142,6 +143,7 @@ class Services:
     views: DerivedViews = field(default_factory=lambda: DerivedViews(time.monotonic))
     """Receives the failures of what is only derived from the state."""
     cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
+    awaited_tasks: AwaitedTasks = field(default_factory=AwaitedTasks)
     inbox_waits: InboxWaits = field(default_factory=InboxWaits)
     declaration_holds: Holds = field(default_factory=Holds)
     recent_declarations: RecentDeclarations = field(default_factory=RecentDeclarations)

@@ -231,6 +231,10 @@ class StateReader:
         configured = self._store.configured.get(queue)
         return configured is not None and configured.settings.state == PAUSED
 
+    def holds_key_until_end(self, job: Job) -> bool:
+        """Return whether a job's end frees its idempotency key."""
+        return self._store.keys.kept(job.id) is not None
+
     @property
     def roster_changes(self) -> int:
         """Rises whenever `worker_profiles` or `draining_versions` changes."""

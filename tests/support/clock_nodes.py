@@ -11,7 +11,7 @@ from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.raft.errors import NotLeader
 from timeball.cluster.runtime.resources import UNLIMITED
-from timeball.cluster.server.node import Node
+from timeball.cluster.server.node import DISPATCH, Node
 from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 
 EPOCH_MS = 1_764_480_000_000
@@ -31,6 +31,7 @@ class Nodes(Cluster):
         """The highest feature level of each member that runs another earlier release."""
         self.memory = {}
         """The `MemoryPlan` of each member that has one."""
+        self.dispatch = DISPATCH
         self.nodes = {}
         self._config = "name = 'clocks'\nsecret = '0123456789abcdef'\n" + "".join(
             f"[[nodes]]\nname = '{name}'\nraft = 'h:{port}'\nhttp = 'h:{port + 10}'\n"
@@ -52,6 +53,7 @@ class Nodes(Cluster):
                 rng=random.Random(self.rng.random()),
                 network=member.endpoint,
                 disk=member.disk,
+                dispatch=self.dispatch,
                 memory=self.memory.get(name, UNLIMITED),
             )
             if name in self.older:

@@ -216,6 +216,8 @@ async def get_execution(call: ApiCall) -> HandlerResult:
     execution = await require_execution(call, execution_id)
     headers: dict[str, str] = {}
     wait_s = preferred_wait_s(request.headers.get("prefer", ""))
+    if wait_s:
+        services.awaited_tasks.note(execution.job)
     if wait_s and services.completion_waiters.has_capacity:
         request.long_poll = True
         await services.completion_waiters.wait(execution, wait_s)

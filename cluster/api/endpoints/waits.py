@@ -44,6 +44,8 @@ async def check_waits(call: ApiCall) -> messages.ReadyWaits:
     for index, target in enumerate(body.waits):
         await services.time_slice.begin()
         execution, view = _in_memory(call, target.execution_id), None
+        if execution is not None:
+            services.awaited_tasks.note(execution.job)
         if _goes_on(call, target, execution):
             continue
         if execution is not None and target.message_id is None:

@@ -35,7 +35,7 @@ from timeball.cluster.raft.errors import Corrupted, DiskFull, Removed
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.runtime.resources import UNLIMITED
 from timeball.cluster.server import group
-from timeball.cluster.server.node import Node
+from timeball.cluster.server.node import DISPATCH, Node
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -118,6 +118,7 @@ class Place:
         """None if its nodes have no archive."""
         self.election_timeouts_ms: tuple[int, ...] = ()
         """Each of its nodes draws one, if there are any."""
+        self.dispatch = DISPATCH
         self.process: Process
         self.node: SimNode | None = None
         self.up = False
@@ -181,6 +182,7 @@ class Place:
             network=self._endpoint,
             disk=self.disk,
             raft=self._raft,
+            dispatch=self.dispatch,
             archive=None if buffer_bytes is None else Location(link),
             memory=UNLIMITED._replace(archive_feed=buffer_bytes or UNLIMITED.archive_feed),
         )

@@ -113,6 +113,8 @@ class Plan(msgspec.Struct, frozen=True):
     """What a proxy between the clients and the nodes does; see `Web`."""
     election_timeouts_ms: tuple[int, ...] = ()
     """Each start of a node draws its setting from these, as in a rolling change."""
+    crowded: bool = False
+    """Whether the leader is crowded at a few leases a second, and overrun by a few enqueues."""
     liveness: bool = False
     """Whether lasting faults follow the random ones; see `liveness.py`."""
 
@@ -201,6 +203,7 @@ def plan(
         proxy_resets=proxy.random() < 0.4,
         proxy_hides_closes=proxy.random() < 0.3,
         election_timeouts_ms=(400, 800, 1_500) if is_patient else (),
+        crowded=random.Random(f"{seed}/crowded").random() < 0.5,
     )
 
 

@@ -233,6 +233,9 @@ class Simulation:
             )
             place.archive_buffer_bytes = plan.limits.archive_buffer_bytes if plan.archive else None
             place.election_timeouts_ms = plan.election_timeouts_ms
+            if plan.crowded:
+                few = {"crowded_leases_per_s": 1, "admitted_per_iteration": 1}
+                place.dispatch = msgspec.structs.replace(place.dispatch, **few)
             place.skew_ms, place.in_service = skew_ms, name in first
             if plan.has(UPGRADE) and name in first:
                 place.level = DURABLE_TASKS - 1
@@ -313,6 +316,7 @@ class Simulation:
         self.history.counts["runs cut short"] += self.history.repeats_a_forgotten_id
         if not self._is_over() and not self.loop.failures:
             self._consensus_checker.violated("stuck: the cluster gives no final answers")
+        self.history.counts["crowded claims"] = self.web.holders.crowded_claims
         self.history.counts["repeated starts"], repeats = self.web.holders.judge()
         self._consensus_checker.violations += repeats
         for failure in self.loop.failures:

@@ -45,6 +45,7 @@ class Holders:
         """The cluster's time is at most `ahead_ms` ahead of the true time."""
         self.on_repeat: list[Callable[[], None]] = []
         """Called when a claim gets leases after one of its requests has failed."""
+        self.crowded_claims = 0
         self._true_us = true_us
         self._ahead_ms = ahead_ms
         self._events: list[Event] = []
@@ -104,6 +105,7 @@ class Holders:
         deliveries = response.get("executions")
         if not deliveries:
             return
+        self.crowded_claims += response.get("crowded", False)
         first_us = self._first_sent_us.get(response["request_id"], sent_us)
         self._deliveries[response["request_id"]] += deliveries
         for one in deliveries:
