@@ -175,6 +175,10 @@ class ReadyWork:
         self._drop_if_idle(queue, everything)
         return taken
 
+    def queue_names(self) -> list[str]:
+        """Return the queues for which `sets_of` has a result."""
+        return list(self._queues)
+
     def sets_of(self, queue: str, only_resumptions: bool = False) -> FairQueue[Execution] | None:
         """Return a queue's ready executions without the blocked ones, or None."""
         return (self._resumptions if only_resumptions else self._queues).get(queue)

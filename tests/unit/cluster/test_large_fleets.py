@@ -141,6 +141,20 @@ async def test_equal_confirmation_costs_the_same_however_much_it_declares(path, 
 
 
 @virtual
+async def test_confirmation_costs_no_more_beside_many_queues_without_due_jobs():
+    nodes, costs = await AuthNodes().start(), []
+    for queues in (1, 500):
+        later = {"type": "after", "delay_ms": 3_600_000}
+        jobs = [{"queue": f"q{number}", "schedule": later} for number in range(queues)]
+        await nodes.admin("POST", "/v1/jobs/batch", {"jobs": jobs})
+        for _ in range(3):
+            with counted_lines() as count:
+                await nodes.admin("POST", "/v1/tasks", tasks_of())
+        costs.append(count[0])
+    assert costs[1] <= 1.2 * costs[0]
+
+
+@virtual
 async def test_repeated_confirmation_warns_of_unserved_tasks_as_they_are_now():
     nodes = await AuthNodes().start()
 
