@@ -79,6 +79,9 @@ class KeyCosts:
             del self._by_name[kind.name]
             kind.counts.size -= kind.size
             self._memory.jobs -= kind.size
+        if not self.kinds:  # deleting from a dict does not shrink it
+            self.kinds.clear()
+            self._by_name.clear()
 
 
 def key_bytes(partition_key: str, options: Options) -> int:

@@ -211,6 +211,16 @@ async def test_new_leader_lets_keys_take_turns_once_it_has_loaded_the_backlog(wo
     assert keys_of(await run(world, 41)) == ["flood", *CUSTOMERS]
 
 
+async def test_new_leader_does_not_make_claims_wait_for_the_whole_backlog(world):
+    await world.create(*[job(priority=0)] * 3_000)
+    await world.pass_ms(1_000)
+    await world.create(job(priority=9))
+    await world.lose_leadership()
+    world.dispatcher = world._new_dispatcher(step=10)
+    world.dispatcher.start(2)
+    assert [one.priority for one in await run(world, 2)] == [0, 9]
+
+
 @pytest.mark.parametrize("options", [{}, {"limits": API}, {"concurrency_key": "k"}])
 @pytest.mark.parametrize("ending", ["run", "cancel"])
 async def test_emptied_queue_keeps_nothing_of_its_keys(world, options, ending):
