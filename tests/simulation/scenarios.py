@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from support.sim import limit_uses, run, store
 from support.sim.checks.tasks import Step as ProgramStep
 from support.sim.clients import (
+    base,
     deploys,
     durable,
     enqueuers,
@@ -78,17 +79,19 @@ def misbehaving(rate: float) -> Patch:
     return Worker, "_misbehaviour_rate", lambda self: 0.0 if self.around.honest else rate
 
 
-def flooding() -> Patch:
+def flooding() -> list[Patch]:
     """Submitters send more due jobs than a worker takes: half of one key, the rest of 30 others."""
-    new_job = Submitter._new_job
+    submit = Submitter._submit
 
-    def keyed_job(self: Submitter) -> NewJob:
+    async def submit_often(self: Submitter) -> None:
         self._pause_s = 0.1
-        key = self.rng.choice(["flood", f"customer-{self.rng.randrange(30)}"])
-        job = new_job(self)
-        return replace(job, schedule=None, priority=5, partition_key=key, concurrency_key="")
+        await submit(self)
 
-    return Submitter, "_new_job", keyed_job
+    def with_key(job: NewJob, rng: random.Random) -> NewJob:
+        key = rng.choice(["flood", f"customer-{rng.randrange(30)}"])
+        return replace(job, schedule=None, priority=5, partition_key=key)
+
+    return [(Submitter, "_submit", submit_often), (base, "with_options", with_key)]
 
 
 def timetables(
@@ -169,9 +172,7 @@ CRASHES = Scenario(
     6, *repeated("crash_worker", 500, 6), patches=[misbehaving(1.0)], workers=2, submitters=2
 )
 STALLS = Scenario(10, *repeated(STALL, 1_000, 10, 900), workers=3, submitters=3)
-FLOODS = Scenario(
-    6, *repeated("kill", 3_000, 6, 150), patches=[flooding()], workers=1, submitters=3
-)
+FLOODS = Scenario(6, *repeated("kill", 3_000, 6, 150), patches=flooding(), workers=1, submitters=3)
 TASKS = Scenario(10, workers=3, submitters=3, tasks=True)
 BLACKOUTS = Scenario(15, *repeated("blackout", 3_000, 15, 20), workers=1, submitters=3)
 BAD_PATHS = Scenario(
