@@ -13,9 +13,10 @@ class TurnChecker:
     """Judges the claims of one node while it leads, from its log and its state.
 
     A claim is bound when its entry is written, and the entries before it may be applied only later.
-    So a job counts as *ready* for the entries that were written after the leader saw it due. Only
-    jobs with the same queue, priority, task and tags are compared, because any claim that takes one
-    of them can take the others. Jobs that may wait for anything but a worker are left out.
+    So a job counts as *ready* for the entries that were written after the leader saw it due.
+
+    Only *plain* jobs are compared, which any claim can take at once. A key is left out while it has
+    other jobs: it has a turn for each kind of worker, and a job may use one and then meet a limit.
     """
 
     def __init__(self, counts: Counter[str]) -> None:
@@ -25,11 +26,11 @@ class TurnChecker:
     def _reset(self, scheduler) -> None:
         self._scheduler = scheduler
         self._not_due = {}
-        self._ready = defaultdict(dict)  # by group: the first index for which each job is ready
-        self._group_of = {}
-        self._served = {}  # by queue and key: the index and the number of its latest grant
-        self._excluded = set()  # the queues and keys that have other kinds of jobs too
+        self._ready = {}  # the first index for which each job is ready
+        self._served = {}  # by queue and key: the index, number and priority of its latest grant
         self._grants = 0
+        self._others = {}  # the scheduled jobs that are not plain, with their queues and keys
+        self._plain_from = defaultdict(int)  # by queue and key: the index after its last such job
 
     def find_violations(self, group, index: int, entry: bytes, applied) -> Iterator[str]:
         scheduler, state = group.dispatcher._scheduler, group.state
@@ -42,31 +43,27 @@ class TurnChecker:
             changed += [one for _, bucket in state.pending.upto(1 << 62) for one in bucket]
         else:
             yield from self._judge_claims(state, index, entry, applied)
+        next_index = group.consensus.last_index + 1
         for execution in changed:
-            self._note_change(execution)
+            self._note_change(execution, next_index)
         for execution in [one for one in self._not_due if one.due_ms <= state.log_time_ms]:
             del self._not_due[execution]
-            job = execution.job
-            same = self._group_of[execution] = (
-                job.queue,
-                job.priority,
-                job.options.task,
-                job.options.requires,
-            )
-            self._ready[same][execution] = group.consensus.last_index + 1
+            self._ready[execution] = next_index
 
-    def _note_change(self, execution: Execution) -> None:
-        job, options = execution.job, execution.job.options
+    def _note_change(self, execution: Execution, next_index: int) -> None:
         self._not_due.pop(execution, None)
-        if execution in self._group_of:
-            del self._ready[self._group_of.pop(execution)][execution]
-        waits = options.concurrency_key or options.limits or options.batch or options.debounce
-        if waits or options.app or job.recurrence is not None or execution.table is not None:
-            # It may use its key's turn, and then wait for something else.
+        self._ready.pop(execution, None)
+        for name in self._others.pop(execution, ()):
+            self._plain_from[name] = next_index
+        if execution.state is not ExecutionState.SCHEDULED:
+            return
+        job, options = execution.job, execution.job.options
+        needs = options.task or options.requires or execution.table or job.recurrence
+        if needs or options.concurrency_key or options.limits or options.batch or options.debounce:
             keys = [job.partition_key, options.concurrency_key, *(x.key for x in options.limits)]
             keys += [options.batch.key] if options.batch else []
-            self._excluded.update((job.queue, key) for key in keys)
-        elif job.partition_key and execution.state is ExecutionState.SCHEDULED:
+            self._others[execution] = [(job.queue, key) for key in keys]
+        elif job.partition_key:
             self._not_due[execution] = None
 
     def _judge_claims(self, state, index: int, entry: bytes, applied) -> Iterator[str]:
@@ -82,20 +79,27 @@ class TurnChecker:
                     yield from self._judge_grant(execution, index)
 
     def _judge_grant(self, granted: Execution, index: int) -> Iterator[str]:
-        queue, key = granted.job.queue, granted.job.partition_key
+        job = granted.job
         self._grants += 1
-        previous = self._served.get((queue, key))
-        same = self._group_of.pop(granted, None)
-        self._served[queue, key] = index, self._grants, same
-        if same is None:
-            return
-        ready_from = self._ready[same].pop(granted)
-        if previous is None or previous[2] != same or ready_from > previous[0]:
+        since, number, priority = self._served.get((job.queue, job.partition_key), (0, 0, -1))
+        self._served[job.queue, job.partition_key] = index, self._grants, job.priority
+        # A key that had no further job then has left the round, and joined it again.
+        has_stayed = self._ready.pop(granted, index + 1) <= since
+        if not (has_stayed and priority == job.priority and self._is_plain(job, since)):
             return
         self._counts["repeated turns of a key"] += 1
-        for other, other_from in self._ready[same].items():
-            name = queue, other.job.partition_key
-            has_waited = other_from <= previous[0] and name not in self._excluded
-            if has_waited and self._served.get(name, (0, 0))[1] < previous[1]:
-                yield f"turns: {key} was served twice while job {other.job.id} of {name[1]} waited"
+        for waiting, ready_from in self._ready.items():
+            other = waiting.job
+            is_rival = (other.queue, other.priority) == (
+                job.queue,
+                priority,
+            ) and ready_from <= since
+            was_passed = self._served.get((other.queue, other.partition_key), (0, 0))[1] < number
+            if is_rival and was_passed and self._is_plain(other, since):
+                yield f"turns: {job.partition_key} was served twice while job {other.id} waited"
                 return
+
+    def _is_plain(self, job, since: int) -> bool:
+        """Return whether a job's key has had only plain jobs from this index on."""
+        name = job.queue, job.partition_key
+        return self._plain_from[name] <= since and not any(name in x for x in self._others.values())
