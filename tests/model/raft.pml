@@ -179,6 +179,9 @@ inline broadcast() {
     written[my.term].last_index = LAST_INDEX(me)
 }
 
+/* The leader counts its own copy without asking whether it is a voter. */
+#define IS_QUORUM(set, n) (2 * SIZE((set) & (VOTERS(n) | ONLY(n))) > SIZE(VOTERS(n)))
+
 /* `Leadership.count`, on the leader n */
 inline count(n) {
     for (j : COMMIT_INDEX(n) + 1 .. LAST_INDEX(n)) {
@@ -194,7 +197,7 @@ inline count(n) {
         :: else -> holders = holders - ONLY(n)
         fi;
         if
-        :: IS_MAJORITY(holders, VOTERS(n)) &&
+        :: IS_QUORUM(holders, n) &&
            RULE(COMMIT_ONLY_OWN_TERM, node[n].log.term_at[j] == node[n].term) ->
             COMMIT_INDEX(n) = j;
             printf("node %d commits index %d\n", n, j);
@@ -404,7 +407,8 @@ inline be_admitted_by(n) {
  * (`Changes._step`). The leader's first commit is that of its barrier.
  */
 inline change_voter(n) {
-    changes < CHANGES && MAY_APPEND && n != me && IS_TRIED(n) &&
+    changes < CHANGES && MAY_APPEND && IS_TRIED(n) &&
+    RULE(LEADER_NEVER_REMOVES_ITSELF, n != me) &&
     RULE(CHANGE_AFTER_OWN_COMMIT, COMMIT_INDEX(me) > 0) &&
     RULE(ONE_CHANGE_AT_A_TIME, my.log.voters_at[COMMIT_INDEX(me)] == VOTERS(me)) ->
     use(n);

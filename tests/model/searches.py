@@ -69,7 +69,7 @@ SEARCHES = {
     "changes": Search(
         Bounds(nodes=4, spares=1, terms=3, entries=3, changes=2),
         goals=("COMMIT_BY_ADDED_VOTER",),
-        rules=("ONE_CHANGE_AT_A_TIME",),
+        rules=("ONE_CHANGE_AT_A_TIME", "LEADER_NEVER_REMOVES_ITSELF"),
     ),
     "growth": Search(
         Bounds(nodes=3, spares=2, terms=3, entries=5, wipes=1, changes=2),
