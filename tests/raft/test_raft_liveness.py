@@ -11,6 +11,7 @@ from timeball.cluster.raft.transport.messages import (
     AppendReply,
     PreVoteReply,
     PreVoteRequest,
+    TimeoutNow,
     VoteReply,
     VoteRequest,
 )
@@ -191,6 +192,101 @@ async def test_leader_low_on_disk_hands_over_only_once_a_majority_has_its_log(se
     await cluster.wait(lambda: low.consensus.role != "leader")
     assert any(member.consensus.last_index >= index for member in behind)
     await cluster.wait(lambda: any(member.leads for member in behind), limit_s=20)
+
+
+async def leave_only_room_behind_a_snapshot(cluster: Cluster) -> Member:
+    """Make all disks low but that of a follower that needs a snapshot. Return that follower."""
+    await cluster.propose(b"one")
+    behind = cluster.rng.choice(cluster.followers())
+    cluster.kill(behind.name)
+    await cluster.propose(*(cluster.rng.randbytes(2_000) for _ in range(100)))
+    for member in cluster.members.values():
+        if member.up:
+            await cluster.snapshot(member.name)
+    for member in cluster.members.values():
+        if member.up:
+            member.disk.capacity = LOW_BYTES
+    await asyncio.sleep(3)
+    return behind
+
+
+@pytest.mark.parametrize("names", ["abc", "abcde"])
+@pytest.mark.parametrize("seed", range(10))
+@virtual
+async def test_only_node_with_room_gets_a_snapshot_from_one_leader_and_leads(names: str, seed: int):
+    cluster = await Cluster(names, seed=seed, trailing_entries=1).start()
+    behind = await leave_only_room_behind_a_snapshot(cluster)
+    cluster.wire.bytes_per_s[behind.name] = 40_000
+    await cluster.start(behind.name)
+    await cluster.wait(lambda: behind.leads, limit_s=10)
+    await cluster.propose(b"two")
+    assert len(behind.recorder.installed) == 1
+
+
+@pytest.mark.parametrize("seed", range(5))
+@virtual
+async def test_installation_of_a_snapshot_outlasts_the_low_leader_that_sent_it(seed: int):
+    cluster = await Cluster("abcde", seed=seed, trailing_entries=1).start()
+    behind = await leave_only_room_behind_a_snapshot(cluster)
+
+    async def run_slowly(work) -> None:
+        await asyncio.sleep(10)
+        work()
+
+    behind.disk.run_in_thread = run_slowly
+    await cluster.start(behind.name)
+    await cluster.wait(lambda: behind.leads, limit_s=15)
+
+
+@virtual
+async def test_leader_elected_on_a_low_disk_waits_while_its_successor_stores_the_term():
+    cluster = await Cluster(trailing_entries=1).start()
+    behind = await leave_only_room_behind_a_snapshot(cluster)
+    cluster.wire.bytes_per_s[behind.name] = 40_000
+    await cluster.start(behind.name)
+    low = await cluster.elected()
+    term = low.consensus.term
+    cluster.pause(behind.name)
+    await asyncio.sleep(1.5)
+    cluster.resume(behind.name)
+    assert (low.consensus.role, low.consensus.term) == ("leader", term)
+    await cluster.wait(lambda: behind.leads, limit_s=10)
+
+
+@pytest.mark.parametrize("cause", ["low", "stops", "removed"])
+@pytest.mark.parametrize("place", range(4))
+@virtual
+async def test_leader_hands_over_at_once_to_the_only_follower_with_room(cause: str, place: int):
+    cluster = await Cluster("abcde", disk_check_s=0.05).start()
+    await cluster.propose(b"one")
+    old, low = cluster.leader, cluster.followers()
+    roomy = low.pop(place)
+    for member in low:
+        member.disk.capacity = LOW_BYTES
+    await asyncio.sleep(0.5)
+    if cause == "low":
+        old.disk.capacity = LOW_BYTES
+    else:
+        ending = old.consensus.stop() if cause == "stops" else old.consensus.remove_member(old.name)
+        ended = asyncio.gather(ending, return_exceptions=True)
+    await cluster.wait(lambda: roomy.leads, limit_s=0.2)
+    if cause != "low":
+        await ended
+
+
+@pytest.mark.parametrize("is_heard", [True, False])
+@virtual
+async def test_slow_follower_does_not_delay_a_handover_to_another(is_heard: bool):
+    cluster = await Cluster("abcde", disk_check_s=0.05).start()
+    await cluster.propose(b"one")
+    old, slow = cluster.leader, cluster.followers()[0]
+    cluster.wire.bytes_per_s[slow.name] = 40_000
+    for _ in range(200):
+        index = old.consensus.append(cluster.rng.randbytes(2_000))
+    await cluster.wait(lambda: old.consensus.applied_index == index)
+    cluster.wire.tap = lambda _source, _target, sent: is_heard or not isinstance(sent, TimeoutNow)
+    old.disk.capacity = LOW_BYTES
+    await cluster.wait(lambda: cluster.leader not in (None, old), limit_s=0.2 if is_heard else 2.5)
 
 
 @virtual

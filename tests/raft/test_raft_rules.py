@@ -291,6 +291,7 @@ def test_raft_message_tags_and_fields_do_not_change():
                 "votes",
                 "level",
                 "has_history",
+                "has_space",
             ),
         ),
         7: ("SnapshotChunk", ("term", "index", "last_term", "size", "offset", "data")),

@@ -241,8 +241,9 @@ class Membership:
         who = (self._storage.metadata.incarnation, self.votes, engine.level)
         promoted = not engine.members.index or engine.name in engine.members.voters
         history = promoted or engine.history_caught_up()
+        has = (history, not engine.space.low)
         return AppendReply(
-            engine.term, accepted, index, hint_index, hint_term, round_number, *who, history
+            engine.term, accepted, index, hint_index, hint_term, round_number, *who, *has
         )
 
     def snapshot_reply(self, index: int, received: int, installed: bool) -> SnapshotReply:

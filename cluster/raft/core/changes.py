@@ -272,8 +272,9 @@ class Changes:
 
     # Transferring leadership.
 
-    def _rank(self, leadership: Leadership, name: str) -> tuple[bool, int]:
-        return self._engine.clocks.peer_is_fit(name), leadership.progress(name).match
+    def _rank(self, leadership: Leadership, name: str) -> tuple[bool, bool, int]:
+        progress = leadership.progress(name)
+        return self._engine.clocks.peer_is_fit(name), progress.has_space, progress.match
 
     def _begin_transfer(
         self, leadership: Leadership, request: _Request, now: float

@@ -1,8 +1,9 @@
 """Monitors free disk space, and reacts when it runs low.
 
-A leader hands over its leadership, preferably to a follower that is fully caught up. It waits
-while a majority catches up, because no other node may have its entries. Writes that failed on a
-full disk are retried once there is space again, so no restart is needed.
+A leader hands over to a follower that has space and is fully caught up. Until there is one, it
+stays for as long as the followers make progress, because a new leader would begin a snapshot's
+transfer again. Writes that failed on a full disk are retried once there is space again, so no
+restart is needed.
 """
 
 from __future__ import annotations
@@ -18,6 +19,12 @@ from timeball.cluster.raft.interface import DiskState
 from timeball.cluster.raft.storage.disk_space import DiskSpace
 
 _logger = logging.getLogger(__name__)
+
+_ELECTED_LOW_TIMEOUTS = 3
+"""A leader that was elected while low waits this many transfer timeouts for progress, not one.
+
+It was elected to pass on its log, and a successor with a slow disk must first store the new term.
+"""
 
 
 class Host(Networked, Protocol):
@@ -35,6 +42,8 @@ class DiskMonitor:
     def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._lead_until: float | None = None
+        self._was_elected_low = False
+        """On a leader: whether it has been low on space since before its election."""
         self._replicated = (0, 0)
         """The entries and snapshot bytes that all followers had when `_lead_until` was set."""
         self._marked_at = float("-inf")
@@ -52,6 +61,8 @@ class DiskMonitor:
             self._log_change(before)
         if space.low and engine.leadership is not None:
             self._hand_over_leadership(now)
+        else:
+            self._was_elected_low = space.low
         if not space.full:
             self._mark(now)
 
@@ -110,11 +121,11 @@ class DiskMonitor:
             sum(follower.snapshot_acked for follower in followers),
         )
         # Until a majority has this log, a successor that fails would leave no other to lead.
-        is_needed = engine.commit_index < engine.last_index
-        if self._lead_until is None or (is_needed and replicated > self._replicated):
+        may_leave = engine.commit_index == engine.last_index and not self.space.full
+        has_successor = may_leave and engine.leadership.hand_over()
+        if self._lead_until is None or (not has_successor and replicated > self._replicated):
             self._replicated = replicated
-            self._lead_until = now + engine.settings.transfer_timeout_s
+            timeouts = _ELECTED_LOW_TIMEOUTS if self._was_elected_low else 1
+            self._lead_until = now + timeouts * engine.settings.transfer_timeout_s
         if self.space.full or now >= self._lead_until:
             engine.step_down(engine.term)
-        elif not is_needed:
-            engine.leadership.hand_over()

@@ -192,6 +192,10 @@ class Follower:
             engine.journal_sync.sync_now()
             self._answer(peer, message, message.size, installed=True)
             return
+        if self._is_installing(message.index):
+            # A complete snapshot is valid under any leader. Leaders that are low on space take
+            # turns faster than a large one is loaded.
+            return
         try:
             received = self._take_chunk(peer, message)
         except DiskFull:
@@ -200,9 +204,13 @@ class Follower:
         if received < message.size:
             self._answer(peer, message, engine.storage.snapshots.incoming_size)
             return
-        if self._installation is None:
-            self._installation = engine.loop.create_task(self._install(peer, message))
+        self._installation = engine.loop.create_task(self._install(peer, message))
         # The leader polls with empty chunks until it gets a reply.
+
+    def _is_installing(self, index: int) -> bool:
+        """Return whether a snapshot that covers `index` is being loaded."""
+        incoming = self._incoming
+        return self._installation is not None and incoming is not None and incoming[1] >= index
 
     def _holds(self, message: SnapshotChunk) -> bool:
         """Return whether the node already has what the snapshot covers. It never goes back."""

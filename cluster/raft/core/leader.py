@@ -334,6 +334,7 @@ class Leadership:
             return
         progress.last_response = engine.clock()
         progress.level, progress.has_history = reply.level, reply.has_history
+        progress.has_space = reply.has_space
         self.read_index.heard(peer, reply.round)
         if not reply.accepted:
             if progress.refused(reply, self._next_try(reply)):
@@ -556,16 +557,17 @@ class Leadership:
         This helps when the leader can send but not receive: followers that still hear it would
         otherwise start their election timeout only now.
         """
-        reached = [peer for peer in self._voting if self._engine.connected(peer)]
+        able = [peer for peer, progress in self._voting.items() if progress.has_space]
+        reached = [peer for peer in able if self._engine.connected(peer)]
         if reached:
             furthest = max(reached, key=lambda peer: self._progress[peer].match)
             self._engine.send(furthest, TimeoutNow(self._engine.term))
 
     def hand_over(self) -> bool:
-        """Ask a fully caught-up follower to start an election. Return whether there was one."""
+        """Ask a caught-up follower that may lead to start an election. Return False if none is."""
         engine = self._engine
         for peer, progress in self._voting.items():
-            ready = progress.votes and progress.match == engine.last_index
+            ready = progress.votes and progress.has_space and progress.match == engine.last_index
             if ready and engine.connected(peer) and engine.clocks.peer_is_fit(peer):
                 engine.send(peer, TimeoutNow(engine.term))
                 return True

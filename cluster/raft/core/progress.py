@@ -69,6 +69,8 @@ class FollowerProgress:
         """The feature level that the follower supports, or None until it reports one."""
         self.has_history = False
         """Whether a non-voter has reported that it has copied the history."""
+        self.has_space = True
+        """Whether it has the disk space to lead, by its latest reply."""
         self.sent_at = float("-inf")
         """When the last message was sent."""
         self.commit_sent = 0

@@ -83,6 +83,8 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """The highest feature level that the sender's release supports."""
     has_history: bool = True
     """False from a non-voter that has not copied the history yet."""
+    has_space: bool = True
+    """False from a node that is low on disk space, and so would ignore a `TimeoutNow`."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7):

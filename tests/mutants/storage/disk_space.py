@@ -172,7 +172,7 @@ RULES = (
         "A leader low on disk transfers leadership to an up-to-date follower.",
         f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "engine.leadership.hand_over()",
-        "pass",
+        "False",
         ["test_leader_low_on_disk_transfers_leadership_and_rejects_writes_meanwhile"],
     ),
     Mutant(

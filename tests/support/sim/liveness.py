@@ -1,8 +1,9 @@
 """The liveness mode: jobs must finish while faults last.
 
 When the random faults end, the seed picks a bare majority that can work. Its disks and links may
-be slow, and one of its members may be low on space. The other nodes get faults that are not
-repaired until a client has run its jobs. The idea is that of TigerBeetle's simulator.
+be slow. Every node may be low on space, except the first of the majority, which may need a
+snapshot. The other nodes get faults that are not repaired until a client has run its jobs. The idea
+is that of TigerBeetle's simulator.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ BOUND_S = 60.0
 """Each job must finish this soon after the first attempt to create it."""
 LENGTH_S = 25.0
 """Jobs are created for this long: until well after the last fault has begun."""
+SNAPSHOT_BYTES_PER_S = 1_500
+"""At this rate the small snapshot of a run takes seconds, as a real one does."""
 DRAIN_S = 10 * max(SYNCS_S)
 """A node may still wait for the slow syncs that it began before their repair."""
 
@@ -42,8 +45,9 @@ def draw_lasting_faults(rng: random.Random, majority: list[str], others: list[st
     if rng.random() < 0.4:
         delay_s = rng.choice(DELAYS_S)
         faults += [Fault(0, "slow", *link, amount=delay_s) for link in permutations(majority, 2)]
-    if len(majority) > 1 and rng.random() < 0.4:
-        faults.append(Fault(0, "low_disk", rng.choice(majority)))
+    low_share = rng.choice([0.0, 0.0, 0.5, 1.0, 1.0])
+    low = [name for name in majority[1:] + others if rng.random() < low_share]
+    faults += [Fault(0, "low_disk", name) for name in low]
     for name in others:
         # Cuts come first, so that a leader leaves logs of different lengths when it fails.
         at_ms = rng.choice([0, rng.randrange(4_000)])
@@ -73,6 +77,9 @@ class LivenessCheck(Client):
                 majority = await self._pick_majority()
             run.log("majority", *majority)
             others = [name for name in run.machines.urls if name not in majority]
+            if self.rng.random() < 0.4 and len(self._intact_voters()) > len(majority):
+                async with asyncio.timeout(BOUND_S):
+                    await self._leave_behind_a_snapshot(majority[0])
             for fault in draw_lasting_faults(self.rng, majority, others):
                 at_s = loop.time() + fault.at_ms / 1000
                 loop.call_at_for(None, at_s, self._injector.begin_lasting, fault)
@@ -84,23 +91,39 @@ class LivenessCheck(Client):
         except TimeoutError:
             run.violated(f"liveness: no job finished in {BOUND_S:g} s: {run.standing()}")
             run.done = True
+        run.network.snapshot_weight = 1
         self._injector.heal()
         await asyncio.sleep(DRAIN_S)
 
     async def _pick_majority(self) -> list[str]:
         """Wait until a majority has intact disks. In most runs, the leader is left out of it."""
         run = self._run
-        while True:
-            members = run.machines.checker.current
-            disks = {name: run.places[name].disk for name in members.voters}
-            names = [name for name, disk in disks.items() if not (disk.emptied or disk.rotten)]
-            if len(names) >= members.quorum:
-                break
+        while len(self._intact_voters()) < run.machines.checker.current.quorum:
             await self._run_job()
+        names = self._intact_voters()
         self.rng.shuffle(names)
         if self.rng.random() < 0.8:
             names.sort(key=lambda name: name == run.leader_name())
-        return names[: members.quorum]
+        return names[: run.machines.checker.current.quorum]
+
+    def _intact_voters(self) -> list[str]:
+        run = self._run
+        disks = {name: run.places[name].disk for name in run.machines.checker.current.voters}
+        return [name for name, disk in disks.items() if not (disk.emptied or disk.rotten)]
+
+    async def _leave_behind_a_snapshot(self, name: str) -> None:
+        """Keep a node down until the others have compacted the entries that it lacks."""
+        run = self._run
+        behind = run.places[name]
+        run.kill(behind)
+        for _ in range(run.plan.snapshot_entries // 20):  # each adds three entries
+            await self._run_job()
+        for place in run.places.values():
+            run.ask_snapshot(place)
+        await asyncio.sleep(2)
+        run.network.snapshot_weight = run.plan.bytes_per_s // SNAPSHOT_BYTES_PER_S
+        # It returns once a leader that is low on space has noticed that, and stepped down.
+        run.loop.call_at_for(None, run.loop.time() + 3, behind.start)
 
     async def _run_job(self) -> None:
         began_s = self.around.loop.time()

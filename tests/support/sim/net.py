@@ -29,7 +29,7 @@ import msgspec
 from support.sim.checks.transfers import TransferChecker
 from support.sim.loop import Process, SimHandle, SimLoop
 from timeball.cluster.raft.members import Members
-from timeball.cluster.raft.transport.messages import Append, Message
+from timeball.cluster.raft.transport.messages import Append, Message, SnapshotChunk
 
 DELAY_S = 0.0003
 VANISHED_AFTER_S = (1.0, 3.0)
@@ -78,6 +78,8 @@ class Network:
         self._leaders: dict[int, str] = {}
         """Who has sent entries in each term, including leaders that never commit one."""
         self.rng = rng
+        self.snapshot_weight = 1
+        """Each byte of a snapshot takes as long to send as this many, as if the state was large."""
         self.checksum = 0
         """A hash of all consensus messages and their times. Equal runs have equal hashes."""
         self.messages = 0
@@ -236,8 +238,11 @@ class Network:
         raw = _encode(message)
         conditions, rng = self.between(source.name, target), self.rng
         self.transfers.sent(source.name, target, epoch, message)
-        arrivals = [self.arrival(source.name, target, len(raw) + FRAME_BYTES)]
-        parts = int(len(raw) / conditions.bytes_per_s / PART_S)
+        size = len(raw)
+        if type(message) is SnapshotChunk:
+            size += len(message.data) * (self.snapshot_weight - 1)
+        arrivals = [self.arrival(source.name, target, size + FRAME_BYTES)]
+        parts = int(size / conditions.bytes_per_s / PART_S)
         if conditions.repetition and rng.random() < conditions.repetition:
             arrivals.append(arrivals[0] + rng.uniform(0, 0.1))
         for when in arrivals:

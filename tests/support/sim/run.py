@@ -308,7 +308,7 @@ class Simulation:
         try:
             ends_s = self.plan.length_ms / 1000 + SETTLE_S + 60
             if plan.liveness:
-                ends_s += LENGTH_S + BOUND_S
+                ends_s += LENGTH_S + 2 * BOUND_S
             with logged_bugs(self.violated):
                 self.loop.run(lambda: self._is_over() or self.loop.time() > ends_s)
         except Spinning as error:
