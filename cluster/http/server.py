@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 from collections import Counter
 from collections.abc import Callable
 from email.utils import formatdate
@@ -21,7 +22,7 @@ from timeball.cluster.http.interface import Application
 from timeball.cluster.http.parser import RequestParser
 from timeball.cluster.http.tls import ServerTls, TlsLayer
 from timeball.cluster.runtime.listeners import close_listeners
-from timeball.cluster.runtime.resources import raise_open_files_limit
+from timeball.cluster.runtime.resources import FilePlan, raise_open_files_limit
 
 _log = logging.getLogger(__name__)
 
@@ -83,6 +84,8 @@ class HttpServer(ConnectionOwner):
         """In order of arrival, so that iterating over them is deterministic."""
         each = CONNECTION_BYTES if tls is None else TLS_CONNECTION_BYTES
         self.max_connections = connection_bytes // each
+        self._files = FilePlan.of(sys.maxsize)
+        """The plan for the real limit, once the address is bound."""
         self._max_per_peer = connections_per_peer
         self._by_peer: Counter[str] = Counter()
         self.requests = requests or BufferPool()
@@ -104,9 +107,8 @@ class HttpServer(ConnectionOwner):
 
     def bind(self, bound: socket.socket | None = None) -> None:
         """Bind the address, or take a bound socket, without accepting yet. Raises OSError."""
-        # The rest is for the journal, snapshots, peers and forwarded requests.
-        files = raise_open_files_limit() * 3 // 4
-        self.max_connections = min(self.max_connections, files, MAX_CONNECTIONS)
+        self._files = FilePlan.of(raise_open_files_limit())
+        self.max_connections = min(self.max_connections, self._files.connections, MAX_CONNECTIONS)
         if bound is not None:
             self._socket = bound
             return
@@ -172,10 +174,13 @@ class HttpServer(ConnectionOwner):
         self._connections[connection] = None
         self._by_peer[connection.peer] += 1
         limit = min(self.max_connections, MAX_CONNECTIONS)
-        if len(self._connections) > limit + MAX_REJECTED:
+        descriptor = connection.descriptor()
+        if len(self._connections) > limit + MAX_REJECTED or descriptor >= self._files.reserved_from:
             asyncio.get_running_loop().call_soon(connection.abort)
         if len(self._connections) > limit:
             return f"too many connections: this node accepts at most {limit}"
+        if descriptor >= self._files.refused_from:
+            return "too many connections: this node is near its limit of open files"
         if self._by_peer[connection.peer] > self._max_per_peer:
             return f"too many connections from {connection.peer}"
         return ""

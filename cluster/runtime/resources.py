@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, Self
@@ -172,6 +173,35 @@ class GrowthCollector:
         if count - self._lowest >= ITEMS_PER_COLLECTION:
             self._lowest = count
             gc.collect(1)
+
+
+class FilePlan(NamedTuple):
+    """How a node divides its open files, so that its storage and its peers always get theirs.
+
+    A new file gets the lowest free descriptor. So the highest descriptors stay free if no socket of
+    a client may keep one, whatever has taken the others. With 1,024 files the fields are 768, 384,
+    896 and 928.
+    """
+
+    connections: int
+    """The most connections of clients."""
+    forwarding: int
+    """The most connections to the leader. Each serves one of the former."""
+    refused_from: float
+    """A client whose descriptor is this high gets 503."""
+    reserved_from: float
+    """A socket for a client or for forwarding is closed at once if its descriptor is this high."""
+
+    @classmethod
+    def of(cls, limit: int) -> Self:
+        """Divide a limit of open files."""
+        descriptors = limit if limits.SOCKETS_ARE_FILES else math.inf
+        return cls(
+            connections=limit * 3 // 4,
+            forwarding=limit * 3 // 8,
+            refused_from=descriptors * 28 / 32,
+            reserved_from=descriptors * 29 / 32,
+        )
 
 
 def raise_open_files_limit() -> int:

@@ -7,6 +7,9 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
+SOCKETS_ARE_FILES = sys.platform != "win32"
+"""Whether a socket counts as an open file, and gets the lowest free descriptor."""
+
 
 def physical_memory() -> int:
     """Return the machine's memory in bytes."""

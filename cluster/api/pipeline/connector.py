@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from collections import defaultdict
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -53,9 +55,14 @@ class PacedConnector(aiohttp.TCPConnector):
     would hold this node's loop beyond the election timeout.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, reserved_from: float) -> None:
+        """`limit` is the most connections in use. For `reserved_from`, see `FilePlan`."""
         super().__init__(
-            limit=limit, keepalive_timeout=30, resolver=_Resolver(), use_dns_cache=False
+            limit=limit,
+            keepalive_timeout=30,
+            resolver=_Resolver(),
+            use_dns_cache=False,
+            socket_factory=partial(_new_socket, reserved_from),
         )
         self._turns: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(MAX_HANDSHAKES)
@@ -75,3 +82,12 @@ class PacedConnector(aiohttp.TCPConnector):
             raise
         finally:
             turns.release()
+
+
+def _new_socket(reserved_from: float, address: aiohttp.AddrInfoType) -> socket.socket:
+    family, kind, protocol, _, _ = address
+    new = socket.socket(family, kind, protocol)
+    if new.fileno() >= reserved_from:
+        new.close()
+        raise OSError(errno.EMFILE, "the remaining open files are reserved")
+    return new

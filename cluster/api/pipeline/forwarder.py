@@ -15,6 +15,7 @@ Each request is sent in a Task, which aiohttp needs. Handlers do not run in one.
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import logging
 import ssl
@@ -48,6 +49,7 @@ from timeball.cluster.http.buffers import LARGE_BYTES
 from timeball.cluster.http.connection import SMALL_BYTES
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.eager_task import shielded
+from timeball.cluster.runtime.resources import FilePlan, raise_open_files_limit
 
 if TYPE_CHECKING:
     import aiohttp  # slow to import, and the node of a directory never starts its forwarder
@@ -125,8 +127,10 @@ class Forwarder:
 
         from timeball.cluster.api.pipeline.connector import PacedConnector
 
+        files = FilePlan.of(raise_open_files_limit())
+        self._max_connections = min(self._max_connections, files.forwarding)
         self._session = aiohttp.ClientSession(
-            connector=PacedConnector(self._max_connections),
+            connector=PacedConnector(self._max_connections, files.reserved_from),
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -220,6 +224,12 @@ class Forwarder:
         except aiohttp.ClientSSLError as error:
             raise self._tls_error(url, error) from error
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+            if error.errno == errno.EMFILE:
+                raise Overloaded(
+                    f"this node is near its limit of open files: use the leader, {url}",
+                    retry_after_ms=RETRY_MS,
+                    leader=url,
+                ) from error
             raise Unavailable("the leader cannot be reached", retry_after_ms=ELECTION_MS) from error
         except (aiohttp.ClientError, TimeoutError) as error:
             # If the next leader is already known, the client can retry at once.
