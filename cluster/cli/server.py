@@ -105,10 +105,17 @@ def server(
 
 
 async def _serve(settings: Settings, name: str, lifeline: bool) -> int:
+    loops.on_stray_hangup(_log_hangup)
     if lifeline:
         loops.on_end_of_input(_stop_at_end_of_input)
     with best_timers() as timers:
         return await _run_node(settings, name, timers)
+
+
+def _log_hangup() -> None:
+    _log.warning(
+        "ignoring SIGHUP: certificates are reloaded by themselves, and other changes need a restart"
+    )
 
 
 def _stop_at_end_of_input() -> None:

@@ -65,16 +65,18 @@ def test_node_reports_its_start_and_is_restarted_unless_it_was_removed(site):
     assert (site.status("a", "/healthz"), site.status("a", "/readyz")) == (200, 503)
     site.shell("for node in b c; do copy_config $node; start_node $node; done; wait_healthy")
 
-    for restarts, signal in enumerate(("SIGKILL", "SIGHUP"), 1):
-        first.run(f"kill -s {signal} {first.show(unit, 'MainPID')}")
-        until(lambda: first.show(unit, "NRestarts") == str(restarts))  # noqa: B023
-        site.shell("wait_ready a")
+    first.run(f"systemctl kill -s SIGHUP {unit}")
+    until(lambda: "ignoring SIGHUP" in first.run(f"journalctl -u {unit}"))
+    assert first.show(unit, "NRestarts") == "0"
+    first.run(f"kill -s SIGKILL {first.show(unit, 'MainPID')}")
+    until(lambda: first.show(unit, "NRestarts") == "1")
+    site.shell("wait_ready a")
 
     site.shell("wait_healthy; timeball cluster remove a")
     until(lambda: first.show(unit, "SubState") == "failed")
     time.sleep(int(unit_settings()["RestartSec"]) + 1)
     state = [first.show(unit, name) for name in ("SubState", "ExecMainStatus", "NRestarts")]
-    assert state == ["failed", "5", "2"]
+    assert state == ["failed", "5", "1"]
 
 
 def test_reboot_stops_the_worker_before_the_node_and_no_job_runs_twice(site, host):

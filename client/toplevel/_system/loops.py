@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from collections.abc import Callable, Coroutine
@@ -37,6 +38,19 @@ def on_stop_signals(callback: Callable[[], object], *, hangup: bool = False) -> 
         else:
             loop.add_signal_handler(number, callback)
     signals.receive_stop_requests()
+
+
+def on_stray_hangup(callback: Callable[[], object]) -> None:
+    """Call back in the running loop on SIGHUP, if no terminal can have sent it.
+
+    A process with a terminal still ends with that, and one under `nohup` still ignores the signal.
+    """
+    if sys.platform == "win32" or signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        return
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, callback)
 
 
 def on_end_of_input(callback: Callable[[], object]) -> None:

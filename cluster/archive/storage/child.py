@@ -47,7 +47,7 @@ def _serve(descriptor: int, kind: Any, execute: Callable[[Any], object]) -> NoRe
 
 def main(sockets: list[int]) -> None:
     """Serve the sockets that the node has passed, in a new or a forked process."""
-    for number in signals.stop_signals():  # the node stops it, after its last write
+    for number in signals.stop_signals(hangup=True):  # the node stops it, after its last write
         signal.signal(number, signal.SIG_IGN)
     processes.lower_priority(NICENESS)  # never take a CPU from the node
     configure_malloc()
