@@ -31,6 +31,11 @@ class Address(msgspec.Struct, frozen=True):
         ip = self._ip()
         return ip is not None and ip.is_unspecified
 
+    @property
+    def is_name(self) -> bool:
+        """Whether the host is a name, which may have addresses of either IP version."""
+        return self._ip() is None
+
     def normalized(self) -> Address:
         """Return one spelling of the address, to compare it. No name is resolved."""
         ip = self._ip()

@@ -127,6 +127,9 @@ class Process(ConfigSection, frozen=True):
     memory_mib: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     """The [memory](docs/guides/memory.md) that the node may use. 0 means the lowest of its physical
     memory, cgroup limit and resource limits."""
+    dual_stack: bool = False
+    """Whether the listen address `0.0.0.0` includes IPv6, on a machine that has it. `timeball init`
+    sets this for nodes with DNS names."""
     connections_per_peer: Annotated[int, Meta(ge=1, le=10_000)] = 4_000
     """Maximum HTTP connections from one address (IPv6: one /64 network). All clients behind one
     proxy share it."""

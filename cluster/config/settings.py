@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -90,6 +91,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         if self.join:
             detail += "; this node was removed, or needs the file that `timeball cluster add` wrote"
         raise ConfigError(self.path, "nodes", detail)
+
+    def includes_ipv6(self, listen: Address) -> bool:
+        """Whether a listen address of IPv4 stands for IPv6 too, on this machine."""
+        return self.process.dual_stack and listen.host == "0.0.0.0" and socket.has_dualstack_ipv6()
 
     def exposure_warning(self, nodes: Iterable[NodeSettings]) -> str | None:
         """Name those of `nodes` that serve other machines without API keys; None if none does."""

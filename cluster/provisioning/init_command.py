@@ -225,11 +225,13 @@ def _config_text(
         raft = Address(host, http.port + RAFT_PORT_OFFSET)
         on_host[host.lower()] += 1
         lines += ["", node_table(node, raft, http).rstrip()]
+    lines += ["", "[process]", f"data_dir = {quoted(data_dir)}"]
+    # A name may have only IPv6 addresses, and may not resolve here, or not yet.
+    addresses = [Address(host, base_port) for _, host in nodes]
+    if any(address.is_name and not address.is_loopback for address in addresses):
+        lines.append("dual_stack = true")
     return "\n".join(lines) + (
         f"""
-
-[process]
-data_dir = {quoted(data_dir)}
 
 [tls]
 ca_file = "ca.pem"

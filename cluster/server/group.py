@@ -123,6 +123,8 @@ class RaftGroup(StateObserver):
             self.consensus = member(self.state)
         else:
             own = settings.node(name).raft_bind
+            # For asyncio, an empty host is every interface of both IP versions.
+            listen_host = "" if settings.includes_ipv6(own) else own.host
             raft = raft or RaftSettings(
                 cluster=settings.name, min_free_bytes=settings.process.min_free_mib * 1024 * 1024
             )
@@ -135,7 +137,7 @@ class RaftGroup(StateObserver):
                 raft.with_election_timeout(settings.process.election_timeout_ms / 1000),
                 clock=clock,
                 rng=rng,
-                listen=(own.host, own.port),
+                listen=(listen_host, own.port),
                 cluster_id=settings.cluster_id,
                 join=settings.join,
                 history_caught_up=self._has_history,

@@ -36,6 +36,7 @@ from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.health.bottlenecks import read_cpu_time
 from timeball.cluster.health.overload import OverloadMonitor, Reading
 from timeball.cluster.health.roster import Roster
+from timeball.cluster.health.slow_disk import SlowDiskMonitor
 from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.http.tls import ServerTls
@@ -184,12 +185,13 @@ class Node:
             responses=responses,
         )
         self.application.open_requests.pacer = group.pacer
+        includes_ipv6 = settings.includes_ipv6(self.me.http_bind)
         self.http = HttpServer(
             self.application,
-            self.me.http_bind.host,
+            "::" if includes_ipv6 else self.me.http_bind.host,
             self.me.http_bind.port,
             wall_clock_ms=self.wall_clock_ms,
-            dual_stack=not settings.has_file,
+            dual_stack=includes_ipv6 or not settings.has_file,
             connections_per_peer=settings.process.connections_per_peer,
             connection_bytes=memory.connections,
             requests=BufferPool(memory.requests),
@@ -273,11 +275,14 @@ class Node:
         return len(self.group.state.pending) + (0 if scheduler is None else scheduler.count_items())
 
     def watch_load(self) -> None:
-        """Report from now on if the node falls behind. This reads the real process's CPU time."""
+        """Report from now on if the node or its disk falls behind. This reads the real CPU time."""
         clock = asyncio.get_running_loop().time
         monitor = OverloadMonitor(build_info.core(), clock, self._read_load)
         self.group.consensus.observe_fsync.append(monitor.syncs_s.append)
         self.group.roster.health.sources.append(monitor.problems)
+        slow_disk = SlowDiskMonitor(clock)
+        self.group.consensus.observe_fsync.append(slow_disk.synced)
+        self.group.roster.health.sources.append(slow_disk.problems)
 
     def _read_load(self) -> Reading:
         consensus = self.group.consensus

@@ -154,6 +154,7 @@ NEEDS_LINUX = {
     "reads /proc": (
         *_in("integration/client", "store_memory worker_faults worker_live worker_memory"),
         *_in("integration/cluster", "archive_live forked_nodes large_values_memory memory_live"),
+        *_in("integration/cluster", "open_files_live"),
         *_in("unit/client/runners", "runner_command"),
         "integration/bench/",
         "integration/directory/",
@@ -161,14 +162,17 @@ NEEDS_LINUX = {
         "unit/cluster/test_node_memory.py::test_freed_large_buffers",
     ),
     "notifies systemd": _in("integration/deployment", "readiness"),
+    "gives a process a terminal": _in("integration/cluster", "node_hangup"),
     "uses timerfd": _in("unit/cluster/runtime", "timerfd"),
     "uses fdatasync": ("raft/storage/test_raft_corruption.py::test_real_disk_errors",),
     "uses loopback addresses other than 127.0.0.1": (
         "unit/client/access/test_one_url.py",
         "unit/cluster/http/test_http_server.py::test_connections_are_limited_per_peer",
     ),
-    "uses namespaces": _in(
-        "integration/deployment", "backup_files containers hosting_platform name_servers"
+    "uses namespaces": (
+        *_in("integration/deployment", "backup_files containers hosting_platform"),
+        *_in("integration/deployment", "ipv6 name_servers"),
+        "integration/deployment/test_load_balancers.py::test_reload_follows",
     ),
 }
 """Tests that are skipped on other systems, by the reason."""

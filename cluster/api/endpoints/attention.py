@@ -66,6 +66,7 @@ _PROBLEM_TITLES = {
     "derived_view": "A derived view of node {} has failed",
     "disk_full": "The disk of node {} is full",
     "disk_low": "Node {} is low on disk space",
+    "disk_slow": "The disk of node {} is slow",
     "elections": "Elections keep repeating",
     "http_address": "The HTTP address of node {} does not work",
     "overload": "Node {} is falling behind",

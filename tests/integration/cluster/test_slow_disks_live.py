@@ -1,4 +1,4 @@
-"""Real nodes whose every sync is slow replace a leader that dies or pauses."""
+"""Real nodes whose every sync is slow replace a leader that dies or pauses, and name the disk."""
 
 import asyncio
 import signal
@@ -32,3 +32,22 @@ async def test_cluster_on_slow_disks_serves_after_losing_its_leader(
         after = await client.create(queue="slow")
         for created in (before, after):
             assert (await client.job(created.job_id)).queue == "slow"
+
+
+async def test_attention_list_names_the_slow_disk_of_a_follower(tmp_path: Path) -> None:
+    async with RealCluster.in_directory(tmp_path) as cluster:
+        leader = await cluster.leader()
+        slow = next(name for name in cluster.names if name != leader)
+        await cluster.stop_node(slow)
+        cluster.launcher = slow_syncs.launcher(tmp_path / "delay")
+        await cluster.restart(slow)
+        (tmp_path / "delay").write_text("3")
+        async with TESTER.client(cluster.url(leader)) as client, asyncio.timeout(60):
+            titles = []
+            while f"The disk of node {slow} is slow" not in titles:
+                await client.create(queue="slow")
+                titles = [finding.title for finding in (await client.findings()).findings]
+                await asyncio.sleep(0.2)
+        assert await cluster.is_ready(leader)
+        (tmp_path / "delay").unlink()
+        await cluster.wait_ready([slow])  # the problem is still shown
