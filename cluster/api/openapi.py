@@ -38,6 +38,10 @@ with 400 or 413, naming the field. HEAD works wherever GET does; any other metho
 `Allow`. docs/reference/protocol.md has the rules that span several requests."""
 
 _HEADERS: dict[str, dict[str, Any]] = {
+    "Timeball-Role": {
+        "description": "`leader` or `follower`, for a load balancer that prefers the leader.",
+        "schema": {"type": "string"},
+    },
     "Timeball-Applied-Index": {
         "description": "The log index that the response reflects. Usable as `min_index`.",
         "required": True,

@@ -36,9 +36,14 @@ listen timeball
 
 
 class LoadBalancer:
-    """`kind` is "haproxy" or "nginx" for the files in configs/, or "debian-haproxy"."""
+    """`kind` is "haproxy" or "nginx" for the files in configs/, or "debian-haproxy".
 
-    def __init__(self, kind, cluster, directory):
+    `edits` maps text of the file to its replacement. `launcher` is a prefix of the command.
+    """
+
+    def __init__(self, kind, cluster, directory, *, edits=None, launcher=()):
+        self._edits = edits or {}
+        self._launcher = launcher
         self._kind = kind
         self._cluster = cluster
         self._directory = directory
@@ -48,7 +53,7 @@ class LoadBalancer:
     async def __aenter__(self):
         (self._directory / "front.pem").write_bytes(loopback_bundle(self._cluster.settings))
         command = self._nginx() if self._kind == "nginx" else self._haproxy()
-        self._process = await asyncio.create_subprocess_exec(*command)
+        self._process = await asyncio.create_subprocess_exec(*self._launcher, *command)
         try:
             await asyncio.wait_for(self._wait_until_ready(), 30)
         except BaseException:
@@ -91,6 +96,8 @@ class LoadBalancer:
 
     def _write(self, name, text):
         """Change addresses and paths, and follow the comments for nodes without TLS."""
+        for old, new in self._edits.items():
+            text = text.replace(old, new)
         if self._cluster.ca_file is None:
             text = re.sub(r"(?m)^ *(default-server ssl|proxy_ssl).*\n", "", text)
             text = text.replace("https://timeball", "http://timeball")

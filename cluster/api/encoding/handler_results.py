@@ -26,6 +26,8 @@ from timeball.cluster.runtime.inline_future import InlineFuture
 APPLIED: Final = "Preference-Applied"
 MAX_WAIT_S: Final = 60
 MINIMAL: Final = "return=minimal"
+STREAM_HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+"""Or nginx would delay events, and pause a backup for as long as its client needs for 1 GiB."""
 
 
 class HandlerResult:

@@ -17,7 +17,7 @@ from timeball.client.messages.backup import (
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
-from timeball.cluster.api.encoding.handler_results import APPLIED_INDEX
+from timeball.cluster.api.encoding.handler_results import APPLIED_INDEX, STREAM_HEADERS
 from timeball.cluster.api.errors.problems import RETRY_MS
 from timeball.cluster.api.writes.admin import Write, record_on_any_node
 from timeball.cluster.archive.interface import ArchiveUnavailable
@@ -68,7 +68,7 @@ async def take_backup(call: ApiCall) -> Response:
             retry_after_ms=RETRY_MS,
         )
     await record_on_any_node(call)
-    headers = {"Cache-Control": "no-store", APPLIED_INDEX: str(services.applied_index)}
+    headers = {**STREAM_HEADERS, APPLIED_INDEX: str(services.applied_index)}
     stream = Stream(
         backup_parts(services, with_archive),
         lambda: _log.warning("backup aborted: the client stalled"),

@@ -32,7 +32,7 @@ from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.consistency import CONSISTENCY, wait_until_fresh
 from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
-from timeball.cluster.api.encoding.handler_results import APPLIED_INDEX
+from timeball.cluster.api.encoding.handler_results import APPLIED_INDEX, STREAM_HEADERS
 from timeball.cluster.api.errors.problems import RETRY_MS, as_timeball_error
 from timeball.cluster.derived.event_log import EventReader, LoggedEvent, Position, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
@@ -80,7 +80,6 @@ EVENTS_PER_ITERATION = 500
 PART_BYTES = 32 * 1024
 RECONNECT_MS = 1_000
 """How long an EventSource that cannot be served now waits before it reconnects."""
-_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 """Keep proxies from caching or buffering events."""
 
 _POSITION = r"(oldest|[0-9]{1,16}(-[0-9]{1,9})?)"
@@ -244,7 +243,7 @@ def _reconnect_later(call: ApiCall, error: TimeballError) -> Response:
 
 
 def _headers(services: Services) -> dict[str, str]:
-    return {**_HEADERS, APPLIED_INDEX: str(services.applied_index)}
+    return {**STREAM_HEADERS, APPLIED_INDEX: str(services.applied_index)}
 
 
 async def _start_position(call: ApiCall) -> Position:

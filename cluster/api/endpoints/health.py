@@ -12,6 +12,7 @@ from timeball.cluster.http.messages import Response
 
 endpoints = Endpoints("cluster")
 
+_ROLE = "Timeball-Role"
 _TEXT = "text/plain"
 _UTF8_TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
@@ -35,7 +36,7 @@ async def get_health(_call: ApiCall) -> Response:
     summary="Readiness probe",
     permission=permissions.PUBLIC,
     kind="local",
-    replies={200: Reply(None, "The node has caught up and reaches the leader.", media_type=_TEXT)},
+    replies={200: Reply(None, "The node has caught up and reaches the leader.", (_ROLE,), _TEXT)},
     problems=(Unavailable,),
 )
 async def get_readiness(call: ApiCall) -> Response:
@@ -49,7 +50,7 @@ async def get_readiness(call: ApiCall) -> Response:
             reason or "this node has not caught up, or cannot reach a majority of the nodes",
             retry_after_ms=RETRY_MS,
         )
-    return Response(200, b"ready\n", _UTF8_TEXT)
+    return Response(200, b"ready\n", _UTF8_TEXT, {_ROLE: services.replica.role})
 
 
 @endpoints.get(

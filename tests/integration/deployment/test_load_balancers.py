@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import base64
 import contextlib
 import json
 import os
@@ -26,6 +27,7 @@ from support.load_balancers import CONFIGS, LoadBalancer
 from support.real_clusters import RealCluster
 from timeball.client import NewJob, OutcomeUnknown, Retry, Success
 from timeball.client.messages import MAX_BODY_BYTES
+from timeball.cluster.http.connection import WRITE_DEADLINE_S
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -323,3 +325,122 @@ async def test_haproxy_reaches_a_node_while_none_is_ready(tmp_path):
         await asyncio.sleep(10)  # the last node notices, and then fails two checks
         async with session.get(f"{balancer.url}/v1/cluster") as response:
             assert response.status == 200
+
+
+async def serving_nodes(session, url, requests=12):
+    """Return the names of the nodes that serve some requests, none of which may fail."""
+    names = set()
+    for _ in range(requests):
+        async with session.get(f"{url}/v1/cluster", raise_for_status=True) as response:
+            names.add((await response.json())["node"])
+    return names
+
+
+async def wait_until_served_by(session, url, names):
+    async with asyncio.timeout(30):
+        while await serving_nodes(session, url) != set(names):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
+async def test_haproxy_prefers_the_leader_and_fails_no_read_when_that_changes(tmp_path, secure):
+    async with (
+        RealCluster.in_directory(tmp_path / "cluster", secure=secure) as cluster,
+        LoadBalancer("haproxy", cluster, tmp_path) as balancer,
+        ADMIN.session() as session,
+    ):
+        first = await cluster.leader()
+        await wait_until_served_by(session, balancer.url, [first])
+        successor = next(name for name in cluster.names if name != first)
+        await cluster.transfer_leadership(successor)
+        await wait_until_served_by(session, balancer.url, [successor])
+        await cluster.kill(successor)
+        assert successor not in await serving_nodes(session, balancer.url)
+        await wait_until_served_by(session, balancer.url, [await cluster.leader()])
+
+
+async def test_haproxy_ends_the_claims_that_wait_on_a_frozen_leader(tmp_path, queue):
+    async with (
+        RealCluster.in_directory(tmp_path / "cluster") as cluster,
+        LoadBalancer("haproxy", cluster, tmp_path) as balancer,
+        ADMIN.session() as session,
+        TESTER.client(balancer.url) as client,
+    ):
+        leader = await cluster.leader()
+        await wait_until_served_by(session, balancer.url, [leader])
+        claim = asyncio.create_task(client.claim(queue=queue, worker="w", wait_ms=60_000))
+        await wait_for_claims(client, queue)
+        cluster.signal(leader, signal.SIGSTOP)
+        await client.create(queue=queue)
+        claimed = await asyncio.wait_for(claim, 20)
+        await cluster.kill(leader)
+    assert len(claimed.executions) == 1
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [{"Timeball-Role": "Unknown"}, {"lt 3000": "lt 0"}],
+    ids=["no node says that it leads", "the leader has enough connections"],
+)
+async def test_haproxy_falls_back_to_every_ready_node(shared_cluster, tmp_path, edits):
+    async with (
+        LoadBalancer("haproxy", shared_cluster, tmp_path, edits=edits) as balancer,
+        ADMIN.session() as session,
+    ):
+        await asyncio.sleep(2)  # until each node has been checked
+        await wait_until_served_by(session, balancer.url, shared_cluster.names)
+
+
+async def test_haproxy_does_not_send_the_requests_host_as_the_server_name(shared_cluster, tmp_path):
+    """HAProxy 3.3 does that by default."""
+    edits = {"\ndefaults\n": "\ndefaults\n    default-server sni req.hdr(host),field(1,:)\n"}
+    async with (
+        LoadBalancer("haproxy", shared_cluster, tmp_path, edits=edits) as balancer,
+        ADMIN.session() as session,
+        session.get(f"{balancer.url}/v1/cluster", headers={"Host": "jobs.example.com"}) as response,
+    ):
+        assert response.status == 200
+
+
+@pytest.mark.parametrize("kind", OURS)
+async def test_reload_follows_a_name_to_its_new_address(shared_cluster, tmp_path, kind):
+    runbook = (CONFIGS.parent / "docs/guides/runbook.md").read_text()
+    assert "reload your" in runbook.partition("## Lose a node")[2].partition("\n## ")[0]
+    nodes = shared_cluster.settings.nodes
+    edits = {f"tb-{node.name}:7001": f"new-{node.name}:{node.http.port}" for node in nodes}
+    hosts = tmp_path / "hosts"
+    hosts.write_text("127.0.0.1 new-a new-b\n127.0.0.2 new-c\n")  # no node listens there
+    script = f'mount -n --bind {hosts} /etc/hosts && exec "$@"'
+    as_root = ["--map-root-user"] if os.getuid() else []
+    launcher = ("unshare", "--mount", *as_root, "sh", "-c", script, "sh")
+    edits["Timeball-Role"] = "Unknown"  # so that HAProxy uses every node
+    async with (
+        LoadBalancer(kind, shared_cluster, tmp_path, edits=edits, launcher=launcher) as balancer,
+        ADMIN.session() as session,
+    ):
+        hosts.write_text("127.0.0.1 new-a new-b new-c\n")
+        await wait_until_served_by(session, balancer.url, "ab")
+        balancer.reload()
+        async with ADMIN.session(headers={"Connection": "close"}) as fresh:
+            await wait_until_served_by(fresh, balancer.url, "abc")
+
+
+@pytest.mark.timeout(180)
+async def test_backup_through_nginx_reaches_a_slow_client_whole(tmp_path):
+    """nginx would read ahead until its file is full, and then not until the client has all that."""
+    edits = {"location / {": "location / { proxy_max_temp_file_size 24m;"}  # by default 1 GiB
+    edits |= {f"server tb-{name}": "# " for name in "bc"}
+    async with (
+        RealCluster.in_directory(tmp_path / "cluster", names=("a",)) as cluster,
+        LoadBalancer("nginx", cluster, tmp_path, edits=edits) as balancer,
+        ADMIN.client(cluster.urls) as client,
+        ADMIN.session() as session,
+    ):
+        for _ in range(100):
+            await client.create(payload=base64.b64encode(os.urandom(600_000)).decode())
+        async with session.post(f"{balancer.url}/v1/cluster/backup") as response:
+            for _ in range(int(WRITE_DEADLINE_S + 10) * 10):
+                await response.content.readexactly(40_000)
+                await asyncio.sleep(0.1)
+            await response.read()
+        assert "served a backup" in cluster.log_end("a")
