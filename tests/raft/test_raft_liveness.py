@@ -61,6 +61,18 @@ async def test_pre_vote_and_late_vote_do_not_add_up_to_a_majority():
     assert (puppet.consensus.role, puppet.consensus.term) == ("candidate", 1)
 
 
+@pytest.mark.parametrize(("rival", "last", "yields"), [("c", 1, True), ("b", 0, False)])
+@virtual
+async def test_only_the_better_candidate_of_a_split_vote_runs_next(rival, last, yields):
+    puppet = await Puppet.start()
+    puppet.follow((1, b"one"))
+    term = await campaign(puppet)
+    puppet.say(rival, VoteRequest(term, last, last, transfer=False))
+    await asyncio.sleep(1.5)
+    assert bool(puppet.heard(PreVoteRequest)) != yields
+    await puppet.cluster.wait(lambda: puppet.heard(PreVoteRequest), limit_s=1)
+
+
 @virtual
 async def test_new_term_and_its_vote_take_one_write():
     puppet = await Puppet.start()

@@ -32,6 +32,8 @@ from timeball.cluster.raft.transport.messages import (
 
 _STUCK_TIMEOUTS = 4
 """A leader is stuck once an entry has waited for a commit for this many election timeouts."""
+_YIELD_TIMEOUTS = 2
+"""After a split vote, the worse candidate starts no pre-vote for this many election timeouts."""
 
 
 class Host(Networked, Protocol):
@@ -73,6 +75,7 @@ class Candidacy:
         """When this node last gave its vote to another."""
         self._blocked_peer_at = float("-inf")
         """When this node last refused a pre-vote because of its longer log or a stuck leader."""
+        self._yields_until = float("-inf")
         self._commit_index = 0
         self._stuck_at = float("inf")
         """When the leader counts as stuck, unless it commits beyond `_commit_index`."""
@@ -82,6 +85,7 @@ class Candidacy:
     def abandon(self) -> None:
         self._ballot = None
         self._election = None
+        self._yields_until = float("-inf")
 
     def tick(self, now: float) -> None:
         engine = self._engine
@@ -110,6 +114,8 @@ class Candidacy:
         engine = self._engine
         self._ballot = None
         if not engine.membership.may_lead:
+            return
+        if engine.clock() < self._yields_until:
             return
         if not self._has_space_to_run():
             return
@@ -269,4 +275,16 @@ class Candidacy:
                 engine.save_term(engine.term, peer)
             self._voted_at = engine.clock()
             engine.timer.reset(self._voted_at)
+        elif self._election is not None:
+            self._yield_to_better_rival(peer, message)
         engine.send(peer, VoteReply(engine.term, granted))
+
+    def _yield_to_better_rival(self, rival: str, request: VoteRequest) -> None:
+        """Let only one of two candidates of a term run next.
+
+        Random timeouts do not separate them if storing a vote takes longer than a timeout.
+        """
+        engine = self._engine
+        theirs = (request.last_term, request.last_index, rival)
+        if theirs > (engine.last_term, engine.last_index, engine.name):
+            self._yields_until = engine.clock() + _YIELD_TIMEOUTS * engine.settings.election_max_s

@@ -228,6 +228,14 @@ SICK_MACHINES = (
         ["test_node_low_on_disk_with_the_longest_log_wins_and_hands_over"],
     ),
     Mutant(
+        "split-vote-repeats",
+        "After a split vote, only the better candidate runs next.",
+        f"{CANDIDACY}::Candidacy._start_pre_vote",
+        "if engine.clock() < self._yields_until:",
+        "if False:",
+        ["test_only_the_better_candidate_of_a_split_vote_runs_next"],
+    ),
+    Mutant(
         "low-leader-leaves-too-soon",
         "A leader low on disk stays while its successor catches up.",
         f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
