@@ -175,6 +175,13 @@ STALLS = Scenario(10, *repeated(STALL, 1_000, 10, 900), workers=3, submitters=3)
 FLOODS = Scenario(6, *repeated("kill", 3_000, 6, 150), patches=flooding(), workers=1, submitters=3)
 TASKS = Scenario(10, workers=3, submitters=3, tasks=True)
 BLACKOUTS = Scenario(15, *repeated("blackout", 3_000, 15, 20), workers=1, submitters=3)
+WRITE_ERRORS = Scenario(
+    12,
+    *(Fault(QUIET_MS + 400 * n, "failing_disk", f"n{n % 3 + 1}", "", 200) for n in range(0, 20, 2)),
+    Fault(11_500, "blackout", "n1", "", 20),
+    workers=1,
+    submitters=3,
+)
 BAD_PATHS = Scenario(
     12,
     *(Fault(QUIET_MS, kind, "n1", "", 10_000, 0.3) for kind in ("unordered", "repeating")),
@@ -310,6 +317,7 @@ TRUNCATION = Scenario(
 
 BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "acks-before-sync": (BLACKOUTS, {"lost", "applied"}),
+    "start-trusts-the-page-cache": (WRITE_ERRORS, {"damaged", "lost", "applied"}),
     "rewind-and-truncate": (BAD_PATHS, {"applied", "lost", "stuck", "failure"}),
     "stale-tokens-count": (BAD_WORKERS, {"stale_accepted", "lost", "double_accepted"}),
     "follower-withdraws-the-whole-claim": (STALLS, {"repeats"}),

@@ -180,15 +180,64 @@ def operations(entry: bytes) -> list[Any]:
     return ops
 
 
+SECTOR = 512
+
+
 class _Data:
-    """The content of one file: as written, and as it would be after a power loss."""
+    """The content of one file: as written, and as it would be after a power loss.
+
+    As on Linux, a failed sync marks sectors clean that it has not written. They can still be read,
+    and later syncs succeed without them, until a process writes them again.
+    """
 
     def __init__(self) -> None:
         self.written = bytearray()
         self.synced = b""
+        self.lost: dict[int, bytes] = {}
+        """What the disk has in place of each such sector, by its offset."""
+        self.unmapped: set[int] = set()
+        """Lost sectors that the file had just gained. ext4 leaves those marked as unwritten, so
+        this disk assumes the worst: they store nothing until the file is truncated."""
+        self.allocated = 0
+        """The size up to which the file has sectors on the disk."""
+        self.is_failing = False
+        """Whether the latest sync has failed. Until the next, its sectors may still arrive."""
 
+    def storable(self) -> bytes:
+        """Return what a successful sync leaves on the disk."""
+        content = bytearray(self.written)
+        for start, stored in self.lost.items():
+            content[start : start + SECTOR] = stored
+        return bytes(content[: len(self.written)])
 
-SECTOR = 512
+    def fail_sync(self, stored: bytes, is_lost: Callable[[], bool] = lambda: True) -> None:
+        """Lose the sectors that differ from `stored`, the content of the disk."""
+        self.is_failing = True
+        for start in range(0, len(self.written), SECTOR):
+            before = stored[start : start + SECTOR]
+            is_new = start >= self.allocated
+            if (is_new or self.written[start : start + SECTOR] != before) and is_lost():
+                self.lost.setdefault(start, (b"" if is_new else before).ljust(SECTOR, b"\0"))
+                if is_new:
+                    self.unmapped.add(start)
+
+    def dirty(self, start: int, end: int) -> None:
+        for sector in range(start - start % SECTOR, end, SECTOR):
+            if sector not in self.unmapped:
+                self.lost.pop(sector, None)
+
+    def truncate(self, size: int) -> None:
+        del self.written[size:]
+        self.allocated = min(self.allocated, size)
+        self.lost = {start: stored for start, stored in self.lost.items() if start < size}
+        self.unmapped &= self.lost.keys()
+
+    def evict(self, is_evicted: Callable[[], bool] = lambda: True) -> None:
+        """Drop lost sectors from the cache, so that a read gets what the disk has."""
+        for start in [start for start in self.lost if is_evicted()]:
+            length = len(self.written[start : start + SECTOR])
+            self.written[start : start + SECTOR] = self.lost.pop(start)[:length]
+            self.unmapped.discard(start)
 
 
 def _survivor(data: _Data, rng: random.Random) -> bytes:
@@ -197,7 +246,8 @@ def _survivor(data: _Data, rng: random.Random) -> bytes:
     The size is between the synced and the written one. Overwritten sectors survive or not
     independently. Appended data survives up to some point, or as zeros.
     """
-    old, new = data.synced, bytes(data.written)
+    old = data.synced
+    new = bytes(data.written) if data.is_failing else data.storable()
     size = rng.randint(min(len(old), len(new)), max(len(old), len(new)))
     if len(new) < len(old):
         size = rng.choice([len(old), len(new)])  # cut in one step
@@ -227,6 +277,7 @@ class SimFile:
         assert offset <= len(self._data.written), "a hole"
         room = self._disk.room(self._data, offset + len(data) - len(self._data.written))
         self._data.written[offset : offset + len(data)] = data
+        self._data.dirty(offset, offset + len(data))
         if room < 0:  # the part that fits is written
             del self._data.written[room:]
             raise OSError(errno.ENOSPC, "No space left on device", str(self._path))
@@ -240,12 +291,27 @@ class SimFile:
 
     def truncate(self, size: int) -> None:
         self._disk.may_fail("truncate", self._path)
-        del self._data.written[size:]
+        self._data.truncate(size)
 
     def sync(self) -> None:
-        self._disk.may_fail("sync", self._path)
+        try:
+            self._disk.may_fail("sync", self._path)
+        except OSError:
+            self._fail_sync()
+            raise
         self._disk.syncs += 1
-        self._data.synced = bytes(self._data.written)
+        self._data.is_failing = False
+        self._data.allocated = len(self._data.written)
+        self._store(self._data.storable())
+
+    def _fail_sync(self) -> None:
+        self._data.fail_sync(self._data.synced)
+
+    def _store(self, content: bytes) -> None:
+        self._data.synced = content
+
+    def drop_cache(self) -> None:
+        self._data.evict()
 
     def close(self) -> None:
         return
@@ -297,7 +363,11 @@ class SimWriter:
 
 
 class SimDisk:
-    """One node's disk. `crash` keeps synced data, and a random part of the rest."""
+    """One node's disk. `crash` keeps synced data, and a random part of the rest.
+
+    A directory whose sync has failed keeps its changes for the next one. A file system with a
+    journal never forgets them and goes on: it stops accepting writes.
+    """
 
     def __init__(self) -> None:
         self.files: dict[Path, _Data] = {}
@@ -323,7 +393,7 @@ class SimDisk:
         """Return the free bytes after a file has grown. Negative if it does not fit."""
         if self.capacity is None or growth <= 0:
             return 0
-        return min(0, self.capacity - self.used - growth)
+        return min(0, self.free_bytes(Path()) - growth)
 
     def free_bytes(self, directory: Path) -> int:
         return 2**40 if self.capacity is None else max(0, self.capacity - self.used)
@@ -354,7 +424,8 @@ class SimDisk:
 
     def remove(self, path: Path) -> None:
         self.may_fail("remove", path)
-        del self.files[path]
+        if self.files.pop(path, None) is None:
+            raise FileNotFoundError(path)
 
     def sync_directory(self, directory: Path) -> None:
         self.may_fail("sync", directory)
@@ -374,6 +445,9 @@ class SimDisk:
         for data in self.files.values():
             data.synced = _survivor(data, rng)
             data.written = bytearray(data.synced)
+            data.lost = {}
+            data.unmapped = set()
+            data.allocated = len(data.synced)
         self.durable = dict(self.files)
         self.locked = False
 

@@ -91,6 +91,15 @@ def sync_data(descriptor: int) -> None:
         getattr(os, "fdatasync", os.fsync)(descriptor)
 
 
+def drop_cache(descriptor: int) -> None:
+    """Make the next reads of a synced file get what the disk has.
+
+    Linux keeps the pages of a failed write, and calls them clean. macOS discards them by itself.
+    """
+    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def _flush_drive(descriptor: int) -> bool:
     """On macOS, fsync leaves the data in the drive's cache; only F_FULLFSYNC flushes that.
 

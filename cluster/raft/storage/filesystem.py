@@ -2,8 +2,9 @@
 
 A simulated disk implements the same interface and loses unsynced writes in a crash. Every method
 raises an OSError that names the file. A caller that writes acknowledged data must then halt the
-node and never retry: after a failed sync the kernel may have dropped the dirty pages. Only a full
-disk is recoverable, and only before anything relies on the write (see `raising_disk_full`).
+node and never retry: Linux calls the lost pages clean, so they can still be read, and a later sync
+succeeds without them, also in another process. Only a full disk is recoverable, and only before
+anything relies on the write (see `raising_disk_full`).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -70,6 +71,9 @@ class DiskFile(Protocol):
 
     def sync(self) -> None:
         """Make content and size durable."""
+
+    def drop_cache(self) -> None:
+        """Let the next reads get what the disk has. Call `sync` first."""
 
     def close(self) -> None: ...
 
@@ -164,6 +168,10 @@ class RealFile:
             files.sync_data(self._fd)
         self._confirm()  # a successor may have read the file before the data arrived
 
+    def drop_cache(self) -> None:
+        with self._naming:
+            files.drop_cache(self._fd)
+
     def close(self) -> None:
         os.close(self._fd)
 
@@ -184,7 +192,16 @@ def _create_data_directory(directory: Path) -> None:
         raise Misconfigured(
             f"{directory} is being replaced by {staged}; start the node again to finish that"
         )
+    missing = [each for each in directory.parents if not each.exists()]
     directory.mkdir(parents=True, exist_ok=True)
+    for each in missing:
+        _sync_name(each)
+
+
+def _sync_name(directory: Path) -> None:
+    """Make a directory's entry in its parent durable, if this process may."""
+    with suppress(OSError):  # the parent may be unreadable, or on a file system without syncs
+        files.sync_directory(directory / "..")
 
 
 class RealDisk:
@@ -197,6 +214,7 @@ class RealDisk:
         """See `DataLock` for `waiting`."""
         if not directory.is_dir():
             _create_data_directory(directory)
+        _sync_name(directory)  # the process that created or renamed it may have been killed
         try:
             self._locks[directory] = DataLock(directory, waiting)
         except InUseElsewhere as error:

@@ -21,6 +21,10 @@ the file, if:
 
 Corruption of the very last batch, above the mark, looks like a torn write (decision 0013).
 
+A valid record may be only in the page cache, where a sync does not reach it (see `filesystem`). A
+failed write halts the node, so only its last write can be affected. `open` therefore writes the
+last batch, or the header of an empty segment, and the zeros after it again.
+
 The offset of each record is kept in memory (8 bytes an entry), so that older entries can be read
 again. `read` verifies them and never returns a bad one. A segment found to be corrupted gets no
 more records, and is deleted as soon as a snapshot covers it.
@@ -57,6 +61,12 @@ def encode_record(entry: Entry, flags: int) -> bytes:
     """The record of one entry."""
     head = _RECORD.pack(0, len(entry.data), entry.index, entry.term, flags)[4:]
     return crc32(entry.data, crc32(head)).to_bytes(4, "big") + head + entry.data
+
+
+def _encode_batch(entries: list[Entry]) -> bytes:
+    records = [encode_record(entry, BATCH_START) for entry in entries[:1]]
+    records += [encode_record(entry, 0) for entry in entries[1:]]
+    return b"".join(records)
 
 
 def encode_segment_header(first_index: int, previous_term: int) -> bytes:
@@ -154,8 +164,10 @@ def _claimed_size(raw: bytes, offset: int) -> int:
     return _RECORD.size + length
 
 
-def _valid_records(file: PreallocatedFile, index: int, min_term: int) -> Iterator[Entry]:
-    """The entries of a segment, the first one `index`, up to its end or the first bad record."""
+def _valid_records(
+    file: PreallocatedFile, index: int, min_term: int
+) -> Iterator[tuple[Entry, int]]:
+    """Yield a segment's entries, from `index` to the first bad record, and their flags."""
     offset, size = _SEGMENT.size, file.size
     window, at = b"", 0
     while offset < size:
@@ -167,7 +179,7 @@ def _valid_records(file: PreallocatedFile, index: int, min_term: int) -> Iterato
         if record is None:
             return
         entry = record[0]
-        yield entry
+        yield record
         taken = _RECORD.size + len(entry.data)
         index, min_term = index + 1, entry.term
         offset, at = offset + taken, at + taken
@@ -290,20 +302,15 @@ class Journal:
 
         If there is no journal, `log` is unchanged and `reset` must be called before `append`.
         """
+        # The last process may have died before it synced the name of a segment or of another file.
+        self._disk.sync_directory(self._directory)
         names = [n for n in self._disk.names(self._directory) if n.startswith(_PREFIX)]
         for name in names[:-1]:
             self._read_segment(self._directory / name, log)
         if names:
             self._read_last(self._directory / names[-1], log, acked_index, truncating_from)
-        self._sync_loaded()
         self._last_index = self.durable_index = log.last_index
         self._last_term = self._durable_term = log.last_term
-
-    def _sync_loaded(self) -> None:
-        """Sync what was loaded: a crashed process may have left it only in the page cache."""
-        if self._segments:
-            self._segments[-1].file.sync()
-            self._disk.sync_directory(self._directory)
 
     @property
     def empty(self) -> bool:
@@ -319,13 +326,13 @@ class Journal:
     def _read_last(
         self, path: Path, log: MemoryLog, acked_index: int, truncating_from: int
     ) -> None:
-        """Read the last segment, and remove a torn tail."""
+        """Read the last segment, remove a torn tail, and make the rest durable."""
         segment = self._open_segment(path)
         file = segment.file
         if not _is_head(file.read(0, _SEGMENT.size)) and _only_zeros(file, _SEGMENT.size):
             self._drop_incomplete(segment, acked_index)
             return
-        self._take_records(segment, log)
+        last_batch = self._take_records(segment, log)
         torn = not _only_zeros(file, segment.end)
         rest = file.read(segment.end, file.size if torn else MARGIN)
         being_cut = truncating_from > 0 and log.last_index < truncating_from
@@ -334,17 +341,20 @@ class Journal:
         if log.last_index < acked_index:
             reason = f"the log ends at entry {log.last_index}, but it once reached {acked_index}"
             raise Corrupted(path, f"at byte {segment.end} {reason}")
-        if not torn:
-            return
-        if _later_batch(rest, 0, log.last_index + 1) is not None:
-            raise Corrupted(
-                path, f"the record at byte {segment.end} is invalid, and others follow it"
+        if torn:
+            if _later_batch(rest, 0, log.last_index + 1) is not None:
+                raise Corrupted(
+                    path, f"the record at byte {segment.end} is invalid, and others follow it"
+                )
+            _logger.warning(
+                "%s: discarded an incomplete last write (torn tail) at byte %d", path, segment.end
             )
-        _logger.warning(
-            "%s: discarded an incomplete last write (torn tail) at byte %d", path, segment.end
-        )
-        self.cut_bytes += len(rest.rstrip(b"\0"))
-        file.blank(segment.end)
+            self.cut_bytes += len(rest.rstrip(b"\0"))
+        # Encoded from memory, because the kernel may drop a lost page at any time.
+        last_write = _encode_batch(last_batch)
+        if not last_batch:
+            last_write = encode_segment_header(segment.first_index, log.last_term)
+        file.rewrite_end(last_write, zeros=0 if being_cut else MARGIN)
 
     def _open_segment(self, path: Path) -> _Segment:
         """Open a segment without reading it."""
@@ -353,8 +363,8 @@ class Journal:
         self._segments.append(segment)
         return segment
 
-    def _take_records(self, segment: _Segment, log: MemoryLog) -> None:
-        """Load a segment's records up to the first invalid one."""
+    def _take_records(self, segment: _Segment, log: MemoryLog) -> list[Entry]:
+        """Load a segment's records up to the first invalid one. Return those of the last batch."""
         path, file = segment.path, segment.file
         head = file.read(0, _SEGMENT.size)
         if not _is_head(head):
@@ -371,11 +381,16 @@ class Journal:
             )
         segment.first_index = first_index
         file.end = _SEGMENT.size
-        for entry in _valid_records(file, first_index, previous_term):
+        batch: list[Entry] = []
+        for entry, flags in _valid_records(file, first_index, previous_term):
+            if flags == BATCH_START:
+                batch.clear()
+            batch.append(entry)
             segment.offsets.append(file.end)
             file.end += _RECORD.size + len(entry.data)
             log.append(entry)
             log.shed(entry.index)
+        return batch
 
     def _drop_incomplete(self, segment: _Segment, acked_index: int) -> None:
         """Delete a last segment whose creation was interrupted before its header was complete."""
@@ -400,9 +415,7 @@ class Journal:
     def batch(self) -> JournalBatch:
         """Return the appended entries that are not durable yet."""
         entries = self._unwritten.copy()
-        records = [encode_record(entry, BATCH_START) for entry in entries[:1]]
-        records += [encode_record(entry, 0) for entry in entries[1:]]
-        return JournalBatch(entries, b"".join(records))
+        return JournalBatch(entries, _encode_batch(entries))
 
     def write(self, batch: JournalBatch) -> None:
         """Make the latest batch durable; another thread may `append` meanwhile.

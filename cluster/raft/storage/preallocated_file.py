@@ -40,20 +40,21 @@ class PreallocatedFile:
     def reserve(self, length: int) -> None:
         """Preallocate space for `length` more bytes. DiskFull changes nothing.
 
-        If the write or its sync runs out of space, the new zeros are removed again; nothing relied
-        on them. Any other sync failure must halt the node.
+        Any other failure must halt the node.
         """
-        if not self.lacks(length):
-            return
+        if self.lacks(length):
+            self._grow_to(-(-(self.end + length + MARGIN) // self._step) * self._step)
+
+    def _grow_to(self, target: int) -> None:
         size = self._file.size()
-        target = -(-(self.end + length + MARGIN) // self._step) * self._step
-        try:
-            with raising_disk_full():
+        with raising_disk_full():
+            try:
                 self._file.append(bytes(target - size))
                 self._file.sync()
-        except DiskFull:
-            self._file.truncate(size)
-            raise
+            except OSError:
+                # Nothing relies on the new blocks yet, and the disk may have any bytes in them.
+                self._file.truncate(size)
+                raise
 
     @property
     def size(self) -> int:
@@ -77,11 +78,36 @@ class PreallocatedFile:
             self._file.write(self.end, data + bytes(self._dirty_end - end))
         self.end, self._dirty_end = end, 0
 
-    def blank(self, end: int) -> None:
-        """Durably overwrite everything after `end` with zeros. A crash may leave part of it."""
-        self._file.write(end, bytes(self._file.size() - end))
-        self._file.sync()
-        self.end = end
+    def rewrite_end(self, data: bytes, zeros: int) -> None:
+        """Durably store `data` before `end`, where it was read, and only zeros after it.
+
+        Only the first `zeros` bytes after `end` must be known to have had durable space. The rest
+        is allocated again: if the first write of a block has failed, ext4 leaves it marked as
+        unwritten, and reads zeros from it. No step changes the data or leaves the file without its
+        zeros, so a crash does no harm.
+        """
+        size = self._file.size()
+        kept = self.end + zeros
+        self._overwrite(self.end - len(data), data + bytes(zeros))
+        if kept < size:
+            self._file.truncate(kept)
+            try:
+                self._grow_to(size)
+            except DiskFull:
+                self._file.sync()
+
+    def _overwrite(self, offset: int, data: bytes) -> None:
+        try:
+            with raising_disk_full():
+                self._file.write(offset, data)
+        except DiskFull:
+            # A copy-on-write file system needs space for this, but the disk may have the data.
+            self._file.sync()
+            self._file.drop_cache()
+            if self._file.read(offset, len(data)) != data:
+                raise
+        else:
+            self._file.sync()
 
     def cut(self, end: int) -> None:
         """Truncate the file at `end`, durably and atomically.

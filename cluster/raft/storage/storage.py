@@ -19,7 +19,9 @@ Each fault has one outcome (decision 0013). A node that *refuses* exits with cod
 - A leader cannot read the snapshot that a follower needs: it quarantines it and takes another.
 - A received snapshot is corrupted or does not fit: it is dropped, and the leader sends it again.
 - A snapshot cannot be written: the old one stays, and the write is retried later.
-- A sync of the journal, the metadata or the directory fails: the node halts with code 4.
+- A sync of the journal, the metadata or the directory fails: the node halts with code 4. The next
+  start syncs the directory and writes the journal's end again. The other files get their names
+  only once they are synced, so none of them is only in the page cache.
 - The lock file is missing: it is created again.
 - The directory is empty: the node rejoins, and neither votes nor leads until it has caught up.
 
@@ -369,6 +371,7 @@ class Storage:
 
     def remove_old(self, segments: Iterable[Path], damaged_before: int = 0) -> None:
         """Delete the files that the newest snapshot has made obsolete; see `drop_old`."""
+        self._disk.sync_directory(self._directory)  # that sync may have failed for a snapshot
         for path in segments:
             self._disk.remove(path)
         self.snapshots.drop_old(damaged_before)

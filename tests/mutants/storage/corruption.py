@@ -174,7 +174,7 @@ RULES = (
     Mutant(
         "unsynced-zeros",
         "Zeros are durable before data is written over them.",
-        f"{PADDED}::PreallocatedFile.reserve",
+        f"{PADDED}::PreallocatedFile._grow_to",
         "self._file.sync()",
         "pass",
         ["test_power_loss_drops_only_unsynced_entries"],

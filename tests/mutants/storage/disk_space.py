@@ -17,7 +17,7 @@ RULES = (
     Mutant(
         "zeros-without-room-stay",
         "Preallocated zeros that are not durable are removed again.",
-        f"{PADDED}::PreallocatedFile.reserve",
+        f"{PADDED}::PreallocatedFile._grow_to",
         "self._file.truncate(size)",
         "pass",
         ["test_preallocation_that_fails_to_sync_is_rolled_back"],

@@ -127,7 +127,7 @@ RULES = (
         "torn-tail-stays",
         "A torn tail is truncated before anything is written after it.",
         f"{JOURNAL}::Journal._read_last",
-        "file.blank(segment.end)",
+        "file.rewrite_end(last_write, zeros=0 if being_cut else MARGIN)",
         "pass",
         ["test_corrupted_record_in_the_last_batch_is_truncated_and_appends_continue"],
     ),

@@ -24,6 +24,7 @@ class AgeingFile(SimFile):
     def write(self, offset: int, data: bytes) -> None:
         written, size = self._data.written, len(self._data.written)
         before = bytes(written[offset : offset + len(data)])
+        self._may_restore_losses()
 
         def undo() -> None:
             written[offset : offset + len(before)] = before
@@ -38,14 +39,28 @@ class AgeingFile(SimFile):
 
     def truncate(self, size: int) -> None:
         written, tail = self._data.written, bytes(self._data.written[size:])
+        self._may_restore_losses()
         super().truncate(size)
         self._disk.may_undo(lambda: written.extend(tail))
 
-    def sync(self) -> None:
+    def _may_restore_losses(self) -> None:
+        data = self._data
+        before = {
+            "lost": dict(data.lost),
+            "unmapped": set(data.unmapped),
+            "allocated": data.allocated,
+            "is_failing": data.is_failing,
+        }
+        self._disk.may_undo(lambda: vars(data).update(before))
+
+    def _fail_sync(self) -> None:
+        self._may_restore_losses()
+        self._data.fail_sync(self._disk.sent.get(self._data, self._data.synced), self._disk.share())
+
+    def _store(self, content: bytes) -> None:
         disk, data = self._disk, self._data
-        disk.may_fail("sync", self._path)
-        disk.syncs += 1
-        content, begins = bytes(data.written), data.__dict__.pop("begins", None)
+        begins = data.__dict__.pop("begins", None)
+        disk.sent[data] = content
 
         def durable() -> None:
             if begins is not None:
@@ -118,6 +133,8 @@ class FaultyDisk(SimDisk):
         """Whether it is new or wiped, and its node is not yet known to have been admitted."""
         self.rotten = False
         """Whether a bit has flipped since it was last wiped."""
+        self.sent: dict[object, bytes] = {}
+        """The content of each file's latest sync, which may still be in progress."""
         self._in_progress: list[tuple[float, Callable[[], None]]] = []
         self._later: list[tuple[float, Callable[[], None]]] = []
 
@@ -126,6 +143,11 @@ class FaultyDisk(SimDisk):
             self._loop.consume(self.sync_s * self._rng.uniform(0.5, 1.5))
             self._spend(self.throttled_s)
         super().may_fail(action, path)
+
+    def share(self) -> Callable[[], bool]:
+        """Return a test that holds for all sectors, or for a random part of them."""
+        share = self._rng.choice([1.0, 1.0, 0.5])
+        return lambda: self._rng.random() < share
 
     def writer(self) -> LateWriter:
         return LateWriter(self._loop, self, lambda: self._rng.expovariate(1 / self.sync_s))
@@ -173,7 +195,11 @@ class FaultyDisk(SimDisk):
         while self._later and self._later[-1][0] > self._loop.present:
             self._later.pop()[1]()
         self._later.clear()
+        self.sent.clear()
         self.locked = False
+        for data in self.files.values():
+            if data.lost and self._rng.random() < 0.2:  # the host is short of memory
+                data.evict(self.share())
 
     def sync_directory(self, directory: Path) -> None:
         self.may_fail("sync", directory)
@@ -257,7 +283,7 @@ class FaultyDisk(SimDisk):
         data = self.files[path]
         place = self._rng.randrange(limit)
         data.written[place] ^= 1 << self._rng.randrange(8)
-        data.synced = bytes(data.written[: len(data.synced)])
+        data.synced = data.storable()[: len(data.synced)]
         return path.name
 
     def _rotting(self, name: str, data) -> int:

@@ -196,6 +196,8 @@ class Place:
             await node.start()
         except Corrupted as damage:
             self._log("damaged", self.name, str(damage.reason))
+            if not self.disk.rotten:
+                self._violated(f"damaged: {self.name}: {damage}")
             self._loop.call_at_for(None, self._loop.time(), self._end_damaged, process)
             return
         except (OSError, DiskFull, Removed) as error:
@@ -238,16 +240,15 @@ class Place:
     def kill(self, *, power: bool = False) -> None:
         """Like SIGKILL. With `power`, the host dies too, and unsynced data is lost."""
         self.wanted = False
-        if not self.up:
-            return
-        self.up = False
-        self.process.kill()
-        self.process.keep(self.node)
-        self.node = None
-        self._endpoint.die(vanished=power)
-        self.web.die(self.name, vanished=power)
-        self.disk.interrupt()
-        self.archive.drop_buffer()
+        if self.up:
+            self.up = False
+            self.process.kill()
+            self.process.keep(self.node)
+            self.node = None
+            self._endpoint.die(vanished=power)
+            self.web.die(self.name, vanished=power)
+            self.disk.interrupt()
+            self.archive.drop_buffer()
         if power:
             self.disk.crash(self._rng)
 

@@ -33,6 +33,7 @@ from timeball.cluster.raft.core import candidate, follower, leader, progress
 from timeball.cluster.raft.storage import storage
 from timeball.cluster.raft.storage.journal import Journal, JournalBatch
 from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.storage.preallocated_file import PreallocatedFile
 from timeball.cluster.raft.transport.messages import AppendReply
 from timeball.cluster.search import pending
 from timeball.cluster.server.group import RaftGroup
@@ -62,7 +63,15 @@ def _acks_before_sync() -> list[Patch]:
 
 def _start_without_sync() -> list[Patch]:
     """A restarted node acknowledges data that its predecessor left unsynced."""
-    return [(Journal, "_sync_loaded", lambda _journal: None)]
+    return [(PreallocatedFile, "rewrite_end", _nothing)]
+
+
+def _start_trusts_the_page_cache() -> list[Patch]:
+    """A restarted node only syncs its journal, which does not store what a failed write lost."""
+    rewrite_end = PreallocatedFile.rewrite_end
+    return [
+        (PreallocatedFile, "rewrite_end", lambda file, _data, zeros: rewrite_end(file, b"", zeros))
+    ]
 
 
 def _votes_not_durable() -> list[Patch]:
@@ -265,6 +274,7 @@ def _search_skips_the_state() -> list[Patch]:
 UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "acks-before-sync": _acks_before_sync,
     "start-without-sync": _start_without_sync,
+    "start-trusts-the-page-cache": _start_trusts_the_page_cache,
     "votes-not-durable": _votes_not_durable,
     "terms-ignored-on-acks": _terms_ignored_on_acks,
     "rewind-and-truncate": _rewind_and_truncate,
