@@ -84,6 +84,9 @@ class Open(Message, frozen=True):
     """Delete the files first."""
     is_only_copy: bool = False
     """Whether no peer has the records. `reset` then keeps the files, for `timeball recover`."""
+    has_history: bool = False
+    """Whether there are entries that the node will not send again. An empty file is then damaged.
+    Otherwise it may be what an earlier release has left of its first start."""
 
 
 Counts = tuple[str, int, int, int, int]

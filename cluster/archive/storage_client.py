@@ -104,7 +104,11 @@ class StorageClient:
             raise self.fail(Failure("error", f"its process cannot start: {error}")) from error
         damage = self._damage
         reset = damage is not None and not damage.block
-        await self._send(replace(self.opening, reset=reset, is_only_copy=self._is_alone()))
+        has_history = self._feed.skipped_index > 0 or self.summary.index > 0
+        opening = replace(
+            self.opening, reset=reset, is_only_copy=self._is_alone(), has_history=has_history
+        )
+        await self._send(opening)
         self._feed.queues_changed = True
         if damage is not None and damage.block:
             await self._send(commands.Repair(damage.block, is_only_copy=self._is_alone()))

@@ -44,7 +44,7 @@ class DamagedHistory:
         current = self._read(source / FILE_NAME)
         earlier = self._read(source / DAMAGED_NAME)
         self.damage = ""
-        if earlier:
+        if (source / DAMAGED_NAME).exists():  # also an empty one
             self.damage = f"{source / DAMAGED_NAME} is a damaged archive that the node set aside"
         if current and not current.is_intact:
             self.damage = f"{source / FILE_NAME} is corrupted"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -21,6 +21,10 @@ SCHEMA_VERSION = 1
 FILE_NAME = "archive.db"
 DAMAGED_NAME = "damaged.db"
 """The latest file that a node without peers has found damaged."""
+_NEW_NAME = "new.tmp"
+_MOVING_LOG_NAME = "damaged-wal.tmp"
+LOG_BYTES = 4 * 1024 * 1024
+"""A write-ahead log that is longer than this is copied into the file, and then cut to this size."""
 ORDINARY, FAILED, LATEST_RUNS, STATISTICS, REMOVALS = range(5)
 """What space is used for. The first three are the kinds of block."""
 WAITING = -1
@@ -106,7 +110,8 @@ _WRITER_PRAGMAS = (
     "fullfsync = ON",  # on macOS, a plain sync leaves the data in the drive's cache
     "secure_delete = ON",  # a purge leaves no copy in a free page
     "recursive_triggers = ON",  # so that REPLACE fires the triggers for deletes
-    "journal_size_limit = 4194304",
+    f"journal_size_limit = {LOG_BYTES}",
+    "wal_autocheckpoint = 0",  # see `write_ahead_log`
     "cache_size = -8192",
     "busy_timeout = 0",  # a checkpoint never waits for a reader
 )
@@ -114,6 +119,10 @@ _WRITER_PRAGMAS = (
 
 class SchemaTooNew(Exception):
     """The file was written by a newer release, and is left alone."""
+
+
+class Emptied(Exception):
+    """The file has lost all its content."""
 
 
 class Progress(msgspec.Struct, omit_defaults=True):
@@ -147,29 +156,47 @@ class Progress(msgspec.Struct, omit_defaults=True):
     """See `Summary.lost_to_damage`."""
 
 
-def open_for_writing(directory: Path | None) -> sqlite3.Connection:
-    """Open, migrate or create the archive. Raises SchemaTooNew or sqlite3.Error."""
+def open_for_writing(directory: Path | None, *, may_be_empty: bool = True) -> sqlite3.Connection:
+    """Open, migrate or create the archive. Raises Emptied, SchemaTooNew or sqlite3.Error."""
     db = _connect(":memory:" if directory is None else str(directory / FILE_NAME))
     try:
         version = scalar(db, "PRAGMA user_version")
+        if version == 0 and directory is not None and not may_be_empty:
+            raise Emptied("its file is empty")
         if version > SCHEMA_VERSION:
             raise SchemaTooNew(
                 f"it has schema version {version}, and this release reads version "
                 f"{SCHEMA_VERSION}; upgrade this node, or stop it and delete {directory}"
             )
         if version == 0:
-            db.execute("PRAGMA auto_vacuum = INCREMENTAL")
+            _create_tables(db)
         db.execute("PRAGMA journal_mode = WAL")
         for pragma in _WRITER_PRAGMAS:
             db.execute(f"PRAGMA {pragma}")
-        if version == 0:
-            db.executescript(f"BEGIN; {_SCHEMA} {_VALUE_INDEX} COMMIT;")
-        elif not scalar(db, "SELECT 1 FROM sqlite_master WHERE name = 'indexed'"):
+        if not scalar(db, "SELECT 1 FROM sqlite_master WHERE name = 'indexed'"):
             db.executescript(f"BEGIN; {_VALUE_INDEX} COMMIT;")
     except BaseException:
         db.close()
         raise
     return db
+
+
+def create_file(directory: Path) -> None:
+    """Create the archive. It gets its name only with its tables, so no crash leaves it empty."""
+    delete_files(directory)  # the log of a deleted file must not be applied to this one
+    delete_files(directory, _NEW_NAME)
+    with closing(_connect(str(directory / _NEW_NAME))) as db:
+        for pragma in ("journal_mode = OFF", *_WRITER_PRAGMAS):
+            db.execute(f"PRAGMA {pragma}")
+        _create_tables(db)
+    files.replace(directory / _NEW_NAME, directory / FILE_NAME)
+    files.sync_directory(directory)
+    files.sync_directory(directory.parent)
+
+
+def _create_tables(db: sqlite3.Connection) -> None:
+    db.execute("PRAGMA auto_vacuum = INCREMENTAL")
+    db.executescript(f"BEGIN; {_SCHEMA} {_VALUE_INDEX} COMMIT;")
 
 
 def open_for_reading(directory: Path) -> sqlite3.Connection:
@@ -194,10 +221,26 @@ def delete_files(directory: Path, name: str = FILE_NAME) -> None:
 
 def set_aside(directory: Path) -> None:
     """Make the archive the damaged copy, in place of an earlier one. No connection may be open."""
+    path = directory / FILE_NAME
+    if (directory / DAMAGED_NAME).exists() and not (path.exists() and path.stat().st_size):
+        delete_files(directory)  # the earlier copy may have records, and this file has none
+        return
     delete_files(directory, DAMAGED_NAME)
-    for suffix in ("", "-wal"):
+    with suppress(FileNotFoundError):
+        files.replace(directory / f"{FILE_NAME}-wal", directory / _MOVING_LOG_NAME)
+    _move_aside(directory)
+
+
+def finish_setting_aside(directory: Path) -> None:
+    """Reunite a file with its log, if a process has died in `set_aside` between the two."""
+    if (directory / _MOVING_LOG_NAME).exists():
+        _move_aside(directory)
+
+
+def _move_aside(directory: Path) -> None:
+    for source, target in ((FILE_NAME, DAMAGED_NAME), (_MOVING_LOG_NAME, f"{DAMAGED_NAME}-wal")):
         with suppress(FileNotFoundError):
-            files.replace(directory / f"{FILE_NAME}{suffix}", directory / f"{DAMAGED_NAME}{suffix}")
+            files.replace(directory / source, directory / target)
 
 
 @contextmanager

@@ -139,7 +139,7 @@ class ArchiveDisk:
 
     def damaged_copy(self) -> str:
         """Return the path of the damaged file that was set aside, or "" if there is none."""
-        if self._directory is None or not self._size_of(DAMAGED_NAME):
+        if self._directory is None or not (self._directory / DAMAGED_NAME).exists():
             return ""
         return str(self._directory.absolute() / DAMAGED_NAME)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sqlite3
 import threading
@@ -16,7 +17,7 @@ from timeball._system import files, locks, users
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import LONG, READERS, SHORT, Failure, Summary
 from timeball.cluster.archive.rows import end_of
-from timeball.cluster.archive.storage import database
+from timeball.cluster.archive.storage import database, write_ahead_log
 from timeball.cluster.archive.storage.blocks import DamagedBlock
 from timeball.cluster.archive.storage.disk import ArchiveDisk
 from timeball.cluster.archive.storage.index_budget import IndexBudget
@@ -44,10 +45,13 @@ class StorageEngine:
         self._resources = ExitStack()
         self._reading = [threading.Lock() for _ in READERS]
         self._disk: ArchiveDisk | None = None
+        self._file: tuple[sqlite3.Connection, Path] | None = None
+        """The writing connection and its directory, while an archive is open on a disk."""
         self.writer: ArchiveWriter | None = None
         self._readers: list[ArchiveReader] = []
-        self._has_set_aside = False
-        """Whether the latest damage has been set aside. Several reads may report it."""
+        self._has_set_aside: bool | None = None
+        """Whether the latest damage has been set aside; None until the files were seen. Several
+        reads may report the same damage."""
 
     def change(self, command: commands.Change) -> Summary | Failure:
         """Execute a command that changes the archive."""
@@ -59,10 +63,15 @@ class StorageEngine:
                 return Summary()
             if self.writer is None:
                 return Failure("error", "the archive is not open")
+            if self._file is not None:
+                write_ahead_log.checkpoint_if_due(*self._file)
             return self.writer.apply(command)
         except Exception as error:  # noqa: BLE001 — reported to the node, which logs it
             failure = self._note_failure(error)
-        self.close()
+        with ExitStack() as keeping:
+            if self._file is not None and failure.kind == "error" and failure.detail != _DISK_FULL:
+                keeping.enter_context(write_ahead_log.kept(self._file[1]))
+            self.close()
         disk, opening = self._disk, isinstance(command, commands.Open)
         if failure.detail == _DISK_FULL and disk is not None:
             disk.delete_damaged_copy()
@@ -90,6 +99,7 @@ class StorageEngine:
             for lock in reversed(self._reading):
                 held.enter_context(lock)
             self.writer, self._readers = None, []
+            self._file = None
             self._resources.close()
 
     def _note_failure(self, error: Exception) -> Failure:
@@ -104,20 +114,13 @@ class StorageEngine:
         self._disk = self._disk or ArchiveDisk(directory, command.policy.min_free_bytes)
         file = None
         if directory is not None:
-            directory.mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
-            # The process of a node that was killed may still be finishing a write.
-            lock = self._resources.enter_context((directory / "lock").open("a"))
-            locks.lock(lock.fileno())
-            if command.reset and not command.is_only_copy:
-                database.delete_files(directory)
-            elif command.reset and not self._has_set_aside:
-                database.set_aside(directory)
-                self._has_set_aside = True
-            file = files.open_descriptor(
-                directory / database.FILE_NAME, os.O_RDWR | os.O_CREAT, 0o644
-            )
+            self._prepare_files(directory, command)
+            file = files.open_descriptor(directory / database.FILE_NAME, os.O_RDWR)
             self._resources.callback(os.close, file)
-        db = self._resources.enter_context(closing(database.open_for_writing(directory)))
+        db = database.open_for_writing(directory, may_be_empty=not command.has_history)
+        self._resources.callback(db.close)
+        if directory is not None:
+            self._file = (db, directory)
         replayed, scrubber = Replayed(), Scrubber(db, file)
         writer = ArchiveWriter(db, self._disk, command.policy, replayed, self._budget, scrubber)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
@@ -135,6 +138,26 @@ class StorageEngine:
             readers.append(ArchiveReader(db, replayed, self._budget))
         self.writer, self._readers = writer, readers
         return summary
+
+    def _prepare_files(self, directory: Path, command: commands.Open) -> None:
+        """Lock the directory, and leave a file in it that SQLite may open."""
+        directory.mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
+        # The process of a node that was killed may still be finishing a write.
+        lock = self._resources.enter_context((directory / "lock").open("a"))
+        locks.lock(lock.fileno())
+        database.finish_setting_aside(directory)
+        if self._has_set_aside is None:
+            # The last process may have died before its reply. If not, the damage is found again.
+            self._has_set_aside = (directory / database.DAMAGED_NAME).exists()
+        if command.reset and not command.is_only_copy:
+            database.delete_files(directory)
+        elif command.reset and not self._has_set_aside:
+            database.set_aside(directory)
+            self._has_set_aside = True
+        if (directory / database.FILE_NAME).exists():
+            write_ahead_log.rewrite(directory)
+        else:
+            database.create_file(directory)
 
 
 @contextmanager
@@ -160,11 +183,12 @@ def _failure(error: Exception) -> Failure:
     if isinstance(error, DamagedBlock):
         return Failure("corrupt", str(error), error.block)
     code = getattr(error, "sqlite_errorcode", 0)
-    if code & 0xFF in _CORRUPT or isinstance(error, msgspec.DecodeError):
+    if code & 0xFF in _CORRUPT or isinstance(error, msgspec.DecodeError | database.Emptied):
         return Failure("corrupt", str(error))
     if code == sqlite3.SQLITE_INTERRUPT:
         return Failure("long", "the read takes too long")
-    if code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE):
+    is_full = isinstance(error, OSError) and error.errno == errno.ENOSPC
+    if is_full or code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE):
         return Failure("error", _DISK_FULL)
     if isinstance(error, sqlite3.OperationalError | OSError | MemoryError | database.SchemaTooNew):
         return Failure("error", str(error))

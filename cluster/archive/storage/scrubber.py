@@ -57,7 +57,12 @@ class Scrubber:
                 files.pwrite(file, bytes(last - first), start * size + first)
                 changed = True
         if changed:
-            files.sync(file)
+            try:
+                files.sync(file)
+            except OSError:
+                # Or the next pass would find its zeros in the page cache, and write nothing.
+                files.pwrite(file, pages, start * size)
+                raise
             db.execute("PRAGMA shrink_memory")  # or a cached page could be written back
         self._pass, self._pages_left = number, start
         return start == 0

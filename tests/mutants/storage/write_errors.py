@@ -4,6 +4,8 @@ from mutants.mutant import Mutant
 
 JOURNAL = "cluster/raft/storage/journal.py::Journal"
 PADDED = "cluster/raft/storage/preallocated_file.py::PreallocatedFile"
+ARCHIVE = "cluster/archive/storage"
+LOG_STAYS = "test_log_stays_after_an_error_and_is_written_again_before_it_is_used"
 ANY_WRITE = "test_fault_at_any_write_loses_nothing_that_is_acknowledged_later"
 COPY_ON_WRITE = "test_start_on_a_full_copy_on_write_disk_accepts_only_what_the_disk_has"
 
@@ -103,5 +105,37 @@ RULES = (
         "_sync_name(directory)",
         "pass",
         ["test_names_of_a_data_directory_and_its_new_parents_are_synced"],
+    ),
+    Mutant(
+        "archive-log-is-only-read",
+        "A write-ahead log that a start finds is written again.",
+        f"{ARCHIVE}/engine.py::StorageEngine._prepare_files",
+        "write_ahead_log.rewrite(directory)",
+        "pass",
+        [LOG_STAYS],
+    ),
+    Mutant(
+        "archive-log-goes-after-an-error",
+        "After an I/O error the write-ahead log stays, because its copy may be incomplete.",
+        f"{ARCHIVE}/engine.py::StorageEngine.change",
+        "keeping.enter_context(write_ahead_log.kept(self._file[1]))",
+        "pass",
+        [LOG_STAYS],
+    ),
+    Mutant(
+        "failed-checkpoint-is-ignored",
+        "A failed checkpoint closes the archive.",
+        f"{ARCHIVE}/write_ahead_log.py::checkpoint_if_due",
+        "error.sqlite_errorcode != sqlite3.SQLITE_FULL",
+        "False",
+        ["test_failed_checkpoint_is_reported"],
+    ),
+    Mutant(
+        "lost-scrubbing-counts-as-done",
+        "Zeros whose sync has failed are written again by the next pass.",
+        f"{ARCHIVE}/scrubber.py::Scrubber.step",
+        "files.pwrite(file, pages, start * size)",
+        "pass",
+        ["test_scrubbing_whose_sync_fails_is_repeated"],
     ),
 )

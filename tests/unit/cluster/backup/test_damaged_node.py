@@ -184,6 +184,58 @@ async def test_late_report_of_the_same_damage_keeps_the_copy_and_the_new_archive
         assert (tmp_path / "a/damaged.db").read_bytes() == cut
 
 
+@pytest.mark.parametrize("is_recovered_first", [False, True])
+@virtual
+async def test_recovery_restores_an_emptied_archive_from_the_journal(tmp_path, is_recovered_first):
+    async with MovableNodes(tmp_path) as nodes:
+        dead = await nodes.run(100, error="Broken")
+        await nodes.snapshot("a")
+        nodes.kill("a")
+        nodes.file().write_bytes(b"")
+        emptied = nodes.files()
+        await nodes.start("a")
+        await nodes.serving()
+        await nodes.complete()
+        assert "timeball recover" in nodes.archive().status().damaged_copy
+        assert len(await nodes.found()) < 100
+        nodes.write(emptied if is_recovered_first else nodes.files())
+    report = recover(nodes.url)
+    assert ("History: 100 " in report, "may be lost" in report) == (True, False)
+    assert "needs no recovery" in recover(nodes.url)
+    recovered = MovableNodes(tmp_path)
+    client = await recovered.start_from_directory()
+    assert sorted(await nodes.listed(client.dead())) == sorted(dead)
+    recovered.kill("a")
+
+
+@virtual
+async def test_emptied_archive_of_a_member_is_copied_from_its_peers(tmp_path):
+    async with MovableNodes(tmp_path, "abc") as nodes:
+        await nodes.run(20)
+        await nodes.compact()
+        nodes.kill("a")
+        nodes.file().write_bytes(b"")
+        await nodes.start("a")
+        await nodes.serving()
+        await nodes.complete()
+        assert len(await nodes.found()) == 20
+        assert not list(tmp_path.glob("a/damaged*"))
+
+
+@virtual
+async def test_empty_archive_that_the_journal_refills_is_no_damage(tmp_path):
+    """An earlier release leaves it if it dies during its first start."""
+    async with MovableNodes(tmp_path) as nodes:
+        await nodes.run(20)
+        nodes.kill("a")
+        nodes.file().write_bytes(b"")
+        await nodes.start("a")
+        await nodes.serving()
+        await nodes.complete()
+        assert len(await nodes.found()) == 20
+        assert (nodes.archive().status().detail, nodes.archive().storage.failures) == ("", 0)
+
+
 @pytest.mark.parametrize("is_compacted", [False, True])
 @virtual
 async def test_dead_letters_whose_replay_is_lost_return_or_are_reported(tmp_path, is_compacted):
