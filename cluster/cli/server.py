@@ -44,7 +44,7 @@ from timeball.cluster.cli.recover_damaged import recover_damaged
 from timeball.cluster.config import DEVELOPMENT_STORE, Settings
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.dev.local_cluster import BOOT_S, Companion, LocalCluster, NodeFailed
-from timeball.cluster.directory.stopped import finish_replacement
+from timeball.cluster.directory.stopped import prepare_start
 from timeball.cluster.health.roster import JoinMarker
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
 from timeball.cluster.raft.config import RaftSettings
@@ -151,7 +151,7 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     loops.on_stop_signals(node.request_stop)
     advise_for_server(_recover_command(settings, name))
     try:
-        finish_replacement(settings.data_dir(name).resolve())
+        prepare_start(settings.data_dir(name).resolve())
         await node.start()
     except Corrupted as error:
         remedy = REFILL if has_peers(settings, name) else recovery_advice()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 from collections.abc import Callable, Iterator
@@ -16,8 +17,10 @@ import msgspec
 from timeball._system import files, users
 from timeball.client.runtime.directory_layout import BACKUPS, DATA
 from timeball.cluster.directory import node_lock
-from timeball.cluster.raft.errors import Corrupted
+from timeball.cluster.raft.errors import Corrupted, Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk, staged_path
+
+_log = logging.getLogger(__name__)
 
 
 class Grown(msgspec.Struct):
@@ -99,6 +102,7 @@ def replace_data(data: Path, new: Path, keep_in: Path) -> None:
     """Move the data to `keep_in`, and `new` into its place.
 
     After a crash, the old data is still in its place, or `finish_replacement` puts the new there.
+    In the first case the new data stays staged, until `prepare_start` moves it out of the way.
     """
     disk = RealDisk()
     staged = staged_path(data)
@@ -112,19 +116,56 @@ def replace_data(data: Path, new: Path, keep_in: Path) -> None:
         raise
     for each in (keep_in, keep_in.parent):
         disk.sync_directory(each)
-    finish_replacement(data)
+    _put_in_place(staged, data)
 
 
 def finish_replacement(data: Path) -> None:
     """Do the last step of `replace_data`, if that is due. It needs no lock.
 
-    Call this before missing data is taken for that of a new node.
+    Call this before missing data is taken for that of a new node. Raises Misconfigured if the data
+    is missing for another reason.
     """
     staged = staged_path(data)
     if os.path.exists(staged) and not data.exists():
-        with suppress(FileNotFoundError):  # another process has just done it
-            files.replace(staged, data)
-        files.sync_directory(data.parent)
+        if _was_never_moved(data):
+            raise Misconfigured(
+                f"{data} is missing. An interrupted command has left {staged.name} beside it, "
+                f"whose jobs may have run since; delete that, or rename it to {data.name}"
+            )
+        _put_in_place(staged, data)
+
+
+def _put_in_place(staged: Path, data: Path) -> None:
+    with suppress(FileNotFoundError):  # another process has just done it
+        files.replace(staged, data)
+    files.sync_directory(data.parent)
+
+
+def _was_never_moved(data: Path) -> bool:
+    """Return whether the latest place that was made for the old data is still empty."""
+    places = [each for each in (data.parent / BACKUPS).glob("before-*") if each.is_dir()]
+    latest = max(places, key=lambda place: place.stat().st_mtime_ns, default=None)
+    return latest is not None and not any(latest.iterdir())
+
+
+def prepare_start(data: Path) -> None:
+    """Finish or cancel an interrupted `replace_data`. Raises Misconfigured.
+
+    Staged data is outdated once a node has run on the old, so it must never take its place.
+    """
+    finish_replacement(data)
+    staged = staged_path(data)
+    if not (os.path.exists(staged) and data.is_dir()):
+        return
+    with holding_data(data):  # a command that is still running has this lock
+        try:
+            place = make_place(data.parent, "unused")
+            files.replace(staged, place / data.name)
+            files.sync_directory(data.parent)
+        except OSError as error:
+            _log.warning("delete %s, which an interrupted command has left: %s", staged, error)
+        else:
+            _log.warning("moved %s, which an interrupted command has left, to %s", staged, place)
 
 
 def _remove(path: Path) -> None:

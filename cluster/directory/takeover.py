@@ -13,7 +13,7 @@ from timeball._system import local_sockets
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, STOP_SOCKET
 from timeball.cluster.directory import node_lock
 from timeball.cluster.directory.start_progress import StartProgress
-from timeball.cluster.directory.stopped import finish_replacement, read_grown
+from timeball.cluster.directory.stopped import prepare_start, read_grown
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.raft.errors import HeldElsewhere, Misconfigured
 from timeball.cluster.raft.storage.filesystem import DiskFile, Lock, RealDisk, RealFile
@@ -73,7 +73,10 @@ def taking_over(path: str) -> Iterator[HeldDisk]:
     the other side of a shared folder passes the other locks, and must leave them alone.
     """
     lock = _wait_for_predecessor()  # open until the process ends
-    finish_replacement(Path(DATA))
+    try:
+        prepare_start(Path(DATA))
+    except Misconfigured as error:
+        raise Misconfigured(os.path.join(path, str(error))) from error  # it begins with DATA
     if read_grown(Path()) is not None:
         raise Misconfigured("its jobs have moved to a cluster; use the URLs of that cluster")
     if os.fstat(lock).st_size == 0:  # no node has run here

@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from contextlib import contextmanager
 from itertools import count
 
 import pytest
@@ -29,6 +30,18 @@ def step(event, _arguments):
             os.kill(os.getpid(), 9)
 
 sys.addaudithook(step)
+main()
+"""
+
+KILLED_AFTER_STAGING = """
+import os, sys
+from timeball.client.cli import main
+
+def kill(event, arguments):
+    if event == "os.rename" and os.path.basename(arguments[0]) == "a":
+        os.kill(os.getpid(), 9)
+
+sys.addaudithook(kill)
 main()
 """
 
@@ -135,6 +148,70 @@ def test_recovery_that_is_killed_at_any_step_can_be_repeated(product):
         assert "needs no recovery" in recover(f"dir:{copy}")
     assert step > 10
     assert payloads(f"dir:{product.root}/copy-{step - 1}") == [0, 1, 2]
+
+
+def kill_after_staging(product, command):
+    """Kill a command when the new data is complete, and the old is still in its place."""
+    fill(product, 1)
+    if command == "restore":
+        product.timeball("cluster", "backup", "FILE")
+        product.wait_until_no_process_is_left()
+        arguments = ("restore", "FILE", "--replace")
+    else:
+        (product.jobs / "a/archive/damaged.db").write_bytes(b"damaged")
+        arguments = ("recover",)
+    product.finish(product.start("-c", KILLED_AFTER_STAGING, *arguments), code=-9)
+    assert (product.jobs / "a.new").is_dir()
+    return arguments
+
+
+@pytest.mark.parametrize("command", ["recover", "restore"])
+@pytest.mark.parametrize("is_server", [False, True])
+def test_staged_data_does_not_return_once_a_node_has_run_on(product, command, is_server):
+    @contextmanager
+    def node():
+        if not is_server:
+            yield product.url
+            product.wait_until_no_process_is_left()
+            return
+        (port,) = free_ports(1)
+        variables = {"TIMEBALL_DATA_DIR": str(product.jobs), "PORT": str(port)}
+        server = product.start("-m", "timeball.client.cli", "server", **variables)
+        until(lambda: "is listening" in server.output() or server.poll() is not None)
+        yield f"http://127.0.0.1:{port}"
+        server.terminate()
+        product.finish(server)
+
+    kill_after_staging(product, command)
+    with node() as url:
+        assert payloads(url) == [0]
+    assert list(product.jobs.glob("backups/unused-*/a/metadata"))
+    shutil.rmtree(product.jobs / "a")
+    shutil.rmtree(product.jobs / "backups")
+    with node() as url:
+        assert payloads(url) == []
+
+
+def test_staged_data_does_not_take_the_place_of_deleted_data(product):
+    """A node of an earlier release may have run on, which leaves the staged data where it is."""
+    kill_after_staging(product, "recover")
+    shutil.rmtree(product.jobs / "a")
+    assert f"{product.jobs / 'a'} is missing" in refusal(product.url)
+    assert "interrupted command" in recover(product.url, code=3)
+    shutil.rmtree(product.jobs / "a.new")
+    assert payloads(product.url) == []
+
+
+@pytest.mark.parametrize("command", ["recover", "restore"])
+def test_command_that_is_killed_after_staging_and_again_after_the_move_is_finished(
+    product, command
+):
+    arguments = kill_after_staging(product, command)
+    product.finish(product.start("-c", KILLED_AFTER_STAGING, *arguments), code=-9)
+    latest = max(product.jobs.glob("backups/before-*"))
+    (product.jobs / "a").rename(latest / "a")  # the command's next step
+    assert payloads(product.url) == [0]
+    assert not (product.jobs / "a/archive/damaged.db").exists()
 
 
 @pytest.mark.parametrize("has_file", [False, True])

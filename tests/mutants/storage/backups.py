@@ -169,4 +169,20 @@ RULES = (
         "for_backup=False",
         ["test_a_backup_starts_again_if_the_archive_has_forgotten_a_replayed_letter"],
     ),
+    Mutant(
+        "staged-data-outlives-a-start",
+        "A start moves staged data away, which must not return once the node has run on.",
+        "cluster/directory/stopped.py::prepare_start",
+        "files.replace(staged, place / data.name)",
+        "pass",
+        ["test_start_makes_staged_data_unusable"],
+    ),
+    Mutant(
+        "staged-data-replaces-deleted-data",
+        "Staged data takes the place only of data that its command has moved.",
+        "cluster/directory/stopped.py::finish_replacement",
+        "_was_never_moved(data)",
+        "False",
+        ["test_staged_data_is_refused_unless_the_old_data_was_moved"],
+    ),
 )
