@@ -221,8 +221,8 @@ test-windows: $(TOOLS) core-0
 	$(WINE_PYTEST) tests/windows </dev/null
 	$(PYTEST) tests/windows/test_wine_and_linux.py
 
-# The files in configs/ and the guides' commands, under real systemd and as an image. It needs root
-# on Debian. HOSTS adds options for pytest, such as `-k image`.
+# The files in configs/ and the guides' commands, under real systemd and as an image; write errors
+# on a real ext4. It needs root on Debian. HOSTS adds options for pytest, such as `-k image`.
 test-hosts: $(TEST_TOOLS) core-0
 	$(SCRIPT) tests/support/hosts/sandbox.py $(PYTEST) --phase hosts $(HOSTS)
 

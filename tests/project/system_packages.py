@@ -13,6 +13,7 @@ import sys
 FOR_HOSTS = {
     "buildah": ["buildah"],
     "debootstrap": ["debootstrap"],
+    "mkfs.ext4": ["e2fsprogs"],
     "systemd-nspawn": ["systemd-container"],
 }
 PACKAGES = {

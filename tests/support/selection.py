@@ -146,7 +146,7 @@ PHASES = {
         "project/test_compiled_wheel.py",
         "project/test_distribution.py",
     ),
-    # These boot systemd and build the image, in the sandbox of `make test-hosts`.
+    # These boot systemd, build the image and mount disks, in the sandbox of `make test-hosts`.
     "hosts": ("hosts/",),
 }
 

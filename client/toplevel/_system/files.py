@@ -94,9 +94,9 @@ def sync_data(descriptor: int) -> None:
 def drop_cache(descriptor: int) -> None:
     """Make the next reads of a synced file get what the disk has.
 
-    Linux keeps the pages of a failed write, and calls them clean. macOS discards them by itself.
+    Linux keeps the pages of a failed write, and calls them clean. Elsewhere this does nothing.
     """
-    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+    if sys.platform == "linux":
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 

@@ -82,8 +82,8 @@ class PreallocatedFile:
         """Durably store `data` before `end`, where it was read, and only zeros after it.
 
         Only the first `zeros` bytes after `end` must be known to have had durable space. The rest
-        is allocated again: if the first write of a block has failed, ext4 leaves it marked as
-        unwritten, and reads zeros from it. No step changes the data or leaves the file without its
+        is allocated again: if the first write of a block has failed, ext4 may leave it marked as
+        unwritten, and read zeros from it. No step changes the data or leaves the file without its
         zeros, so a crash does no harm.
         """
         size = self._file.size()

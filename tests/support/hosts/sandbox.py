@@ -47,6 +47,7 @@ def _missing() -> list[str]:
         "root": os.geteuid() == 0,
         "Debian's apt-get": shutil.which("apt-get"),
         "micromamba on PATH": shutil.which("micromamba"),
+        "loop devices": Path("/dev/loop-control").exists(),
         "a mounted cgroup2 file system": _own_cgroup(),
     }
     if lacking := [name for name, is_met in requirements.items() if not is_met]:
