@@ -32,15 +32,15 @@ RULES = (
         f"{JOURNAL}._read_last",
         "encode_segment_header(segment.first_index, log.last_term)",
         'b""',
-        ["test_header_that_was_lost_is_stored_by_the_next_start"],
+        ["test_header_that_was_lost_is_stored_although_it_is_evicted_during_the_start"],
     ),
     Mutant(
         "rewritten-batch-is-not-synced",
-        "The rewritten batch is durable before the zeros after it are touched.",
+        "A start syncs the batch that it has written again.",
         f"{PADDED}._overwrite",
         "        else:\n            self._file.sync()\n",
         "",
-        ["test_second_fault_at_any_step_of_the_next_start_loses_nothing"],
+        ["test_lost_batch_that_fills_its_file_is_stored"],
     ),
     Mutant(
         "lost-zeros-are-kept",
@@ -56,7 +56,7 @@ RULES = (
         f"{JOURNAL}._read_last",
         "0 if being_cut else MARGIN",
         "MARGIN",
-        [ANY_WRITE],
+        ["test_zeros_that_are_lost_after_a_kill_are_allocated_again"],
     ),
     Mutant(
         "torn-tail-returns-on-a-full-disk",

@@ -36,9 +36,12 @@ class SickDisk(SimDisk):
         super().__init__()
         self.fault = ""
         self.steps_left = -1
+        self.before_write = None
 
     def may_fail(self, action: str, path: Path) -> None:
         super().may_fail(action, path)
+        if action == "append" and self.before_write:
+            self.before_write()
         if action == "sync" or (self.fault == "kill" and action not in ("open", "read")):
             self.steps_left -= 1
             if self.steps_left == -1:
@@ -226,12 +229,13 @@ def test_start_on_a_full_copy_on_write_disk_accepts_only_what_the_disk_has():
     node.check_until_a_power_cut()
 
 
-def test_header_that_was_lost_is_stored_by_the_next_start():
+def test_header_that_was_lost_is_stored_although_it_is_evicted_during_the_start():
     node = after_a_lost_batch()
     node.start()
     assert node.disk.strikes("error", 2, node.storage.journal.roll)
-    node.start()
     newest = node.disk.files[DIR / segment_name(4)]
+    node.disk.before_write = newest.evict
+    node.start()
     assert newest.synced.startswith(MAGIC)
 
 
@@ -243,9 +247,23 @@ def test_zeros_whose_write_fails_are_removed():
     assert node.disk.used == size
 
 
-def test_zeros_that_are_lost_after_a_kill_are_allocated_again():
-    node = after_a_lost_batch()
+def test_lost_batch_that_fills_its_file_is_stored():
+    node = Node()
     node.start()
+    assert node.disk.strikes("error", 0, lambda: node.write(907))
+    node.start()
+    assert len(node.acknowledged) == 1
+    node.check_power_cut()
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_zeros_that_are_lost_after_a_kill_are_allocated_again(is_cut):
+    node = Node()
+    node.start()
+    node.write(960)  # ends just before a sector does
+    node.write(100)
+    if is_cut:
+        node.drop_entries(1)
     (journal,) = [path for path in node.disk.files if path.name.startswith("journal-")]
     node.disk.open(journal).append(bytes(4_096))  # and then the process is killed
     assert node.disk.strikes("error", 1, node.start)
