@@ -107,9 +107,13 @@ class _Name:
         self._took_s = 0.0
         """The duration of the latest lookup that has ended."""
         self._lookup: _Lookup | None = None
+        self._resolver = socket.getaddrinfo
 
     def refresh(self) -> _Lookup | None:
         """Start a lookup if one is due. Return the one that is in flight, if any."""
+        if self._resolver is not socket.getaddrinfo:  # a test has replaced it, or put it back
+            self._resolver = socket.getaddrinfo
+            self.fresh_until_s = -math.inf
         if _now_s() < self.fresh_until_s:
             return None
         if _is_address(self._host):

@@ -182,6 +182,18 @@ async def test_name_that_no_longer_exists_loses_its_addresses(resolver, host, po
     assert (await call(url)).node == "a"
 
 
+async def test_answer_is_not_fresh_once_a_test_replaces_the_resolver(
+    resolver, url, call, monkeypatch
+):
+    await call(url)
+    failing = Resolver()
+    failing.error = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+    monkeypatch.setattr(socket, "getaddrinfo", failing)
+    monkeypatch.setattr(_names, "QUICK_S", 60)  # a busy machine starts the lookup late
+    with pytest.raises(Unavailable, match="Name or service not known"):
+        await call(url, timeout_ms=1_000)
+
+
 async def test_other_nodes_are_looked_up_before_a_failover_needs_them(resolver, url, port, call):
     other = f"http://{uuid.uuid4().hex}.test:{port}"
     await call([url, other])
