@@ -33,6 +33,7 @@ from timeball.client.handlers.context import post
 from timeball.client.messages import Hold, Success
 from timeball.client.runtime.log_thread import DeferringLogger, logging_in_background
 from timeball.client.transport.reserve import RESERVE, ReservedTransport
+from timeball.client.transport.scopes import current_loop
 from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.lease import BEATS_PER_LEASE, Lease
 from timeball.client.worker.reporter import Reporter
@@ -97,6 +98,8 @@ class Watchdog:
         self._needed.set()
 
     def _run(self) -> None:
+        if current_loop() is not None:  # gevent has made this a greenlet, which can run no loop
+            return
         with logging_in_background(), RESERVE.get().kept(), self._own_loop:
             self._watch()
 

@@ -72,3 +72,15 @@ async def test_greenlets_take_turns_to_connect_although_threads_are_not_patched(
     environment = APP.environment(shared_cluster.urls)
     program = await asyncio.create_subprocess_exec(sys.executable, "-c", READERS, env=environment)
     assert await program.wait() == 0
+
+
+async def test_patched_worker_stops_without_a_traceback(tmp_path, shared_cluster):
+    async with open_project(tmp_path, shared_cluster.urls) as project:
+        project.write(TASKS)
+        (tmp_path / "site").mkdir()
+        (tmp_path / "site/sitecustomize.py").write_text(PATCH)
+        worker = await project.run("worker tasks", ("env", f"PYTHONPATH={tmp_path / 'site'}"))
+        await worker.ready()
+        worker.process.terminate()
+        assert await worker.exit_code() == 0
+        assert "Traceback" not in worker.output
