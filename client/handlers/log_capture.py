@@ -26,8 +26,15 @@ from timeball.client.definitions.sensitive import Masker
 from timeball.client.handlers.context import CURRENT, ExecutionContext, masker_of
 from timeball.client.handlers.outcomes import mask_traceback
 from timeball.client.runtime.logs import STANDARD_FIELDS, as_pairs, extra_of
+from timeball.client.runtime.stderr_handler import StderrHandler
 
-_PLAIN_EMITTERS = ("logging", "logging.handlers", "_pytest.logging", "rich.logging")
+_PLAIN_EMITTERS = (
+    "logging",
+    "logging.handlers",
+    "_pytest.logging",
+    "rich.logging",
+    StderrHandler.__module__,
+)
 """Modules whose handlers emit what `format` returns. Any other `emit` might mask part of it."""
 
 _tracebacks = logging.Formatter()

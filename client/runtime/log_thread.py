@@ -53,6 +53,17 @@ def defer(call: Callable[[], object]) -> None:
         _of_thread.calls.put(call)
 
 
+def wait_briefly_for(call: Callable[[], object]) -> None:
+    """Run a call that writes to the log, but go on without it if it blocks."""
+    thread = threading.Thread(target=call, name="timeball-log", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # the interpreter is exiting, or the process has too many threads
+        call()
+    else:
+        thread.join(_FLUSH_S)
+
+
 class DeferringLogger(logging.LoggerAdapter[logging.Logger]):
     """The logger of a module whose code also runs in `logging_in_background`."""
 

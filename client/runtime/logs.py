@@ -21,6 +21,7 @@ from typing import Any, Literal
 
 from timeball._system import terminal
 from timeball.client.runtime.running import EXECUTION
+from timeball.client.runtime.stderr_handler import StderrHandler
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
@@ -33,7 +34,7 @@ _STACK = re.compile(r'\n(?=(?:Traceback|Stack) \(most recent call last\):|  File
 
 def log_to_stderr(log_format: LogFormat, level: str, node: str | None = None) -> None:
     """Send this process's log records and Python warnings to standard error."""
-    handler = logging.StreamHandler()
+    handler = StderrHandler()
     handler.setFormatter(formatter(log_format, node))
     logging.basicConfig(level=level.upper(), handlers=[handler])
     logging.captureWarnings(True)

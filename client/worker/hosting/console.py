@@ -16,6 +16,7 @@ from timeball.client.runtime.logs import (
     flush_each_printed_line,
     formatter,
 )
+from timeball.client.runtime.stderr_handler import StderrHandler
 from timeball.client.tasks import Task
 from timeball.client.worker.hosting.locations import innermost, location_of_error
 from timeball.client.worker.registration import client_version
@@ -26,7 +27,7 @@ _TRACEBACK = "\nTraceback (most recent call last):"
 _FRAME = re.compile(r'^  File "(.+)", line (\d+)', re.MULTILINE)
 
 
-class _Console(DefaultHandler, logging.StreamHandler):  # type: ignore[type-arg]
+class _Console(DefaultHandler, StderrHandler):
     """Writes to standard error what no stream or file of the application gets."""
 
     def filter(self, record: logging.LogRecord) -> Any:

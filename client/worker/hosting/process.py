@@ -32,6 +32,7 @@ from timeball.client.handlers.context import ExecutionCancelled, ExecutionContex
 from timeball.client.handlers.error_groups import leaves
 from timeball.client.middleware import Handle
 from timeball.client.runtime.directory_layout import is_directory
+from timeball.client.runtime.log_thread import wait_briefly_for
 from timeball.client.tasks import Task
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.hosting.abandoned_handlers import report_at_exit, report_when_ended
@@ -347,9 +348,7 @@ class WorkerProcess:
                     lease.context.lose("its worker process is ending")
                 for child in multiprocessing.active_children():
                     process_tree.kill(cast(int, child.pid))
-            for stream in (sys.stdout, sys.stderr):
-                with contextlib.suppress(AttributeError, OSError, ValueError):
-                    stream.flush()
+            wait_briefly_for(_flush_output)
             if supervisor is not None and self._worker is not None and self._is_replaced(working):
                 none = Abandoned.of((), self._worker.client.connection_settings)
                 supervisor.hand_over(self._abandoned or none)
@@ -452,8 +451,18 @@ class ExitDeadline:
         while not self._closed.wait(_CALM_TICK_S if is_calm else _TICK_S):
             is_calm = self._tick() and self._at_s == math.inf
             if time.monotonic() >= self._at_s:
-                log.error("the process did not end in time: ending it; %s", _describe_threads())
+                wait_briefly_for(_log_late_exit)
                 self._expired()
+
+
+def _log_late_exit() -> None:
+    log.error("the process did not end in time: ending it; %s", _describe_threads())
+
+
+def _flush_output() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            stream.flush()
 
 
 def _describe_threads() -> str:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 
 import pytest
 
@@ -176,3 +177,63 @@ async def test_no_lease_is_lost_while_a_resource_is_blocked_through_a_restart(tm
         assert {key: view.reason for key, view in ended.items() if view.state != "succeeded"} == {}
         await unread.expect("has blocked the event loop")
         await unread.expect(r"stream\.write\(")
+
+
+UNREAD_TASKS = """\
+import asyncio, logging, os, time
+from timeball.client import task as define
+
+task = define(queue="{queue}")
+
+@define(queue="{queue}", timeout_ms=10_000)
+async def healthy():
+    os.mkdir("healthy")
+    while not os.path.exists("logging"):
+        await asyncio.sleep(0.05)
+    await asyncio.sleep(1)
+
+@task
+async def fails():
+    os.mkdir("logging")
+    for number in range(1_000):
+        logging.getLogger("shop").warning("line %d %s", number, "x" * 1_000)
+    raise ValueError("the last line")
+
+@task
+def prints():
+    os.mkdir("printing")
+    print("x" * 2_000_000)
+"""
+
+
+async def test_jobs_end_and_no_line_is_lost_while_nobody_reads_the_log(tmp_path, shared_cluster):
+    async with open_project(tmp_path, shared_cluster.urls) as project:
+        project.write(UNREAD_TASKS)
+        worker = await project.run("worker tasks")
+        await worker.ready()
+        healthy = await project.call("healthy")
+        await until_noted(project, "healthy")
+        failing = await project.call("fails")
+        await project.result(healthy)
+        assert (await project.ended(failing)).attempts[0].message == "the last line"
+
+        worker.process.terminate()
+        assert await worker.exit_code() == 0
+        assert re.findall(r"shop: line (\d+)", worker.output) == [str(n) for n in range(1_000)]
+        assert "ValueError: the last line" in worker.output
+
+
+async def test_stopping_worker_releases_a_job_that_hangs_in_the_unread_log(
+    tmp_path, shared_cluster
+):
+    async with open_project(tmp_path, shared_cluster.urls) as project:
+        project.write(UNREAD_TASKS)
+        worker = await project.run("worker tasks --drain 100ms")
+        await worker.ready()
+        job = await project.call("prints")
+        await until_noted(project, "printing")
+        worker.process.terminate()
+        async with asyncio.timeout(60):
+            while worker.process.returncode is None:  # noqa: ASYNC110 (`wait` needs the pipe read)
+                await asyncio.sleep(0.1)
+        assert (await project.client.wait(job, wait_ms=0)).state == "scheduled"
