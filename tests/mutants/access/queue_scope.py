@@ -432,4 +432,12 @@ RULES = (
         "pass",
         ["test_limited_key_needs_the_queue_of_the_reaction"],
     ),
+    Mutant(
+        "declaration-result-of-another-key",
+        "The result of a declaration is reused only for the same API key.",
+        "cluster/api/writes/declarations/confirmations.py::declare",
+        "call.principal, ",
+        "",
+        ["test_result_of_one_key_is_not_given_to_another"],
+    ),
 )
