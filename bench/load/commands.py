@@ -21,7 +21,7 @@ from timeball.bench.load import headline as headlines
 from timeball.bench.load import peak as peaks
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Observed
-from timeball.bench.load.plan import ClientKind, Mode
+from timeball.bench.load.plan import ClientKind, Fleet, Mode
 from timeball.bench.load.plot import PlotUnavailable, plot, plot_overload
 from timeball.bench.load.results import MUST_BE_ZERO, Figures, violations
 from timeball.bench.load.verdict import Result, judge
@@ -188,6 +188,30 @@ def headline(**given: Any) -> None:
     and runs this.
     """
     _run("Headline", headlines.headline, rows=headlines.summary, **given)
+
+
+_FLEET = Fleet()
+
+
+@bench.command()
+@option("--rate", "Jobs enqueued per second.", _RATES, default=headlines.RATE)
+@option("--workers", "How many are imitated.", click.IntRange(1, 1_000), default=_FLEET.workers)
+@option("--slots", "The concurrency of each.", click.IntRange(1, 1_000), default=_FLEET.slots)
+@option("--tasks", "How many the app has.", click.IntRange(1, 1_000), default=_FLEET.tasks)
+@option("--job-ms", "A job's mean duration.", click.IntRange(0, 2_000), default=_FLEET.job_ms)
+@option("--nodes", "How many nodes the cluster has.", click.IntRange(1, 3), default=3)
+@combined(_seconds, _warmup, _secure, _urls, _plot_file, _json_file)
+def fleet(workers: int, slots: int, tasks: int, job_ms: int, **given: Any) -> None:
+    """Like `headline`, for many workers whose jobs take time and are enqueued one by one.
+
+    One process imitates the workers, and another enqueues. The lag counts from the enqueue.
+    """
+    if given["rate"] * job_ms > 1_000 * workers * slots:
+        most = 1_000 * workers * slots // job_ms
+        raise click.UsageError(f"these slots finish at most {most:,} jobs a second: lower --rate")
+    load = Fleet(workers=workers, slots=slots, tasks=tasks, job_ms=job_ms)
+    given |= {"fleet": load, "workers": 1, "batch": 1}
+    _run("Fleet", headlines.headline, rows=headlines.fleet_summary, **given)
 
 
 @bench.command("fire-lag")

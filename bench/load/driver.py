@@ -34,7 +34,7 @@ from timeball.bench.harness.probes import (
 from timeball.bench.harness.runner import Runner
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.load.accounting import Merged
-from timeball.bench.load.generators import control, library
+from timeball.bench.load.generators import control, fleet, library
 from timeball.bench.load.generators.submitter import submit
 from timeball.bench.load.generators.worker import work
 from timeball.bench.load.plan import Plan
@@ -58,6 +58,7 @@ QUIET_MARGIN_S = 5.0
 """A run ends if it makes no progress for one lease duration plus this margin."""
 _GENERATORS: dict[str, dict[str, control.Generate]] = {
     "raw": {"worker": work, "submitter": submit},
+    "fleet": {"worker": fleet.work, "submitter": submit},
     "library": {"worker": library.work, "submitter": library.submit},
 }
 
@@ -187,7 +188,7 @@ class Generator(WorkerProcess):
         super().__init__(f"{role}-{number}", directory)
         self.role = role
         self._record = directory / f"{self.name}.record"
-        self._generate = _GENERATORS[plan.client][role]
+        self._generate = _GENERATORS["fleet" if plan.fleet else plan.client][role]
         self._arguments = (msgspec.json.encode(plan).decode(), str(number), str(self._record))
         self._ready = asyncio.Event()
         self._is_done = False

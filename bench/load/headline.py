@@ -1,4 +1,4 @@
-"""The benchmark of `make bench`: fire lag at one rate or, if that is missed, at one that holds."""
+"""`make bench` and `bench fleet`: fire lag at one rate or, if that is missed, at one that holds."""
 
 from __future__ import annotations
 
@@ -53,3 +53,19 @@ def summary(figures: Figures) -> Figures:
         "CPU": cores and f"{cores:.1f} cores for three nodes with fsync, and their clients",
         "clients": _CLIENTS[figures["client"]],
     }
+
+
+def fleet_summary(figures: Figures) -> Figures:
+    """Like `summary`, with what each job of a fleet costs the leader."""
+    rows = summary(figures)
+    fleet, create_ms = figures["settings"]["fleet"], figures["submitters"]["create_ms"]
+    leader_us = figures["cpu_us_per_execution"]["leader"]
+    requests = figures["workers"]["claims"] + figures["workers"]["reports"]
+    per_job = 1 + requests / max(figures["account"]["accepted"], 1)
+    rows["CPU"] = leader_us and f"{leader_us:,.0f} µs of the leader and its archive for each job"
+    rows["clients"] = (
+        f"{fleet.workers:,} imitated workers of {fleet.slots:,} slots, {fleet.tasks:,} tasks, jobs"
+        f" of {fleet.job_ms:,} ms, {per_job:.1f} requests for each"
+    )
+    rows["enqueue"] = f"p50 {create_ms['p50']:,.1f} ms · p99 {create_ms['p99']:,.1f} ms"
+    return rows

@@ -15,6 +15,7 @@ import msgspec
 Mode = Literal["steady", "preloaded"]
 ClientKind = Literal["raw", "library"]
 
+APP = "shop"
 LIMIT = "bench"
 NUMBER_DIGITS = 10
 PAYLOAD_CHARACTERS = 62
@@ -25,6 +26,20 @@ RAW_WORKER_SETTINGS = (
     *("gather_ms", "wait_ms"),
 )
 """The fields of a plan that a library worker decides for itself."""
+
+
+class Fleet(msgspec.Struct, frozen=True, kw_only=True):
+    """Many workers of the app `APP`, whose jobs take half to one and a half times `job_ms`."""
+
+    workers: int = 200
+    slots: int = 10
+    tasks: int = 50
+    job_ms: int = 100
+
+    @property
+    def task_names(self) -> list[str]:
+        """Names of an ordinary length, because each claim has them all."""
+        return [f"shop.billing.tasks.send_invoice_{number:04}" for number in range(self.tasks)]
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +55,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the cluster uses TLS and API keys."""
     concurrency: int | None = None
     """Concurrency of a library worker. None means its default."""
+    fleet: Fleet | None = None
+    """If set, the worker processes imitate it, and each job is a call that is due at once."""
     keyed: bool = False
     """Whether each job has an idempotency key, of 36 characters."""
     recurring: bool = False

@@ -234,7 +234,7 @@ def cpu_per_execution(observed: Observed, executions: int) -> Figures:
 
     return {
         "leader": each(spent[observed.leader]) if known and observed.leader else None,
-        "follower": each(sum(followers) / len(followers)) if known else None,
+        "follower": each(sum(followers) / len(followers)) if known and followers else None,
         "cluster": each(_cluster_cpu_s(observed)) if spent else None,
         "worker": each(generators.get("worker")),
         "submitter": each(generators.get("submitter")),

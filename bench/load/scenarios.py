@@ -13,7 +13,7 @@ from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.harness.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples, take_snapshot
 from timeball.bench.load.accounting import out_of_order
 from timeball.bench.load.driver import RESTART_S, Driver, LoadRun, Observed, timed_restart
-from timeball.bench.load.plan import LIMIT, MAX_EXECUTIONS, ClientKind, Mode, Plan
+from timeball.bench.load.plan import LIMIT, MAX_EXECUTIONS, ClientKind, Fleet, Mode, Plan
 from timeball.bench.load.results import (
     Figures,
     correctness,
@@ -35,6 +35,7 @@ CLAIM = 500
 POLLERS = 32
 POLLERS_UNBATCHED = 128
 CREATES = 64
+CREATES_OF_FLEET = 400
 CREATES_UNBATCHED = 96
 """Maximum requests in flight per generator. By Little's law this bounds the rate: 64 single creates
 that take 13 ms each give 4,900 a second, even on an idle cluster.
@@ -58,6 +59,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Options common to all cluster benchmarks."""
 
     urls: list[str] = []
+    nodes: int = 3
     secure: bool = False
     archive: bool = True
     rate: float = 1_000.0
@@ -66,6 +68,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode = "steady"
     client: ClientKind = "raw"
     concurrency: int | None = None
+    fleet: Fleet | None = None
     workers: int = 2
     submitters: int = 1
     batch: int | None = None
@@ -114,9 +117,14 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     def driver(self, directory: Path, show: Show) -> AbstractAsyncContextManager[Driver]:
         """Drive the cluster at `urls`, or start one for these options."""
-        archive = {"enabled": self.archive}
         return Driver.opened(
-            directory, show, urls=self.urls, limits=self.limits, secure=self.secure, archive=archive
+            directory,
+            show,
+            urls=self.urls,
+            names=tuple("abc"[: self.nodes]),
+            limits=self.limits,
+            secure=self.secure,
+            archive={"enabled": self.archive},
         )
 
 
@@ -137,6 +145,8 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
         "submitter_connections": CREATES_UNBATCHED if options.batch == 1 else CREATES,
         **other,
     }
+    if options.fleet is not None:
+        fields |= {"fleet": options.fleet, "ahead_ms": 0, "submitter_connections": CREATES_OF_FLEET}
     plan = msgspec.convert(fields, Plan)
     if plan.total > MAX_EXECUTIONS:
         raise WorkloadFailed(f"{plan.total} executions exceed the maximum of {MAX_EXECUTIONS}")

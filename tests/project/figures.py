@@ -23,6 +23,11 @@ LAG_COLUMNS = {
     "latest, ms": lambda report: f"{report['fire_lag_ms']['max']:,.0f}",
     "refused": lambda report: f"{report['refused']:,}",
 }
+SECURITY = {"no TLS or keys": "", "TLS and a key": "--secure"}
+FLEET_COLUMNS = {
+    **LAG_COLUMNS,
+    "leader, µs a job": lambda report: f"{report['cpu_us_per_execution']['leader'] or 0:,.0f}",
+}
 SHORTEST_S = 2.0
 
 
@@ -96,6 +101,17 @@ def measure_callers(bench, runs, scale):
     return rates
 
 
+def measure_fleet(bench, runs, scale):
+    """Return the reports of a fleet on one node, by its security and the build."""
+    arguments = f"--nodes 1 --rate {RATE * scale} --seconds {max(10 * scale, SHORTEST_S)} --json -"
+    rows = defaultdict(list)
+    for _ in range(runs):
+        for security, flag in SECURITY.items():
+            for build in bench.pythons:
+                rows[security, build].append(bench.run(build, f"fleet {arguments} {flag}"))
+    return rows
+
+
 def describe_host(reports):
     versions = reports[0]["versions"]
     machine = reports[0]["machine"]
@@ -117,6 +133,13 @@ def print_heading(*cells):
     print("|---" * len(cells) + "|")
 
 
+def print_table(title, columns, rows):
+    print_heading(title, "core", *columns)
+    for (load, _), reports in rows.items():
+        cells = [" / ".join(map(column, reports)) for column in columns.values()]
+        print_row(load, reports[0]["versions"]["core"], *cells)
+
+
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--default", required=True, help="The Python of the default install.")
 @click.option("--compiled", required=True, help="The Python of the compiled build.")
@@ -132,15 +155,14 @@ def main(default, compiled, directory, runs, scale):
     bench = Bench({"default": default, "compiled": compiled}, directory)
     lags = measure_lags(bench, runs, scale)
     rates = measure_callers(bench, runs, scale)
+    fleets = measure_fleet(bench, runs, scale)
 
     print(describe_host([report for reports in lags.values() for report in reports]))
-    print_heading("fire lag on three nodes, with", "core", *LAG_COLUMNS)
-    for (load, _), reports in lags.items():
-        cells = [" / ".join(map(column, reports)) for column in LAG_COLUMNS.values()]
-        print_row(load, reports[0]["versions"]["core"], *cells)
+    print_table("fire lag on three nodes, with", LAG_COLUMNS, lags)
     print_heading("jobs a second from four callers", *bench.pythons)
     for nodes, name in NODES.items():
         print_row(name, *(" / ".join(rates[nodes, build]) for build in bench.pythons))
+    print_table("a fleet on one node, with", FLEET_COLUMNS, fleets)
 
 
 if __name__ == "__main__":

@@ -22,8 +22,9 @@ from timeball.bench.load.generators.http_client import (
     watching,
 )
 from timeball.bench.load.generators.submissions import PRELOADING, Submissions
-from timeball.bench.load.plan import LIMIT, NUMBER_DIGITS, Plan, write_payload
+from timeball.bench.load.plan import APP, LIMIT, NUMBER_DIGITS, Plan, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED
+from timeball.client.definitions.headers import APP_HEADER
 from timeball.client.messages import At, Every, LimitUse
 
 NUMBER_SAMPLE = 7_000_000_007
@@ -88,9 +89,17 @@ class Jobs:
         self._template = parts.replace(DUE_SAMPLE_MS.to_bytes(8, "big"), b"%b")
         """With places for the number, the due time and the numbers of the keys."""
         self._keyed, self._limit_keys = plan.keyed, plan.limit_keys
+        self._calls: list[bytes] = []
+        """For a fleet, a template for each task."""
+        for task in plan.fleet.task_names if plan.fleet else ():
+            call = {"task": task, "args": {"payload": digits}, "headers": {APP_HEADER: APP}}
+            encoded = _encoder.encode({"queue": plan.queue, "payload": call})
+            self._calls.append(encoded.replace(b"%", b"%%").replace(digits.encode(), b"%010d"))
 
     def one(self, number: int, due_ms: int) -> bytes:
         """One job."""
+        if self._calls:
+            return self._calls[number % len(self._calls)] % number
         values = (number, due_ms.to_bytes(8, "big"), *((number,) if self._keyed else ()))
         return self._template % (
             (*values, number % self._limit_keys) if self._limit_keys else values

@@ -38,13 +38,15 @@ class _Claimed(msgspec.Struct, frozen=True, gc=False):
     executions: list[Delivered]
 
 
-class _Success(msgspec.Struct, frozen=True, gc=False):
+class Success(msgspec.Struct, frozen=True, gc=False):
+    """The least that reports a success."""
+
     execution_id: str
     token: int
 
 
 class _Successes(msgspec.Struct, frozen=True, gc=False):
-    items: list[_Success]
+    items: list[Success]
 
 
 class _NotAccepted(msgspec.Struct, frozen=True, gc=False):
@@ -52,13 +54,15 @@ class _NotAccepted(msgspec.Struct, frozen=True, gc=False):
     verdict: ReportVerdict
 
 
-class _Reports(msgspec.Struct, frozen=True, gc=False):
+class Reports(msgspec.Struct, frozen=True, gc=False):
+    """The minimal response to reports."""
+
     results: list[_NotAccepted]
 
 
 _encoder = msgspec.msgpack.Encoder()
 _claimed = msgspec.msgpack.Decoder(_Claimed)
-_reports = msgspec.msgpack.Decoder(_Reports)
+_reports = msgspec.msgpack.Decoder(Reports)
 
 
 class LoadWorker:
@@ -90,7 +94,7 @@ class LoadWorker:
         self._arrived: list[Delivered] = []
         """Timestamped deliveries that are not recorded yet. Recording in batches is cheaper."""
         self._numbers: list[int] = []
-        self._successes: list[_Success] = []
+        self._successes: list[Success] = []
         """Completions that are not reported yet. Their numbers are kept alongside."""
         self._gathering = False
         self._free = list(reporters)
@@ -140,7 +144,7 @@ class LoadWorker:
         numbers = [int(execution.payload[:NUMBER_DIGITS]) for execution in executions]
         self.log.delivered(numbers, executions)
         self._numbers += numbers
-        self._successes += [_Success(e.execution_id, e.token) for e in executions]
+        self._successes += [Success(e.execution_id, e.token) for e in executions]
 
     def _report(self) -> None:
         """Send gathered completions on the free reporters. Busy ones continue when they finish."""

@@ -14,7 +14,9 @@ import pytest_asyncio
 
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import WorkloadFailed
+from timeball.bench.load.headline import fleet_summary
 from timeball.bench.load.peak import overload, peak
+from timeball.bench.load.plan import Fleet
 from timeball.bench.load.plot import plot, plot_overload
 from timeball.bench.load.results import MUST_BE_ZERO, violations
 from timeball.bench.load.scenarios import Options, scale
@@ -114,6 +116,18 @@ async def test_fire_lag_benchmark_completes_without_violations_in_each_mode(
     picture = tmp_path / "lag.png"
     plot(figures, observed, picture)
     assert picture.read_bytes().startswith(b"\x89PNG")
+
+
+async def test_fleet_benchmark_runs_each_job_once_on_an_existing_cluster(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    load = Fleet(workers=20, slots=4, tasks=3, job_ms=20)
+    options = tiny(cluster, fleet=load, workers=1, batch=1)
+    figures, _ = await scenarios.fire_lag(tmp_path, options, show)
+    assert clean(figures)
+    assert_accounts_for_every_job(figures, 200)
+    assert figures["redelivered"] == 0
+    assert "20 imitated workers of 4 slots, 3 tasks" in fleet_summary(figures)["clients"]
 
 
 async def test_each_node_takes_a_snapshot_in_the_measured_window(
