@@ -3,10 +3,12 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from support.crowded_nodes import LAUNCHER
 from support.crowded_nodes.worker import CROWDED, work
 from timeball.bench.harness import workload
-from timeball.bench.harness.polling import running
+from timeball.bench.harness.polling import client_credentials, running
 from timeball.bench.harness.runner import Runner
 from timeball.bench.verify.checkers import check
 from timeball.bench.verify.history import (
@@ -21,6 +23,7 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.timeouts import waiting_for
 
 
+@pytest.mark.timeout(600)
 async def test_crowded_fleet_keeps_the_promises_and_a_drain_repeats_no_job(tmp_path, monkeypatch):
     monkeypatch.setattr(workload, "STREAM_SPACING_S", 0.01)
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
@@ -41,9 +44,10 @@ async def test_crowded_fleet_keeps_the_promises_and_a_drain_repeats_no_job(tmp_p
                 await asyncio.sleep(0.2)
 
     async with Runner(tmp_path, lambda *_: None) as runner:
-        cluster = LocalCluster.in_directory(tmp_path)
+        cluster = LocalCluster.in_directory(tmp_path, secure=True)
         cluster.launcher = LAUNCHER
         await runner.enter_async_context(cluster)
+        runner.enter_context(client_credentials(cluster))
         nodes = await runner.nodes(cluster)
         client = await runner.recording_client(cluster.urls, timeout_ms=60_000)
         workers, stop = runner.workers(work, cluster.urls, 4_000), asyncio.Event()
@@ -54,7 +58,7 @@ async def test_crowded_fleet_keeps_the_promises_and_a_drain_repeats_no_job(tmp_p
                 await until_crowded(workers.started[0])
                 leader = await cluster.leader()
                 await cluster.kill(leader)
-                await cluster.restart(leader)
+                await cluster.restart(leader, timeout_s=60)
                 await until_crowded(workers.started[0])
                 await workers.replace(workers.started[0])
             drained = workers.started[-1]
