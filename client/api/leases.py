@@ -117,7 +117,10 @@ class LeaseCalls(BaseClient):
         with self._own_claims.watching(claim_id) as watch:
             try:
                 claimed = await self._call(call, timeout_ms)
-            except (asyncio.CancelledError, OutcomeUnknown):
+            except asyncio.CancelledError:
+                await self._own_claims.withdraw_cancelled(claim_id, self._withdraw_briefly)
+                raise
+            except OutcomeUnknown:
                 await self._abandon_claim(claim_id)
                 raise
             except (KeyboardInterrupt, SystemExit):
@@ -131,7 +134,7 @@ class LeaseCalls(BaseClient):
     async def _abandon_claim(self, request_id: str) -> None:
         """Withdraw a claim in the background."""
         if not self._is_blocking:
-            await self._own_claims.withdraw_in_task(request_id, self._withdraw_briefly)
+            self._own_claims.withdraw_in_task(request_id, self._withdraw_briefly)
         elif isinstance(self._transport, HttpTransport):
             await self._own_claims.withdraw_in_thread(request_id, self._withdraw_briefly)
         else:  # in a test's cluster, a thread would let virtual time pass

@@ -14,7 +14,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -33,8 +33,8 @@ WITHDRAW_MS = 2_000
 """How long one try to withdraw a claim takes. That outlasts a failover."""
 _REPEATS = 60
 """These take two minutes, after which a proxy has given the claim up."""
-_CALLER_WAIT_S = 0.1
-"""How long a withdrawal delays its caller, whose program may be about to end."""
+_CANCEL_WAIT_S = 0.1
+"""How long a withdrawal delays a cancellation, after which the event loop may end."""
 
 
 @dataclass(slots=True)
@@ -91,32 +91,48 @@ class OwnClaims:
         if (watch := self._watches.get(request_id)) is not None:
             watch.has_timed_out = True
 
-    async def withdraw_in_task(self, request_id: str, withdraw: Withdraw) -> None:
-        """Start a withdrawal. It survives a second cancellation, as from a scope of anyio."""
+    def withdraw_in_task(self, request_id: str, withdraw: Withdraw) -> asyncio.Task[None]:
+        """Start a withdrawal, without waiting for it."""
         tried = asyncio.Event()
-        task = asyncio.create_task(self._withdraw(request_id, withdraw, tried.set))
+
+        async def run() -> None:
+            is_settled = await _try_to(withdraw, [request_id])
+            tried.set()
+            if not is_settled:
+                await self._backlog.get().repeat(request_id, withdraw)
+
+        task = asyncio.create_task(run())
         tasks = self._tasks.get()
         tasks[task] = tried
         task.add_done_callback(lambda _: tasks.pop(task).set())  # it may never have started
-        await asyncio.wait([task], timeout=_CALLER_WAIT_S)
+        return task
+
+    async def withdraw_cancelled(self, request_id: str, withdraw: Withdraw) -> None:
+        """Start a withdrawal. It survives a second cancellation, as from a scope of anyio."""
+        await asyncio.wait([self.withdraw_in_task(request_id, withdraw)], timeout=_CANCEL_WAIT_S)
 
     async def withdraw_in_thread(self, request_id: str, withdraw: Withdraw) -> None:
-        """Like `withdraw_in_task`, for a `SyncClient`, whose coroutines never suspend."""
+        """Like `withdraw_in_task`, for a `SyncClient`.
+
+        A program that ends waits for the first try, but not for the repeats.
+        """
         tried = threading.Event()
         threads = self._threads.get()
 
-        def run() -> None:
-            threads.add(tried)
-            with suppress(StopIteration):
-                self._withdraw(request_id, withdraw, tried.set).send(None)
-            threads.discard(tried)
+        async def repeat() -> None:
+            await self._backlog.get().repeat(request_id, withdraw)
 
-        try:
-            threading.Thread(target=run, name="timeball-withdrawal", daemon=True).start()
-        except RuntimeError:  # the interpreter is exiting, or the process has too many threads
-            await withdraw_now(request_id, withdraw)
-        else:
-            tried.wait(_CALLER_WAIT_S)
+        async def try_once() -> None:
+            try:
+                if not await _try_to(withdraw, [request_id]):
+                    _start_thread(repeat, is_daemon=True)
+            finally:
+                tried.set()
+                threads.discard(tried)
+
+        threads.add(tried)
+        if not _start_thread(try_once, is_daemon=False):
+            await try_once()
 
     def finish_threads(self) -> None:
         """Wait for the first try of each withdrawal. The repeats end with the client."""
@@ -136,15 +152,19 @@ class OwnClaims:
                 task.cancel()
             await asyncio.wait(tasks)
 
-    async def _withdraw(
-        self, request_id: str, withdraw: Withdraw, on_tried: Callable[[], None]
-    ) -> None:
-        try:
-            is_settled = await _try_to(withdraw, [request_id])
-        finally:
-            on_tried()
-        if not is_settled:
-            await self._backlog.get().repeat(request_id, withdraw)
+
+def _start_thread(work: Callable[[], Coroutine[Any, Any, None]], *, is_daemon: bool) -> bool:
+    """Run a coroutine of a `SyncClient`, which never suspends. Return whether a thread started."""
+
+    def run() -> None:
+        with suppress(StopIteration):
+            work().send(None)
+
+    try:
+        threading.Thread(target=run, name="timeball-withdrawal", daemon=is_daemon).start()
+    except RuntimeError:  # the interpreter is exiting, or the process has too many threads
+        return False
+    return True
 
 
 async def withdraw_now(request_id: str, withdraw: Withdraw) -> None:

@@ -42,8 +42,8 @@ RULES = (
         "claim-without-a-response-is-left",
         "A claim that gets no response is withdrawn.",
         CLAIM,
-        "except (asyncio.CancelledError, OutcomeUnknown):",
-        "except asyncio.CancelledError:",
+        "except OutcomeUnknown:",
+        "except ():",
         ["test_claim_that_times_out_keeps_its_deadline_and_is_withdrawn_after_the_outage"],
     ),
     Mutant(

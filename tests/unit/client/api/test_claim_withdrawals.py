@@ -33,7 +33,7 @@ def test_claim_that_times_out_keeps_its_deadline_and_is_withdrawn_after_the_outa
                 began_s = clock()
                 with pytest.raises(OutcomeUnknown):
                     await client.claim(worker="w")
-                assert clock() - began_s < 1.2
+                assert clock() - began_s < 1.01
             await asyncio.sleep(30)
             peer.usual[WITHDRAW] = working
             earlier = len(peer.to(WITHDRAW))
