@@ -81,6 +81,7 @@ def name_lookups(stack):
     stack.enter_context(patch("socket.getaddrinfo", silent))
 
 def stderr(stack):
+    logging.basicConfig(force=True)  # unlike the worker's own handler, this one blocks the loop
     asyncio.get_running_loop().call_soon(log.warning, "x" * 2_000_000)
 
 def lock(shared):
