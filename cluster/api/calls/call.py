@@ -29,6 +29,8 @@ from timeball.cluster.state.schema.operations import AnyOperation, Idempotent
 from timeball.cluster.wire.ids import job_id_in
 from timeball.cluster.wire.query import QueryString, parse_query
 
+_BLANK_BODIES: Final = (b"", b"[]", b'""')
+"""What HTTP libraries send for no data. PHP, for one, encodes an empty map as `[]`."""
 _NO_QUERY: Final = QueryString()
 DECODED_BODY_BYTES: Final = 1024 * 1024
 """The bodies that one endpoint handles at a time. Decoded, they may be 25 times as large."""
@@ -202,7 +204,7 @@ class BoundHandler:
                 raise InvalidRequest.at(
                     name, "this endpoint does not support this header; remove it"
                 )
-        if self._empty_body is not None and request.body:
+        if self._empty_body is not None and request.body.strip() not in _BLANK_BODIES:
             # An endpoint with one fixed format of response does not negotiate that of a body.
             self._empty_body.decode(request.body, request.body_format or "json")
         principal = cast("Principal | None", request.principal)

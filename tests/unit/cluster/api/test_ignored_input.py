@@ -62,10 +62,11 @@ async def test_an_action_takes_no_body_or_an_empty_one(action, body):
     assert reply.status == 200
 
 
+@pytest.mark.parametrize("body", [b"null", b"[]", b'""', b"\n", b" "])
 @virtual
-async def test_an_endpoint_without_a_body_takes_null():
+async def test_an_endpoint_without_a_body_takes_one_that_says_nothing(body):
     nodes = await AuthNodes().start()
-    reply = await nodes.ask(ADMIN, "POST", "/v1/cluster/resume", msgspec.Raw(b"null"))
+    reply = await nodes.ask(ADMIN, "POST", "/v1/cluster/resume", msgspec.Raw(body))
     assert reply.status == 200
 
 
