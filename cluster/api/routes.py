@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 
-from timeball.client.messages import Request
 from timeball.cluster.api.calls.auditing import AuditRule
 from timeball.cluster.api.calls.call import BoundHandler
 from timeball.cluster.api.calls.consistency import confirming_not_found
@@ -61,7 +60,6 @@ from timeball.cluster.api.endpoints.durable import (
     requests,
     streams,
 )
-from timeball.cluster.api.parsing.preconditions import IF_MATCH, IF_NONE_MATCH
 from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.api.writes.admin import marking_idempotent
 from timeball.cluster.services.node import Services
@@ -111,8 +109,6 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *health.endpoints,
 )
 """In the order of the OpenAPI document."""
-_EMPTY_BODY = BodyDecoder(Request | None)
-"""Accepts only `{}` and `null`: the base class of all requests has no fields."""
 
 
 def all_routes(services: Services) -> list[Route]:
@@ -124,17 +120,7 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
     """Derive an endpoint's route from its declaration."""
     keeps_body = endpoint.handler is not jobs.create_jobs  # which has slots, and sheds load
     names, decoder, audit_rule = _request_rules(endpoint)
-    may_change = endpoint.method != "GET"  # a read may ignore what caches and proxies add
-    bound = BoundHandler(
-        services=services,
-        handler=endpoint.handler,
-        query_names=names,
-        decoder=decoder,
-        audit=audit_rule,
-        keeps_body=keeps_body,
-        refused_headers=_unsupported_conditions(endpoint) if may_change else (),
-        empty_body=_EMPTY_BODY if may_change and decoder is None else None,
-    )
+    bound = BoundHandler(services, endpoint.handler, names, decoder, audit_rule, keeps_body)
     handler: Handler = bound.handle
     if endpoint.idempotent:
         handler = marking_idempotent(handler, services)
@@ -151,11 +137,6 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
         plain=endpoint.kind == "plain",
         write=endpoint.kind == "write",
     )
-
-
-def _unsupported_conditions(endpoint: Endpoint) -> tuple[str, ...]:
-    declared = {parameter.name.lower() for parameter in endpoint.parameters}
-    return tuple(name for name in (IF_MATCH, IF_NONE_MATCH) if name not in declared)
 
 
 @functools.cache

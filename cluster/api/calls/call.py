@@ -9,7 +9,6 @@ from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
-from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth.permissions import Permission, Principal
 from timeball.cluster.api.calls import store_barrier
 from timeball.cluster.api.calls.auditing import Auditor, AuditRule
@@ -29,8 +28,6 @@ from timeball.cluster.state.schema.operations import AnyOperation, Idempotent
 from timeball.cluster.wire.ids import job_id_in
 from timeball.cluster.wire.query import QueryString, parse_query
 
-_BLANK_BODIES: Final = (b"", b"[]", b'""')
-"""What HTTP libraries send for no data. PHP, for one, encodes an empty map as `[]`."""
 _NO_QUERY: Final = QueryString()
 DECODED_BODY_BYTES: Final = 1024 * 1024
 """The bodies that one endpoint handles at a time. Decoded, they may be 25 times as large."""
@@ -170,16 +167,8 @@ class BoundHandler:
         decoder: BodyDecoder | None,
         audit: AuditRule | None = None,
         keeps_body: bool = True,
-        *,
-        refused_headers: tuple[str, ...] = (),
-        empty_body: BodyDecoder | None = None,
     ) -> None:
-        """`query_names` are the accepted query parameters; None ignores the query string.
-
-        `empty_body` checks the body of a request whose handler reads none.
-        """
-        self._refused_headers: Final = refused_headers
-        self._empty_body: Final = empty_body
+        """`query_names` are the accepted query parameters; None ignores the query string."""
         self._services: Final = services
         self._handler: Final = handler
         self._query_names: Final = query_names
@@ -190,7 +179,7 @@ class BoundHandler:
         self._decoder: Final = decoder
 
     def handle(self, request: Request) -> Deferred | Awaitable[Answer]:
-        """Call the handler. Raises InvalidRequest for input that it would ignore."""
+        """Call the handler. Raises InvalidRequest for an undeclared query parameter."""
         if STORE_BARRIER in request.headers:
             return store_barrier.admit(self._services, request, self._handle)
         return self._handle(request)
@@ -199,14 +188,6 @@ class BoundHandler:
         query = _NO_QUERY
         if request.query and self._query_names is not None:
             query = parse_query(request.query, self._query_names)
-        for name in self._refused_headers:
-            if name in request.headers:
-                raise InvalidRequest.at(
-                    name, "this endpoint does not support this header; remove it"
-                )
-        if self._empty_body is not None and request.body.strip() not in _BLANK_BODIES:
-            # An endpoint with one fixed format of response does not negotiate that of a body.
-            self._empty_body.decode(request.body, request.body_format or "json")
         principal = cast("Principal | None", request.principal)
         audit = (
             self._audit if principal is not None and principal.is_person else self._audit_of_keys

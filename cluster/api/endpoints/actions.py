@@ -7,7 +7,9 @@ from timeball.client.errors import Conflict, NotFound
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.lookups import find_schedule
@@ -23,6 +25,10 @@ from timeball.cluster.wire.ids import encode_execution_id, execution_state, job_
 endpoints = Endpoints("executions")
 
 _AS_WANTED = ("", obstacles.ALREADY_DONE, obstacles.CLEANING_UP)
+_BLANK_BODIES = (b"", b"[]", b'""')
+"""What HTTP libraries send for no data. PHP, for one, encodes an empty map as `[]`."""
+_NO_FIELDS = BodyDecoder(messages.Request | None)
+"""Accepts only `{}` and `null`. A declared body would change the calls of generated clients."""
 
 
 @endpoints.post(
@@ -42,6 +48,7 @@ _AS_WANTED = ("", obstacles.ALREADY_DONE, obstacles.CLEANING_UP)
     problems=(Conflict,),
 )
 async def cancel_execution(call: ApiCall) -> messages.ExecutionCancelResult:
+    reject_conditions(call.request)
     body: messages.ExecutionCancel = call.body()
     _, execution_id = await _act(call, bulk.FORCE_CANCEL if body.force else bulk.CANCEL)
     execution = call.services.state.execution(*call.identity(execution_id))
@@ -67,6 +74,10 @@ async def cancel_execution(call: ApiCall) -> messages.ExecutionCancelResult:
     problems=(Conflict,),
 )
 async def run_execution_now(call: ApiCall) -> messages.ExecutionDue:
+    request = call.request
+    reject_conditions(request)
+    if request.body.strip() not in _BLANK_BODIES:
+        _NO_FIELDS.decode(request.body, request.body_format)
     is_changed, execution_id = await _act(call, bulk.RUN_NOW)
     job = call.job(job_id_in(execution_id))
     if job is not None and job.recurrence is None:  # a new time has given it a new id

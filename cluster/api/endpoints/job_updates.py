@@ -58,6 +58,7 @@ from timeball.cluster.api.parsing.preconditions import (
     named_etag_of,
     parse_if_match,
     parse_if_none_match,
+    reject_conditions,
 )
 from timeball.cluster.api.parsing.repeated_steps import require_unique_names
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule, require_level_of
@@ -229,6 +230,7 @@ def _parse_name(request: Request) -> str:
 async def update_job(call: ApiCall) -> HandlerResult:
     request = call.request
     body: messages.JobUpdate = call.body()
+    reject_conditions(request, IF_NONE_MATCH)
     condition = parse_if_match(request)
     write, reset = Write(call, Changed), dict[str, object]()
 
@@ -342,6 +344,7 @@ def _parse_change(
     problems=(Conflict,),
 )
 async def cancel_job(call: ApiCall) -> messages.JobCancelled:
+    reject_conditions(call.request)
     job_id = await _job_to_cancel(call)
     body: messages.JobCancel = (
         call.body() if call.request.method == "POST" else messages.JobCancel()
@@ -427,6 +430,7 @@ async def _executions_of(call: ApiCall, job_id: int, *, archived: bool) -> list[
     problems=(Conflict,),
 )
 async def pause_job(call: ApiCall) -> HandlerResult:
+    reject_conditions(call.request)
     body: messages.PauseRequest = call.body()
     operation = operations.PauseJob(call.accessible_id(parse_job_id(call.request)), body.reason)
     if not _has_end(body):
@@ -516,6 +520,7 @@ async def _change_skips(
     operation_for: Callable[[Job], operations.AdminOperation | None],
 ) -> HandlerResult:
     """Propose the operation, if one is needed, and choose it again while it is outdated."""
+    reject_conditions(call.request)
     write = Write(call, Changed)
 
     async def attempt() -> Changed:
@@ -584,6 +589,7 @@ def _require_next_run(job: Job, now_ms: int) -> None:
     problems=(Conflict,),
 )
 async def resume_job(call: ApiCall) -> HandlerResult:
+    reject_conditions(call.request)
     body: messages.ResumeRequest = call.body()
     call.require_limits_of(call.job(parse_job_id(call.request)))
     operation = operations.ResumeJob(

@@ -15,7 +15,13 @@ from timeball.cluster.api.calls.spec import IF_MATCH_HEADER, LIMIT_REACHED, Endp
 from timeball.cluster.api.encoding.handler_results import HandlerResult
 from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.errors.rejections import BEYOND_LIMITS
-from timeball.cluster.api.parsing.preconditions import etag_of, parse_if_match, with_etag
+from timeball.cluster.api.parsing.preconditions import (
+    IF_NONE_MATCH,
+    etag_of,
+    parse_if_match,
+    reject_conditions,
+    with_etag,
+)
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.health.schedule_scan import ScheduleScan
 from timeball.cluster.health.wait_causes import Cause
@@ -303,6 +309,7 @@ _declare_state_change("resume", ACTIVE, "Resume a paused or draining queue")
 
 
 async def _configure(call: ApiCall, change: QueueChange, reset: bool = False) -> HandlerResult:
+    reject_conditions(call.request, IF_NONE_MATCH)
     name = _parse_name(call)
     condition = parse_if_match(call.request)
     version = -1

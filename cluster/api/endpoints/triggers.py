@@ -39,6 +39,7 @@ from timeball.cluster.api.errors.rejections import (
 )
 from timeball.cluster.api.parsing.edited_payloads import with_arguments, with_payload
 from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.jobs import render_policy, render_settings
@@ -121,6 +122,7 @@ _OWN_TAGS = (OWNER_TAG, RESULT_TAG)
 async def trigger_job(call: ApiCall) -> HandlerResult:
     services, request = call.services, call.request
     services.require_capacity()
+    reject_conditions(request)
     call.body()  # it has no fields; this rejects any that are sent
     request_id = call.scoped(parse_request_id(request))
     job_id = parse_job_id(request)
@@ -191,6 +193,7 @@ def _trigger_error(status: TriggerStatus, call: ApiCall, job: Job | None) -> Exc
 async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
     services, request = call.services, call.request
     services.require_capacity()
+    reject_conditions(request)
     body: messages.BackfillRequest = call.body()
     start_ms = parse_timestamp(body.start, "start")
     until_ms = parse_timestamp(body.until, "until")

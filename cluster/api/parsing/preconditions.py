@@ -107,6 +107,13 @@ def parse_if_none_match(request: Request) -> bool:
     return text is not None
 
 
+def reject_conditions(request: Request, *names: str) -> None:
+    """Raise InvalidRequest for a condition that would be ignored."""
+    for name in names or (IF_MATCH, IF_NONE_MATCH):
+        if name in request.headers:
+            raise InvalidRequest.at(name, "this endpoint does not support this header; remove it")
+
+
 def _strong_tags(text: str) -> list[str]:
     expected = 'expected `*`, or entity tags such as "3", "4"'
     tags: list[str] = []
