@@ -96,11 +96,11 @@ def fields(**names_by_class: str) -> set[str]:
 NOT_IN_SNAPSHOTS = fields(
     Store="dump policies _options touched reconfigured instructed ended_workflows events"
     " _timetables no_longer_finished"
-    " roster_changes"
+    " roster_changes declaration_changes"
     " deleted_runs scope _next_job _next_token _next_occurrence",
     Workflows="views stopping _oldest",
     QueueCounts="leased_by_key leased_to_workflows idle",
-    RecurringJobs="_bounds defined",
+    RecurringJobs="_bounds defined changes",
     TaskDeclarations="changes",
     Declarations="_by_module",
     DurableIndex="stopped abandoned shortages returning",
@@ -116,7 +116,7 @@ NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
     ExecutionTable="pause places waiting_for",
-    Recurrence="live history asked begun successes previous size after_end",
+    Recurrence="live history asked begun successes previous size after_end rounds",
     Workflow=(
         "agenda dropping scope schedule_queue time_zone previous_success_ms queues edges size usage"
         " memory_bytes"

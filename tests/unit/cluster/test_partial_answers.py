@@ -52,10 +52,13 @@ async def test_diagnosis_says_when_a_list_is_too_long(site, kind):
 
 
 async def test_unchecked_jobs_are_mentioned_only_once_they_have_waited_for_long(site):
+    recent = await site.client.create(queue=QUEUE)  # its group comes first, and stays young
     await site.client.create(queue=QUEUE, requires=["gpu"])
     for expected in [], [("info", f"Not all waiting jobs of queue {QUEUE} were checked")]:
         await site.cluster.advance(20 * SECOND)
-        await site.client.create(queue=QUEUE)  # whose group comes first
+        earlier = recent
+        recent = await site.client.create(queue=QUEUE)
+        await site.client.cancel(earlier.job_id)
         assert [(one.severity, one.title) for one in await findings(site)] == expected
 
 

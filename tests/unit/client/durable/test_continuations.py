@@ -201,6 +201,7 @@ async def test_a_run_whose_arguments_were_not_kept_is_not_continued_after_an_edi
         return await step(topic)
 
     monkeypatch.setattr(feature_levels, "KEPT_ARGUMENTS", 1_000)
+    monkeypatch.setattr(feature_levels, "RUN_DEFINITIONS", 1_000)
     async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[report]):
         hourly = await report.with_options(schedule=Every(3_600_000)).submit(client, "sales")
         await asyncio.sleep(3_700)
