@@ -187,6 +187,7 @@ class Simulation:
         self.limited = 0
         """Leases that were checked against the limits of their queue."""
         self.old_overlap_index = 0
+        self.owed_cleanups: dict[tuple[int, int], bool] = {}
         self.previous_successes = PreviousSuccesses(self.history.counts)
         self._injector = Injector(self, self._new_rng())
         self.inject = self._injector.begin

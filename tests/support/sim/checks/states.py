@@ -19,15 +19,26 @@ MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
 
 
 def find_violations(
-    state: StateMachine, index: int, entry: bytes, touched: list[Any], old_overlap_index: int
+    state: StateMachine,
+    index: int,
+    entry: bytes,
+    touched: list[Any],
+    old_overlap_index: int,
+    owed_cleanups: dict[tuple[int, int], bool],
 ) -> Iterator[str]:
     """Return the violations. `touched` are the records changed by the entry at `index`.
 
     The entries up to `old_overlap_index` were applied below the level `OVERLAP_WITH_TRIGGERS`.
+    `owed_cleanups` records whether an execution's job had a clean-up when it was asked to stop. A
+    later edit of its schedule does not add one.
     """
     yield from _leased_at_a_time(state, index, touched)
     for execution in (one for one in touched if isinstance(one, Execution)):
-        if _has_missed_its_cleanup(execution) and not _may_get_cleanup_later(execution.job, entry):
+        identity = execution.job.id, execution.nominal_ms
+        if execution.cancel_requested:
+            owed_cleanups.setdefault(identity, execution.job.options.cleanup_timeout_ms > 0)
+        has_missed = owed_cleanups.get(identity, True) and _has_missed_its_cleanup(execution)
+        if has_missed and not _may_get_cleanup_later(execution.job, entry):
             yield f"cleanup: {execution.job.id} was cancelled without one, and without a warning"
         if execution.token // NUMBERED_PER_ENTRY == index and _takes_a_held_key(state, execution):
             yield f"held_key: {execution.job.id} is leased while another execution holds its key"

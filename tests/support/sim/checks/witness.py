@@ -56,7 +56,14 @@ class Witness(Observer):
         if state.level < OVERLAP_WITH_TRIGGERS:
             self._run.old_overlap_index = max(self._run.old_overlap_index, index)
         lines = list(
-            find_violations(state, index, entry, applied.touched, self._run.old_overlap_index)
+            find_violations(
+                state,
+                index,
+                entry,
+                applied.touched,
+                old_overlap_index=self._run.old_overlap_index,
+                owed_cleanups=self._run.owed_cleanups,
+            )
         )
         lines += self._run.previous_successes.find_violations(index, state, applied)
         if digest is not None and not sizes_add_up(state):
