@@ -134,6 +134,8 @@ async def test_archive_keeps_no_arguments_in_the_record_of_another_run(cluster):
 
 async def test_reaction_and_notification_describe_the_run_that_has_died(cluster):
     app, client, endings = App("shop"), cluster.client(), []
+    # A reaction finds the process's latest task of a name, and other tests have it as an alias.
+    bill = release(priority=2, tags=["old"])
 
     @app.task(name="ended")
     async def on_end(ending: Ending) -> None:
