@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -13,8 +14,9 @@ from timeball.client.api import facts
 from timeball.client.api.base import job_segment, log_warnings, segment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.queues import QueueWarnings
+from timeball.client.definitions.sensitive import masked_payload
 from timeball.client.definitions.times import Duration, Time
-from timeball.client.errors import NotFound
+from timeball.client.errors import NotFound, TimeballError
 from timeball.client.messages import Consistency
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
@@ -38,6 +40,23 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         """
         fresh = self._freshness(consistency, min_index)
         return await self._get_job(f"/v1/jobs/{job_segment(job_id)}", show_sensitive, **fresh)
+
+    async def _payload_of_run(
+        self, /, job: messages.JobView, execution_id: str, **read_options: Any
+    ) -> Any:
+        """Return the payload that one of a job's executions had, which an edit may have replaced.
+
+        Only a search has an earlier payload, and it masks sensitive arguments.
+        """
+        if job.version > 1:
+            with suppress(TimeballError):  # the key may not search
+                page = await self.search_page(text=execution_id, job=job.job_id)
+                listed = await self.job(job.job_id, show_sensitive=False, **read_options)
+                for found in page.executions:
+                    is_other = masked_payload(found.payload) != masked_payload(listed.payload)
+                    if found.execution_id == execution_id and is_other:
+                        return found.payload
+        return job.payload
 
     @facts.reads()
     async def jobs(

@@ -366,6 +366,7 @@ class SyncClient:
     _check_result = blocking(Client._check_result)
     _load_payload = blocking(Client._load_payload)
     _load_result = blocking(Client._load_result)
+    _payload_of_run = blocking(Client._payload_of_run)
 
     events = iterating(Client.events)
 

@@ -6,7 +6,6 @@ Sensitive arguments are masked unless the user asks for them. A resumption conti
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -16,7 +15,7 @@ from timeball.client.cli import output
 from timeball.client.cli.options import flag
 from timeball.client.definitions.headers import headers_in, is_call
 from timeball.client.definitions.sensitive import arguments_in, masked_payload
-from timeball.client.errors import NotFound, TimeballError
+from timeball.client.errors import NotFound
 from timeball.client.messages import (
     AttemptView,
     ExecutionView,
@@ -58,15 +57,7 @@ async def payload_of(
         job = await client.job(execution.job_id, show_sensitive=show_sensitive, **read_options)
     except NotFound:
         return None
-    if job.version > 1:  # the execution may have run with an earlier payload
-        with suppress(TimeballError):
-            page = await client.search_page(text=execution.execution_id, job=job.job_id)
-            listed = await client.job(job.job_id, show_sensitive=False, **read_options)
-            for found in page.executions:
-                is_other = masked_payload(found.payload) != masked_payload(listed.payload)
-                if found.execution_id == execution.execution_id and is_other:
-                    return found.payload
-    return job.payload
+    return await client._payload_of_run(job, execution.execution_id, **read_options)
 
 
 def describe_payload(payload: Any) -> list[tuple[str, object]]:

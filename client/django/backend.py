@@ -208,7 +208,8 @@ class TimeballBackend(backends.BaseTaskBackend):
             execution_id = found or _execution_id(self.client, result_id)
             execution = self.client.execution(execution_id, consistency="strong")
             job = self.client.job(execution.job_id)
-            envelope = msgspec.convert(self.client._load_payload(job.payload), Envelope)
+            payload = self.client._payload_of_run(job, execution.execution_id)
+            envelope = msgspec.convert(self.client._load_payload(payload), Envelope)
             task = _find(envelope.task)
             call = jobs.call_of(task, envelope.args, datetime.fromisoformat(job.created_at))
         except (NotFound, InvalidRequest, msgspec.ValidationError):

@@ -179,6 +179,18 @@ class InTransaction(TestCase):
             assert [each.enqueue().result(wait_ms=0) for each in TASKS] == [1, 1, 1]
             assert (await divide.aget_result((await divide.aenqueue(2)).id)).return_value == 0.5
 
+    def test_result_of_a_run_has_its_own_arguments_after_an_edit(self):
+        hourly = Cron("0 * * * *")
+        with RecordingCluster() as cluster:
+            client = cluster.client()
+            two, four = (client.job(divide.enqueue(by).id.split("-")[0]).payload for by in (2, 4))
+            job = client.put_job("ann", payload=two, schedule=hourly)
+            run_id = client.trigger_job(job.job_id).execution_id
+            claimed = client.claim(worker="w", max_executions=9).executions
+            assert run_id in [one.execution_id for one in claimed]
+            client.put_job("ann", payload=four, schedule=hourly)
+            assert divide.get_result(run_id).args == [2]
+
     def test_django_tasks(self):
         with RecordingCluster() as cluster:
             result = divide.enqueue(2)
