@@ -19,7 +19,9 @@ from timeball.client import App, Client, Task, Worker, current_execution
 from timeball.client.cli.options import option
 from timeball.cluster.dev.timeouts import waiting_for
 
-SIZE, WORKERS, BAD_ONE_IN = 100, 4, 100
+SIZE = 100
+WORKERS = 4
+BAD_ONE_IN = 100
 MIN_FILL = 0.8
 KILL_EVERY_S = 2.0
 _CALLS_FILE = "calls.txt"
@@ -90,7 +92,8 @@ async def _kill(workers: WorkerPool, kills: int) -> None:
 async def trial(count: int, keys: int, kills: int, runner: Runner) -> Report:
     """Submit the jobs in turns of their keys, and wait until all have ended."""
     cluster = await runner.cluster()
-    client, workers = await runner.client(cluster.urls), runner.workers(work, cluster.urls, 5_000)
+    client = await runner.client(cluster.urls)
+    workers = runner.workers(work, cluster.urls, 5_000)
     for _ in range(WORKERS):
         await workers.add()
     async with waiting_for("the workers", STEP_LIMIT_S):
@@ -98,7 +101,8 @@ async def trial(count: int, keys: int, kills: int, runner: Runner) -> Report:
             await asyncio.sleep(POLL_S)
     runner.show("Running jobs")
     items = [Item(n % keys, n % BAD_ONE_IN == n // BAD_ONE_IN % BAD_ONE_IN) for n in range(count)]
-    began_s, calls = time.monotonic(), [(item,) for item in items]
+    began_s = time.monotonic()
+    calls = [(item,) for item in items]
     jobs, _ = await asyncio.gather(
         _task(runner.directory).submit_many(client, calls), _kill(workers, kills)
     )

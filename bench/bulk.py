@@ -24,7 +24,8 @@ LATE_JOBS = 100
 MAX_P99_LAG_MS = 2_000
 _AHEAD_MS = 1_000
 """The steady queue's jobs are delayed, so that they also come due while there is no leader."""
-_TICK_S, _JOBS_PER_TICK = 0.05, 5
+_TICK_S = 0.05
+_JOBS_PER_TICK = 5
 _POLL_S = 0.02
 
 
@@ -116,9 +117,11 @@ class Trial:
         return len(starts)
 
     async def _cancel(self, client: Client) -> None:
-        report, cluster = self._report, self._cluster
+        report = self._report
+        cluster = self._cluster
         leader = await cluster.leader()
-        term, began_s = await self._term(client), time.monotonic()
+        term = await self._term(client)
+        began_s = time.monotonic()
         report.previewed = (await client.preview_bulk("cancel", queue=RUNAWAY)).matched
         report.preview_s, began_s = round(time.monotonic() - began_s, 1), time.monotonic()
         self._progress("Cancelling them")
@@ -150,7 +153,8 @@ class Trial:
             claimed = await client.claim(
                 worker="bench", queue=STEADY, max_executions=MAX_BATCH, wait_ms=1_000
             )
-            now_ms, leases = time.time_ns() // 1_000_000, claimed.executions
+            now_ms = time.time_ns() // 1_000_000
+            leases = claimed.executions
             self._lags_ms += [now_ms - one.due_ms for one in leases if one.execution_id not in seen]
             seen.update(one.execution_id for one in leases)
             await client.complete([Success(one.execution_id, one.token) for one in leases])

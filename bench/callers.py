@@ -82,7 +82,8 @@ def enqueue_note(user: int) -> None:
 async def measure(callers: int, seconds: float, runner: Runner, nodes: int = 3) -> Throughput:
     """Let the callers enqueue as fast as they can, and wait for their jobs."""
     cluster = await runner.cluster(names=tuple("abc"[:nodes]))
-    client, urls = await runner.client(cluster.urls), ",".join(cluster.urls)
+    client = await runner.client(cluster.urls)
+    urls = ",".join(cluster.urls)
     environment = {**os.environ, "TIMEBALL_URLS": urls}
     worker = asyncio.create_task(run_timeball("worker", __name__, env=environment))
     try:
@@ -99,10 +100,12 @@ async def measure(callers: int, seconds: float, runner: Runner, nodes: int = 3) 
             await process.stdout.readline()
         await in_time("the worker", _until_idle(client), STEP_LIMIT_S)
         runner.show("Enqueueing")
-        began, cpu_s = time.monotonic(), _cpu_s(cluster)
+        began = time.monotonic()
+        cpu_s = _cpu_s(cluster)
         times = [each for own in await asyncio.gather(*map(_run_caller, processes)) for each in own]
         await in_time("the jobs", _until_idle(client), STEP_LIMIT_S)
-        took_s, cpu_s = time.monotonic() - began, _cpu_s(cluster) - cpu_s
+        took_s = time.monotonic() - began
+        cpu_s = _cpu_s(cluster) - cpu_s
     finally:
         worker.cancel()
         await asyncio.wait([worker])

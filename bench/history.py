@@ -50,7 +50,8 @@ class Report(msgspec.Struct):
     @property
     def violations(self) -> list[str]:
         """The guarantees that the run violated."""
-        dead, found = dead_among(self.jobs), []
+        dead = dead_among(self.jobs)
+        found = []
         for name, node in self.nodes.items():
             checks = {
                 f"its history is {node.history}": node.history == "complete",
@@ -78,7 +79,9 @@ class Trial:
 
     async def run(self) -> Report:
         """Raises TimeoutError if a step takes longer than `STEP_LIMIT_S`."""
-        report, began, since_ms = self._report, time.monotonic(), time.time_ns() // 1_000_000
+        report = self._report
+        began = time.monotonic()
+        since_ms = time.time_ns() // 1_000_000
         async with self._cluster as cluster:
             async with _client(cluster.urls) as client, asyncio.TaskGroup() as tasks:
                 workers = [tasks.create_task(self._work(client, n)) for n in range(_WORKERS)]

@@ -140,8 +140,10 @@ class Trial:
     """One run, in a directory of its own."""
 
     def __init__(self, rate: int, pause_s: float, runner: Runner) -> None:
-        self._rate, self._pause_s = rate, pause_s
-        self._runner, self._show = runner, runner.show
+        self._rate = rate
+        self._pause_s = pause_s
+        self._runner = runner
+        self._show = runner.show
         self._report = Report(kept_in_memory=min(_IN_MEMORY, int(rate * pause_s)))
         limits = {"keep_finished": self._report.kept_in_memory}
         self._cluster = LocalCluster.in_directory(
@@ -216,8 +218,10 @@ class Trial:
             self._failed_calls.append(f"a call failed: {error!r}")
 
     async def _change(self, change: str) -> None:
-        cluster, name = self._cluster, change[1:]
-        leader, at_ms = await cluster.leader(), wall_clock_us() // 1000
+        cluster = self._cluster
+        name = change[1:]
+        leader = await cluster.leader()
+        at_ms = wall_clock_us() // 1000
         if change.startswith("+"):
             async with cluster.session() as session:  # so that the log lacks the early jobs
                 await begin_snapshot(session, cluster.url(leader))
@@ -231,7 +235,9 @@ class Trial:
         self._show(f"{change} took {seconds} s; the nodes are {', '.join(cluster.names)}")
 
     async def _check(self, nodes: Nodes) -> None:
-        names, report, views = self._cluster.names, self._report, await nodes.agreed(LIMIT_S)
+        names = self._cluster.names
+        report = self._report
+        views = await nodes.agreed(LIMIT_S)
         final = FinalState(
             asked_us=wall_clock_us(), jobs=[], executions=[], nodes=views, expected_nodes=len(names)
         )

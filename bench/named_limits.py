@@ -22,7 +22,9 @@ from timeball.client import App, Client, RateLimit, Worker
 from timeball.client.cli.options import option
 from timeball.cluster.dev.timeouts import waiting_for
 
-CUSTOMERS, PER_CUSTOMER, TOTAL = 50, 20, 500
+CUSTOMERS = 50
+PER_CUSTOMER = 20
+TOTAL = 500
 URGENT_CUSTOMERS = 10
 """Their jobs have a higher priority, so they run at the limit of a customer."""
 WORKERS = 3
@@ -63,7 +65,8 @@ class MockApi:
 
     async def respond(self, request: web.Request) -> web.Response:
         """Serve one request."""
-        now_s, customer = time.monotonic(), request.match_info["customer"]
+        now_s = time.monotonic()
+        customer = request.match_info["customer"]
         windows = [(self.accepted[customer], PER_CUSTOMER), (self.accepted[""], TOTAL)]
         spans = [now_s - times[-most] for times, most in windows if len(times) >= most]
         self.shortest_window_s = min([self.shortest_window_s, *spans])
@@ -76,7 +79,8 @@ class MockApi:
 
 
 def _app(margin_ms: int, session: aiohttp.ClientSession) -> App:
-    app, period = App("partner"), timedelta(seconds=1, milliseconds=margin_ms)
+    app = App("partner")
+    period = timedelta(seconds=1, milliseconds=margin_ms)
     each = app.limit("customer", rate_limit=RateLimit(executions=PER_CUSTOMER, per=period))
     total = app.limit("total", rate_limit=RateLimit(executions=TOTAL, per=period))
 
@@ -112,7 +116,8 @@ async def _are_ready(client: Client) -> bool:
 
 async def _submit(client: Client, app: App, seconds: int) -> None:
     """Submit more jobs than can start in the time."""
-    call, others = app.tasks["call"], range(URGENT_CUSTOMERS, CUSTOMERS)
+    call = app.tasks["call"]
+    others = range(URGENT_CUSTOMERS, CUSTOMERS)
     urgent = [(customer,) for customer in range(URGENT_CUSTOMERS)] * PER_CUSTOMER * (seconds + 2)
     await call.with_options(priority=9).submit_many(client, urgent)
     rounds = (TOTAL - URGENT_CUSTOMERS * PER_CUSTOMER) * (seconds + 2) // len(others)
@@ -121,10 +126,12 @@ async def _submit(client: Client, app: App, seconds: int) -> None:
 
 async def trial(seconds: int, failovers: int, margin_ms: int, runner: Runner) -> Report:
     """Run for `seconds`, and kill the leader at even intervals."""
-    api, cluster = MockApi(), await runner.cluster()
+    api = MockApi()
+    cluster = await runner.cluster()
     settings = msgspec.json.encode((await _serve(api, runner), margin_ms))
     await asyncio.to_thread((runner.directory / _SETTINGS_FILE).write_bytes, settings)
-    client, nodes = await runner.client(cluster.urls), await runner.nodes(cluster)
+    client = await runner.client(cluster.urls)
+    nodes = await runner.nodes(cluster)
     workers = runner.workers(work, cluster.urls, lease_ms=5_000)
     for _ in range(WORKERS):
         await workers.add()
@@ -136,18 +143,21 @@ async def trial(seconds: int, failovers: int, margin_ms: int, runner: Runner) ->
     async with aiohttp.ClientSession() as unused:
         await _submit(client, _app(margin_ms, unused), seconds)
     await client.resume_limit("total")
-    began_s, gaps = time.monotonic(), []
+    began_s = time.monotonic()
+    gaps = []
     for number in range(1, failovers + 1):
         runner.show(f"Calling the API until failover {number}")
         await asyncio.sleep(began_s + seconds * number / (failovers + 1) - time.monotonic())
-        leader, killed_s = await nodes.leader(), time.monotonic()
+        leader = await nodes.leader()
+        killed_s = time.monotonic()
         await cluster.kill(leader.node)
         await nodes.leader(above_term=leader.term)
         gaps.append(time.monotonic() - killed_s)
         await cluster.start_node(leader.node)
     runner.show("Calling the API")
     await asyncio.sleep(began_s + seconds - time.monotonic())
-    requests, led_s = len(api.accepted[""]), time.monotonic() - began_s - sum(gaps)
+    requests = len(api.accepted[""])
+    led_s = time.monotonic() - began_s - sum(gaps)
     return Report(
         requests=requests,
         refused=api.refused,

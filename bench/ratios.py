@@ -156,7 +156,8 @@ class _Trial:
         self, count: int, submit: Callable[[], Awaitable[object]]
     ) -> tuple[float, float]:
         """Return when `submit` began, and when the last of its jobs was known to have succeeded."""
-        self._starts_s, self._expected = [], count
+        self._starts_s = []
+        self._expected = count
         self._last = asyncio.get_running_loop().create_future()
         began_s = time.perf_counter()
         async with waiting_for(f"{count:,} jobs to finish", _RUN_LIMIT_S):
@@ -177,7 +178,8 @@ async def measure_apply(count: int, rounds: int, show: Show) -> list[Ratio]:
     again = Ratio(f"apply {count:,} again against {small:,}", [], [], MAX_GROWTH)
     for number in range(1, rounds + 1):
         show(f"Round {number} of {rounds}")
-        small_ms, large_ms = await _apply_twice(small), await _apply_twice(count)
+        small_ms = await _apply_twice(small)
+        large_ms = await _apply_twice(count)
         for ratio, baseline_ms, measured_ms in zip(
             (created, again), small_ms, large_ms, strict=True
         ):

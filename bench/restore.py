@@ -17,7 +17,8 @@ from timeball.client.messages import MAX_BATCH, After, NewJob, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.timeouts import in_time
 
-PENDING, LOAD = "pending", "load"
+PENDING = "pending"
+LOAD = "load"
 NEW_NODES = ("n1", "n2", "n3", "n4", "n5")
 LOAD_BATCH = 20
 LOAD_PAUSE_S = 0.02
@@ -125,7 +126,8 @@ class Trial:
         report.last_old_job_id, report.last_old_token = max(job_ids), max(tokens)
 
     async def _check(self, cluster: LocalCluster) -> None:
-        report, present = self._report, 0
+        report = self._report
+        present = 0
         async with Client(cluster.urls, timeout_ms=120_000, attempt_timeout_ms=60_000) as client:
             async for job in client.jobs(queue=PENDING, state="active", page_size=MAX_BATCH):
                 present += job.job_id in self._acknowledged

@@ -368,7 +368,8 @@ def from_problem(problem: Problem) -> TimeballError:
         job_id=problem.job_id,
         status=problem.status,
     )
-    error.replaced_by, error.reason = problem.replaced_by, problem.reason
+    error.replaced_by = problem.replaced_by
+    error.reason = problem.reason
     if isinstance(error, EventsGone):
         error.oldest_index = problem.oldest_index
     return error

@@ -142,7 +142,8 @@ def _span(
             if not isinstance(error, RemoteError) and masker_of(context) is None:
                 raise
             # The SDK would record it as a `RemoteError`, or with sensitive values.
-            remote, failure = error, failed(error, context)
+            remote = error
+            failure = failed(error, context)
             described = {
                 "exception.type": failure.error_type,
                 "exception.message": failure.message,

@@ -207,7 +207,8 @@ def _limit_frames(event: Any, *, variables: bool = True) -> None:
 
 def _event_of(error: BaseException) -> tuple[Any, Any]:
     """Return the event of an error, and its hint. Only version 3 finds the options by itself."""
-    client, arguments = sentry_sdk.get_client(), dict[str, Any](mechanism=dict(_MECHANISM))
+    client = sentry_sdk.get_client()
+    arguments = dict[str, Any](mechanism=dict(_MECHANISM))
     if sentry_sdk.VERSION.startswith("2.") and client.is_active():
         arguments["client_options"] = client.options
     return event_from_exception(error, **arguments)
@@ -217,7 +218,8 @@ def _event_of(error: BaseException) -> tuple[Any, Any]:
 def _scope_of(context: ExecutionContext) -> Iterator[None]:
     with sentry_sdk.isolation_scope() as scope:
         with capture_internal_exceptions():
-            stored, task = headers_in(context.payload), _task_of(context)
+            stored = headers_in(context.payload)
+            task = _task_of(context)
             if (client := sentry_sdk.get_client()).is_active():
                 _mask_telemetry(client.options)
             scope.clear_breadcrumbs()

@@ -95,7 +95,8 @@ class TimeBuckets(Generic[T]):
         group = None if span is None else span.groups.get(number)
         if group is None:
             return False
-        self._latest, self._latest_group = number, group
+        self._latest = number
+        self._latest_group = group
         return True
 
     def _add_single(self, number: int, item: T) -> bool:
@@ -197,7 +198,9 @@ class TimeBuckets(Generic[T]):
 
     def _span_numbers_upto(self, last: int) -> set[int]:
         """Return the span numbers up to `last`, skipping heap subtrees with a higher root."""
-        heap, found, nodes = self._span_numbers, set[int](), [0]
+        heap = self._span_numbers
+        found = set[int]()
+        nodes = [0]
         while nodes:
             node = nodes.pop()
             if node < len(heap) and heap[node] <= last:

@@ -226,7 +226,8 @@ class TimingWheel(Generic[T]):
             return self._latest
         group = self._groups.get(due_ms)
         if group is not None:
-            self._latest, self._latest_ms = group, due_ms
+            self._latest = group
+            self._latest_ms = due_ms
         return group
 
     def _place(self, due_ms: int) -> None:
@@ -295,7 +296,8 @@ class TimingWheel(Generic[T]):
 
     def _cascade(self, limit: int) -> int:
         """Move up to `limit` groups of the current slot to lower levels. Return how many."""
-        cascading, moved = self._cascading, 0
+        cascading = self._cascading
+        moved = 0
         while cascading and moved < limit:
             self._place(cascading.pop())
             moved += 1
@@ -318,7 +320,8 @@ class TimingWheel(Generic[T]):
         group.clear()
         del self._groups[due_ms]
         if due_ms == self._draining_ms:
-            self._draining, self._draining_ms = iter(()), None
+            self._draining = iter(())
+            self._draining_ms = None
         return True
 
     def _pop_first(self, due_ms: int, group: dict[Timer, T], count: int) -> list[T]:
@@ -329,7 +332,8 @@ class TimingWheel(Generic[T]):
             if due_ms == self._draining_ms:
                 timers = list(islice(self._draining, count - len(first)))
             if not timers:
-                self._draining, self._draining_ms = iter(list(group)), due_ms
+                self._draining = iter(list(group))
+                self._draining_ms = due_ms
             first += [group.pop(timer) for timer in timers if timer in group]
         return first
 

@@ -43,8 +43,10 @@ MAX_SIZE_RATIO = 2.0
 ROUNDS = 200
 _ARCHIVED_PER_ENTRY, _PENDING_PER_ENTRY = 2_500, 250
 """An entry of the node's log has the ids of both: first the pending jobs, then the archived."""
-FIRST_ORDER, _FIRST_PENDING_ORDER = 10_000_000, 900_000_000
-_COST_EXECUTIONS, _COST_ROUNDS = 100_000, 3
+FIRST_ORDER = 10_000_000
+_FIRST_PENDING_ORDER = 900_000_000
+_COST_EXECUTIONS = 100_000
+_COST_ROUNDS = 3
 _OPTIONS = Options(task="charge")
 _LIMITS = commands.RetentionPolicy(7 * 86_400_000, 2**40, 30)
 
@@ -62,7 +64,9 @@ def _job_id(number: int) -> int:
 
 def writes(size: int, now_ms: int) -> Iterator[commands.Write]:
     """Yield the commands that archive `size` executions, whose orders are consecutive."""
-    keys, workflows, templates = IdempotencyKeys(), Workflows(MemoryAccount()), Templates()
+    keys = IdempotencyKeys()
+    workflows = Workflows(MemoryAccount())
+    templates = Templates()
     for index, first in enumerate(range(0, size, _ARCHIVED_PER_ENTRY), 1):
         capture = Capture(index, now_ms, keys, workflows, templates)
         ended: list[Execution | Job] = []
@@ -71,7 +75,8 @@ def writes(size: int, now_ms: int) -> Iterator[commands.Write]:
             job = Job(
                 _job_id(number), "orders", payload, now_ms, DEFAULT_POLICY, 5, "", 0, "", Runs()
             )
-            job.options, job.state = _OPTIONS, JobState.COMPLETED
+            job.options = _OPTIONS
+            job.state = JobState.COMPLETED
             ended.append(succeeded(job, "worker", now_ms))
         capture.finished(ended, set())
         chunks = [rows.encode(part.rows) for part in capture.parts]
@@ -108,7 +113,8 @@ def _cost(directory: Path, size: int) -> Figures:
         used = _archive(directory / name, iter(prepared))
         return (time.process_time() - began) * 1e6 / size, used / size
 
-    plain, indexed = [], []
+    plain = []
+    indexed = []
     for number in range(_COST_ROUNDS):
         with _without_index():
             plain.append(measure(f"plain-{number}"))
@@ -153,10 +159,12 @@ class _Sample:
         """Time one of `_READS`. It must return the one execution, in a complete response."""
         if read.startswith("pending"):
             number = int(share * len(self._pending))
-            order, expected = _FIRST_PENDING_ORDER + number, self._pending[number]
+            order = _FIRST_PENDING_ORDER + number
+            expected = self._pending[number]
         else:
             number = int(share * self.size)
-            order, expected = FIRST_ORDER + number, f"{_job_id(number)}-{self._now_ms - 9}"
+            order = FIRST_ORDER + number
+            expected = f"{_job_id(number)}-{self._now_ms - 9}"
         url = self.cluster.url("a") + _READS[read].format(id=expected, order=order)
         began = time.perf_counter()
         async with session.get(url) as response:
@@ -181,7 +189,9 @@ _GOALS = ("archived by argument", "pending by argument")
 
 async def compare(size: int, directory: Path, show: Show) -> Figures:
     """Compare the median times with a tenth of `size` archived executions and with all."""
-    rng, samples, first_ms = random.Random(1), [], []
+    rng = random.Random(1)
+    samples = []
+    first_ms = []
     times: dict[tuple[str, _Sample], list[float]] = {}
     async with AsyncExitStack() as stack:
         for count in (size // 10, size):
@@ -197,7 +207,8 @@ async def compare(size: int, directory: Path, show: Show) -> Figures:
                 elapsed_ms = await key[1].time_ms(session, key[0], rng.random())
                 times.setdefault(key, []).append(elapsed_ms)
     ms = {read: [statistics.median(times[read, one]) for one in samples] for read in _READS}
-    ratios, violations = {}, []
+    ratios = {}
+    violations = []
     for read in _GOALS:
         for name, ratio, goal in (
             ("a lookup in the archive", ms[read][1] / ms["archived by id"][1], MAX_LOOKUP_RATIO),

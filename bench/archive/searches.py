@@ -37,7 +37,9 @@ MAX_RATIO = 2.0
 ROUNDS = 25
 PAGE = 100
 _START_MS = 1_764_480_000_000
-_PER_ENTRY, _ENTRY_MS, _PER_WRITE = 100, 10, 2_500
+_PER_ENTRY = 100
+_ENTRY_MS = 10
+_PER_WRITE = 2_500
 _KEYED, _DEAD = 10, 101
 """One execution in this many has an idempotency key, or is dead."""
 _OPTIONS = [Options(tags=(f"tag-{n % 50}",), task=f"task-{n % 20}") for n in range(100)]
@@ -62,7 +64,8 @@ class Sample:
             firsts = range(start, min(start + _PER_WRITE, self.size), _PER_ENTRY)
             chunks = [_entry(first) for first in firsts]
             self._check(await pending)
-            after, through = start // _PER_ENTRY, firsts[-1] // _PER_ENTRY + 1
+            after = start // _PER_ENTRY
+            through = firsts[-1] // _PER_ENTRY + 1
             write = commands.Write(after, _time_ms(start), through, _time_ms(firsts[-1]), chunks)
             pending = self.link.change(write)
         self._check(await pending)
@@ -98,9 +101,12 @@ def _key(number: int) -> str:
 def succeeded(job: Job, worker: str, now_ms: int) -> Execution:
     """Return an execution of a job that was due 9 ms ago, and has just succeeded."""
     attempt = Attempt(job.id, worker, 10_000, now_ms - 5)
-    attempt.finished_ms, attempt.outcome = now_ms, Outcome.SUCCEEDED
+    attempt.finished_ms = now_ms
+    attempt.outcome = Outcome.SUCCEEDED
     execution = Execution(job, now_ms - 9, now_ms - 9, job.id, ExecutionState.SUCCEEDED)
-    execution.finished_ms, execution.tries, execution.attempts_used = now_ms, attempt, 1
+    execution.finished_ms = now_ms
+    execution.tries = attempt
+    execution.attempts_used = 1
     return execution
 
 
@@ -109,14 +115,17 @@ def _entry(first: int) -> bytes:
     now_ms = _time_ms(first)
     capture = Capture(first // _PER_ENTRY + 1, now_ms, _NO_KEYS, Workflows(MemoryAccount()))
     for number in range(first, first + _PER_ENTRY):
-        job_id, key = _job_id(number), "" if number % _KEYED else _key(number)
-        queue, payload = f"queue-{number % 7}", b"\xd9\x3e%062d" % number
+        job_id = _job_id(number)
+        key = "" if number % _KEYED else _key(number)
+        queue = f"queue-{number % 7}"
+        payload = b"\xd9\x3e%062d" % number
         job = Job(job_id, queue, payload, now_ms - 9, DEFAULT_POLICY, 5, "", 0, key, Runs())
         job.options = _OPTIONS[number % 100]
         execution = succeeded(job, f"worker-{number % 13}", now_ms)
         attempt = execution.latest
         if number % _DEAD == 0:
-            execution.state, execution.reason = ExecutionState.DEAD, "non_retryable"
+            execution.state = ExecutionState.DEAD
+            execution.reason = "non_retryable"
             attempt.outcome = Outcome.FAILED
             attempt.error = AttemptError(f"Error{number % 3}", f"order {number} was refused")
         capture.execution(execution)
@@ -159,7 +168,8 @@ _READS: dict[str, Callable[[int], commands.Read]] = {
 async def compare(size: int, directory: Path, show: Show) -> Figures:
     """Compare the median times with a tenth of `size` executions and with all."""
     small, large = samples = [Sample(directory / str(n), n) for n in (size // 10, size)]
-    rng, violations = random.Random(1), []
+    rng = random.Random(1)
+    violations = []
     reads: Figures = {}
     async with AsyncExitStack() as stack:
         for sample in samples:

@@ -63,7 +63,8 @@ async def soak(options: scenarios.Options, max_mib: int, root: Path, show: Show)
         samples: list[Figures] = []
         async with running(_sample(driver.cluster, options, samples)):
             observed = await scenarios.observe_fire_lag(driver, options)
-        figures, view = fire_lag_figures(observed, driver), (await driver.view()).archive
+        figures = fire_lag_figures(observed, driver)
+        view = (await driver.view()).archive
     show_miss(figures, observed, show)
     assert view is not None
     violations = [name for name in MUST_BE_ZERO if figures[name]]
@@ -72,7 +73,8 @@ async def soak(options: scenarios.Options, max_mib: int, root: Path, show: Show)
     third = len(samples) // 3
     growth = {}
     for name in ("node_rss_mib", "archive_rss_mib", "archive_disk_mib"):
-        middle, last = samples[third : 2 * third], samples[2 * third :]
+        middle = samples[third : 2 * third]
+        last = samples[2 * third :]
         growth[name] = round(max(s[name] for s in last) / max(s[name] for s in middle), 3)
         if growth[name] > MAX_GROWTH:
             violations.append(f"{name} has not levelled off")
@@ -98,7 +100,8 @@ async def _sample(
 
 
 def _measure(cluster: LocalCluster, name: str) -> dict[str, float]:
-    pid, directory = cluster.pid(name), cluster.settings.data_dir(name)
+    pid = cluster.pid(name)
+    directory = cluster.settings.data_dir(name)
     return {
         "node_rss_mib": _rss_mib([pid]),
         "archive_rss_mib": _rss_mib(children_of(pid)),

@@ -44,7 +44,8 @@ class Expected:
 async def search(node: Client, **filters: Any) -> tuple[list[FoundExecution], str]:
     """Return all that matches, and the state of the history unless every page was complete."""
     found: list[FoundExecution] = []
-    cursor, history = None, "complete"
+    cursor = None
+    history = "complete"
     while True:
         page = await node.search_page(
             cursor=cursor, limit=500, consistency="strong", **{"state": "any", **filters}
@@ -130,12 +131,14 @@ def check_outcomes(
     """Check the items and the orders, and that every dead letter was notified once."""
     executions = grouped(scan, lambda one: _arguments(one).get("item"))
     for item, (rule, state) in expected.items.items():
-        finding, wanted = expected.finding(rule), [state] if state else []
+        finding = expected.finding(rule)
+        wanted = [state] if state else []
         finding.examined += 1
         if (states := [one.state for one in executions[item]]) != wanted:
             finding.violated(item, f"its executions are {states}, not {wanted}")
 
-    finding, results = expected.finding("durable"), {one.execution_id: one.result for one in scan}
+    finding = expected.finding("durable")
+    results = {one.execution_id: one.result for one in scan}
     for order, execution_id in finding.examine(expected.orders.items()):
         own = [event for event in events if event.order == order]
         for violation in faults.order_violations(order, str(results.get(execution_id)), own):

@@ -87,10 +87,12 @@ async def _rounds(
     left_s: float, seed: int, mix: Mix, kinds: list[str], keep: Path | None, show: Show
 ) -> list[RoundResult]:
     """Run rounds until the time is up or an invariant is violated."""
-    faults, seeds = schedule(seed, kinds), random.Random(seed)
+    faults = schedule(seed, kinds)
+    seeds = random.Random(seed)
     rounds: list[RoundResult] = []
     while left_s > 0 and not any(done.violations for done in rounds):
-        number, rng = len(rounds) + 1, random.Random(seeds.random())
+        number = len(rounds) + 1
+        rng = random.Random(seeds.random())
         length = left_s if mix.presses else min(left_s, ROUND_S)  # a leak needs time to show
         show(f"round {number}: {length:g} s of faults")
         directory = keep and keep / f"round-{number}"

@@ -155,7 +155,8 @@ class Features:
                 return
 
     async def _transaction(self, number: int) -> None:
-        item, commits = f"row-{number}", number % 4 != 1
+        item = f"row-{number}"
+        commits = number % 4 != 1
 
         def write() -> None:
             with closing(sqlite3.connect(self._database, TIMEOUT_MS / 1_000)) as connection:

@@ -89,7 +89,8 @@ class MixedRound(Round):
 
     async def start_load(self, stop: asyncio.Event) -> list[Part]:
         """Set up the features and their workers, and return all parts of the load."""
-        runner, urls = self._runner, self._cluster.client_urls
+        runner = self._runner
+        urls = self._cluster.client_urls
         by_name = self._cluster.client_urls_by_name
         answer_ms = 1_000 if self._mix.has_faults else 5_000
         client = await runner.enter_async_context(retrying_client(urls))
@@ -117,7 +118,8 @@ class MixedRound(Round):
         return parts + self._features.parts(stop) + await self._recorded_parts(answer_ms, stop)
 
     async def _repeaters(self, stop: asyncio.Event) -> list[Part]:
-        client, urls = self._runner.recording_client, self._cluster.client_urls
+        client = self._runner.recording_client
+        urls = self._cluster.client_urls
         parts = []
         for name, url in self._cluster.client_urls_by_name.items():
             own = await client([url], timeout_ms=load.SIDECAR_TIMEOUT_MS)
@@ -126,7 +128,8 @@ class MixedRound(Round):
         return parts
 
     async def _recorded_parts(self, answer_ms: int, stop: asyncio.Event) -> list[Part]:
-        runner, urls = self._runner, self._cluster.client_urls
+        runner = self._runner
+        urls = self._cluster.client_urls
         remembered: deque[str] = deque(maxlen=load.REMEMBERED)
         parts = []
         for place in range(load.SUBMITTERS):
@@ -171,7 +174,8 @@ class MixedRound(Round):
         check_outcomes(scans[0], events, unreported, self._expected)
 
     async def _audit_node(self, name: str) -> list[FoundExecution]:
-        url, derived = self._cluster.url(name), self._expected.finding("derived")
+        url = self._cluster.url(name)
+        derived = self._expected.finding("derived")
         async with retrying_client([url]) as node, self._cluster.session() as session:
             queues = (RECORDED_QUEUE, *QUEUES)
             scan = await scan_node(name, node, queues, self._expected, self._began_ms)

@@ -87,7 +87,8 @@ class Pressure:
 
     async def measure(self) -> None:
         """Follow the peaks, until cancelled."""
-        cluster, report = self._cluster, self.report
+        cluster = self._cluster
+        report = self.report
         for name in itertools.cycle(cluster.names):
             peak_mib = read_peak_mib(cluster.pid(name))
             report.peak_node_mib[name] = max(report.peak_node_mib.get(name, 0), peak_mib)
@@ -171,7 +172,8 @@ class Pressure:
 
     def judge(self, run: Run) -> Finding:
         """Add how the other queue fared. It must keep working, and the pressure must be real."""
-        report, finding = self.report, Finding("pressure")
+        report = self.report
+        finding = Finding("pressure")
         sent = {one.request_id: one.jobs for one in run.of(CreateSent)}
         acknowledged = {(one.request_id, one.position) for one in run.of(JobAcknowledged)}
         finding.examined = report.other_accepted = len(acknowledged)

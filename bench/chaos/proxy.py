@@ -194,7 +194,8 @@ class Links:
 
     def add(self, source: str, target: str, port: int, target_port: int) -> None:
         """Add a proxy at `port` for connections from `source` to `target_port` of `target`."""
-        outbound, inbound = self._direction(source, target), self._direction(target, source)
+        outbound = self._direction(source, target)
+        inbound = self._direction(target, source)
         self._proxies.append((source, target, Proxy(port, target_port, outbound, inbound)))
 
     def _direction(self, source: str, target: str) -> Direction:

@@ -104,7 +104,8 @@ class Round(ABC):
     async def execute(self, show: Show) -> RoundResult:
         """Run the round. No process outlives it; start-up errors propagate."""
         runner = self._runner = Runner(self._directory, show)
-        cluster, began = self._cluster, time.monotonic()
+        cluster = self._cluster
+        began = time.monotonic()
         stuck: str | None = None
         final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         async with runner:

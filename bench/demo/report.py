@@ -40,7 +40,8 @@ def render(outcome: Outcome, console: Console) -> None:
         _metrics(outcome),
     )
     colour = "red" if failures else "green"
-    host, software = machine(), versions()
+    host = machine()
+    software = versions()
     place = (
         f"{host['cores']} CPUs, Python {software['python']}, {software['core']} core,"
         f" {outcome.seconds:g} s"

@@ -83,7 +83,8 @@ async def run_demo(directory: Path, show: Show) -> Outcome:
     began = time.monotonic()
     async with Runner(directory, show) as runner:
         cluster = await runner.cluster(cluster="demo")
-        nodes, client = await runner.nodes(cluster), await runner.recording_client(cluster.urls)
+        nodes = await runner.nodes(cluster)
+        client = await runner.recording_client(cluster.urls)
         scenario = Scenario(runner, cluster, nodes, client)
         await scenario.run()
         show("Stopping the workers, comparing the nodes")

@@ -139,7 +139,8 @@ async def measure_speed(runs: int, runner: Runner) -> Speed:
         await job.send_message("message", 1)
         messages.append(await job.result(wait_ms=WAIT_MS) - sent)
     runner.show("Timing streams")
-    delays, writers = await _stream_delays(client, max(runs // 2, 1), 0.02), max(runs // 10, 1)
+    delays = await _stream_delays(client, max(runs // 2, 1), 0.02)
+    writers = max(runs // 10, 1)
     streaming = await _timed(
         asyncio.gather(*(_stream_delays(client, STREAM_ITEMS, 0) for _ in range(writers)))
     )
@@ -250,9 +251,11 @@ async def _counts(client: Client) -> tuple[int, int]:
 async def _load(pids: list[int], seconds: float) -> Load:
     """The last process is the worker."""
     await asyncio.sleep(seconds / 2)  # lets a snapshot and the archive finish
-    began, before = time.monotonic(), _usages(pids)
+    began = time.monotonic()
+    before = _usages(pids)
     await asyncio.sleep(seconds)
-    percent, after = 100 / (time.monotonic() - began), _usages(pids)
+    percent = 100 / (time.monotonic() - began)
+    after = _usages(pids)
     *nodes, worker = [percent * (b.cpu_s - a.cpu_s) for a, b in zip(before, after, strict=True)]
     nodes_mb = sum(usage.rss_mb for usage in after[:-1])
     return Load(round(sum(nodes), 1), round(worker, 1), round(nodes_mb, 1), after[-1].rss_mb)

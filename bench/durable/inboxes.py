@@ -54,7 +54,8 @@ class Report(msgspec.Struct):
 @task(retry=RETRY)
 async def tally() -> list[int]:
     """Receive numbers until none has come for a while."""
-    run, numbers = current_execution(), []
+    run = current_execution()
+    numbers = []
     while True:
         try:
             numbers.append(await run.receive("number", int, timeout=IDLE))
@@ -80,10 +81,8 @@ def miscounted(count: int, received: Iterable[int]) -> list[str]:
 async def send_through_faults(count: int, runner: Runner) -> Report:
     """Run the trial. Raises `WaitTimedOut` if it makes no progress."""
     cluster = await runner.cluster()
-    client, workers = (
-        await runner.client(cluster.urls),
-        runner.workers(work, cluster.urls, LEASE_MS),
-    )
+    client = await runner.client(cluster.urls)
+    workers = runner.workers(work, cluster.urls, LEASE_MS)
     for _ in range(2):
         await workers.add()
     report, jobs = Report(count, 0, 0, [], []), set[str]()
@@ -119,7 +118,8 @@ async def send_through_faults(count: int, runner: Runner) -> Report:
 
 
 async def _send(number: int, report: Report, jobs: set[str]) -> None:
-    key, message_id = f"key {number * 7_919 % 1_009 % KEYS}", str(number)
+    key = f"key {number * 7_919 % 1_009 % KEYS}"
+    message_id = str(number)
     while True:
         try:
             job = await tally.asend_or_start(key, "number", number, message_id=message_id)

@@ -76,7 +76,8 @@ class ByteLoad:
 
     async def checkpoints(self) -> None:
         """One job that stores a long string in each of its checkpoints, and suspends."""
-        queue, value = self._new_queue(), "c" * self.size
+        queue = self._new_queue()
+        value = "c" * self.size
         await self._create(queue, None, count=1)
         held = await self.session.claim_many(1, queue)
         stored = self._checkpoints[held[0]["execution_id"]] = []

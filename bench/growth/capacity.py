@@ -92,7 +92,8 @@ async def _fill(
     await cluster.restart(*cluster.names, timeout_s=_RESTART_S)
     load.session = session_with(http, cluster.url(await cluster.leader()))
     lost = await load.drain()
-    acknowledged, load.items = load.acknowledged, 1
+    acknowledged = load.acknowledged
+    load.items = 1
     await load.payloads()  # creates are accepted again
     await cluster.caught_up()
     return Filled(

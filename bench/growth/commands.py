@@ -87,7 +87,8 @@ async def _measure_all(dimensions: Sequence[str], count: int | None, show: Show)
 
 
 def _growth_row(result: Growth) -> Sequence[str]:
-    small, large = result.small, result.large
+    small = result.small
+    large = result.large
     creates = small.creates + large.creates
     return (
         result.dimension,

@@ -37,7 +37,8 @@ async def concurrency_keys(session: Session, count: int) -> None:
 
 async def limit_keys(session: Session, count: int) -> None:
     """Two jobs for each key of a named limit; the second waits until the limit is raised."""
-    path, rate = "/v1/limits/tenant", {"executions": 2, "per_ms": 3_600_000}
+    path = "/v1/limits/tenant"
+    rate = {"executions": 2, "per_ms": 3_600_000}
     await session.request("PATCH", path, {"max_concurrency": 1, "rate_limit": rate})
     keys = [{"limits": [{"name": "tenant", "key": f"t-{number}"}]} for number in range(count)]
     await session.come_due_together(keys + keys)

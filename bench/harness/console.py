@@ -89,7 +89,8 @@ def progress_printer() -> Iterator[Show]:
 
     Of a repeated step, only the bar shows what follows in parentheses.
     """
-    console, last = Console(stderr=True), ""
+    console = Console(stderr=True)
+    last = ""
     columns = (SpinnerColumn(), *Progress.get_default_columns()[:3], TimeElapsedColumn())
     progress = Progress(*columns, console=console, transient=True, refresh_per_second=4)
     task = progress.add_task("Starting", total=None)

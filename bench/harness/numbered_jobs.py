@@ -96,7 +96,8 @@ async def _difference(client: Client, number: int, execution_id: str) -> str:
         job = await client.job(execution.job_id)
     except NotFound:
         return "not found"
-    submitted, result = job_of(number), result_of(number)
+    submitted = job_of(number)
+    result = result_of(number)
     errors = [attempt.error_type for attempt in execution.attempts if attempt.outcome == "failed"]
     found = (job.queue, job.payload, execution.task, execution.state, execution.result, errors)
     outcome = ("dead", None, [ERROR_TYPE]) if result is None else ("succeeded", result, [])

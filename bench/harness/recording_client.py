@@ -149,7 +149,8 @@ class RecordingClient(Client):
 
         A worker retries a claim that got no response, so a lease may date from the first request.
         """
-        sent_us, request_id = self.recorder.clock_us(), options.get("request_id")
+        sent_us = self.recorder.clock_us()
+        request_id = options.get("request_id")
         if request_id is not None:  # otherwise it cannot be retried
             sent_us = _first_sent_us.setdefault(request_id, sent_us)
         claimed = await super().claim(**options)

@@ -141,8 +141,10 @@ class WorkerPool:
 
     async def add(self) -> WorkerProcess:
         """Start one more process."""
-        number, urls = len(self.by_name), self.setup.urls
-        name, first = f"{self.setup.name}-{number + 1}", number % len(urls)
+        number = len(self.by_name)
+        urls = self.setup.urls
+        name = f"{self.setup.name}-{number + 1}"
+        first = number % len(urls)
         own = msgspec.structs.replace(self.setup, name=name, urls=urls[first:] + urls[:first])
         worker = self.by_name[name] = WorkerProcess(name, Path(own.directory), self._recorder)
         self.started.append(worker)

@@ -83,7 +83,9 @@ class Merged:
         return sum(self._firsts[first:last])
 
     def _add(self, at_ns: int, delivered: tuple[array[int], ...]) -> None:
-        lags_us, jobs, tokens = self.lags_us, self.jobs, self.tokens
+        lags_us = self.lags_us
+        jobs = self.jobs
+        tokens = self.tokens
         at_us = at_ns // 1000
         again = 0
         planned_ms = self._plan.dues_ms(self._start_ms, delivered[0])
@@ -134,7 +136,8 @@ def _answers(worker: WorkerRecord) -> Iterator[tuple[int, tuple[array[int], ...]
     columns = (worker.numbers, worker.jobs, worker.tokens, worker.dues_ms)
     end = 0
     for at_ns, size in zip(worker.arrived_ns, worker.sizes, strict=True):
-        begin, end = end, end + size
+        begin = end
+        end = end + size
         yield at_ns, tuple(column[begin:end] for column in columns)
 
 

@@ -350,7 +350,8 @@ def _run(
     if options.client == "raw" and options.batch_task:
         raise click.UsageError("--batch-task requires --client library")
     result = run_in_directory("bench", lambda directory, show: measure(directory, options, show))
-    figures, shown = result.figures, rows(result.figures)
+    figures = result.figures
+    shown = rows(result.figures)
     if plot_path is not None:
         try:
             if result.observed is None:
@@ -366,7 +367,8 @@ def _run(
 
 def _print_verdict(result: Result, *, is_local: bool, to_stderr: bool) -> None:
     """A broken guarantee takes the place of any verdict on speed."""
-    figures, say = result.figures, partial(click.secho, err=to_stderr)
+    figures = result.figures
+    say = partial(click.secho, err=to_stderr)
     if broken := violations(figures):
         counts = ", ".join(f"{figures[name]:,} {name.replace('_', ' ')}" for name in broken)
         say(f"Broke a guarantee: {counts}.", fg="red", bold=True)
@@ -400,7 +402,8 @@ def _finish(title: str, figures: Figures, rows: Figures, json_path: Path | None)
 def _render(title: str, figures: Figures, rows: Figures) -> None:
     """Print the main figures as a table. The JSON output has all of them."""
     console = Console(width=None if sys.stdout.isatty() else 110)
-    machine, versions = figures["machine"], figures["versions"]
+    machine = figures["machine"]
+    versions = figures["versions"]
     place = (
         f"{machine['cores']} CPUs, load {machine['load_before']} → {machine['load_after']},"
         f" loop {machine['loop_ns']:g} ns, fdatasync {machine['fdatasync_ms']['p50']:g} ms"

@@ -268,7 +268,8 @@ class LoadRun:
         workers that long after it. With `snapshots`, each node takes one during the window. Raises
         WorkloadFailed.
         """
-        driver, plan = self._driver, self._plan
+        driver = self._driver
+        plan = self._plan
         if kill_leader_every_s and driver.cluster is None:
             raise WorkloadFailed("cannot kill nodes of an external cluster; omit --urls")
         driver.show("Starting the load generators")
@@ -296,7 +297,8 @@ class LoadRun:
         await self._drained()
         after = await driver.view()
         records = await asyncio.gather(*(generator.stop() for generator in self._generators))
-        workers, submitters = records[: plan.workers], records[plan.workers :]
+        workers = records[: plan.workers]
+        submitters = records[plan.workers :]
         driver.show("Counting")
         return Observed(
             plan=plan,
@@ -353,7 +355,8 @@ class LoadRun:
     async def _drained(self) -> None:
         """Wait until all acknowledged jobs are completed, or progress stops."""
         quiet_s = self._plan.lease_ms / 1000 + QUIET_MARGIN_S
-        moved_at, seen = time.monotonic(), (-1, -1)
+        moved_at = time.monotonic()
+        seen = (-1, -1)
         while time.monotonic() - moved_at < quiet_s:
             self._check()
             created = sum(submitter.progress for submitter in self._submitters)
@@ -361,7 +364,8 @@ class LoadRun:
             if all(s.sent for s in self._submitters) and (settled >= created or not self._workers):
                 return
             if (created, settled) != seen:
-                moved_at, seen = time.monotonic(), (created, settled)
+                moved_at = time.monotonic()
+                seen = (created, settled)
             self._driver.show(f"Draining ({created - settled:,} to go)", settled / max(1, created))
             await asyncio.sleep(LOOK_S)
 
@@ -403,7 +407,9 @@ class LoadRun:
     def _moment(self) -> Moment:
         own = read_usage(os.getpid())
         generators: dict[str, Usage] = {} if own is None else {"driver": own}
-        nodes, cluster, loops = self._driver.usage(), self._driver.cluster, {}
+        nodes = self._driver.usage()
+        cluster = self._driver.cluster
+        loops = {}
         if cluster is not None:
             loops = {f"node {x}": read_cpu_time(cluster.pid(x), nodes[x].cpu_s) for x in nodes}
         for generator in self._generators:

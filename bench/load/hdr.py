@@ -16,7 +16,8 @@ DIGITS = 3
 """The significant digits of a value."""
 _BITS: int = (2 * 10**DIGITS).bit_length()
 """The leading bits of a value that choose its counter."""
-_PLAIN_COOKIE, _COMPRESSED_COOKIE = 0x1C849313, 0x1C849314
+_PLAIN_COOKIE = 0x1C849313
+_COMPRESSED_COOKIE = 0x1C849314
 
 
 def encode(counts: Iterable[tuple[int, int]]) -> str:
@@ -24,7 +25,8 @@ def encode(counts: Iterable[tuple[int, int]]) -> str:
     counters: Counter[int] = Counter()
     for value_us, count in counts:
         counters[_index(min(value_us, MAX_US))] += count
-    body, position = bytearray(), 0
+    body = bytearray()
+    position = 0
     for index, count in sorted(counters.items()):
         if index > position:
             body.extend(_varint(position - index))  # a negative number skips empty counters

@@ -22,7 +22,9 @@ _CLIENTS = {
 
 async def headline(directory: Path, options: Options, show: Show) -> Result:
     """Lower the rate until it is held. The figures are those of the last run."""
-    rate, misses, broken = options.rate, list[str](), Counter[str]()
+    rate = options.rate
+    misses = list[str]()
+    broken = Counter[str]()
     for step in (*STEPS_DOWN, 0):
         figures, observed = await probe(directory, options, rate, show)
         broken.update({name: figures[name] for name in MUST_BE_ZERO})
@@ -44,7 +46,8 @@ async def headline(directory: Path, options: Options, show: Show) -> Result:
 
 def summary(figures: Figures) -> Figures:
     """Return the few figures that the report shows, as text."""
-    lag, cores = figures["fire_lag_ms"], figures["cores_used"]["run"]
+    lag = figures["fire_lag_ms"]
+    cores = figures["cores_used"]["run"]
     names = {"p50": "p50", "p99": "p99", "p999": "p99.9", "max": "max"}
     return {
         "delivered": f"{figures['rate_achieved']:,.0f} jobs a second for {figures['seconds']:g} s",
@@ -58,7 +61,8 @@ def summary(figures: Figures) -> Figures:
 def fleet_summary(figures: Figures) -> Figures:
     """Like `summary`, with what each job of a fleet costs the leader."""
     rows = summary(figures)
-    fleet, create_ms = figures["settings"]["fleet"], figures["submitters"]["create_ms"]
+    fleet = figures["settings"]["fleet"]
+    create_ms = figures["submitters"]["create_ms"]
     leader_us = figures["cpu_us_per_execution"]["leader"]
     requests = figures["workers"]["claims"] + figures["workers"]["reports"]
     per_job = 1 + requests / max(figures["account"]["accepted"], 1)

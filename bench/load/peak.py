@@ -146,7 +146,8 @@ async def overload(directory: Path, options: Options, show: Show, *, held: float
         held = found["rate_held"]
         if held is None:
             raise WorkloadFailed(f"{verdict} Lower --from.")
-    points, miss = [], None
+    points = []
+    miss = None
     for factor in FACTORS:
         figures, observed = await probe(directory, options, held * factor, show)
         broken.update({name: figures[name] for name in MUST_BE_ZERO})

@@ -79,7 +79,9 @@ def plot(figures: Figures, observed: Observed, path: Path) -> None:
     _draw_curve(curve, observed)
     _style(over_time)
     _style(curve)
-    lag, machine, settings = figures["fire_lag_ms"], figures["machine"], figures["settings"]
+    lag = figures["fire_lag_ms"]
+    machine = figures["machine"]
+    settings = figures["settings"]
     pending = settings.get("pending")
     figure.text(
         *(0.012, 0.945),
@@ -130,7 +132,8 @@ def _draw_over_time(axes: Any, observed: Observed) -> None:
 
 def _by_due_time(observed: Observed) -> tuple[list[float], list[list[int]], int]:
     """Middles of the spans of due time in seconds, the lags of each in order, and their length."""
-    plan, (first_ms, last_ms) = observed.plan, observed.window_ms
+    plan = observed.plan
+    (first_ms, last_ms) = observed.window_ms
     length_ms = last_ms - first_ms
     span_ms = next((s for s in SPANS_MS if length_ms <= s * MAX_POINTS), SPANS_MS[-1])
     chosen = measured(observed)

@@ -76,7 +76,8 @@ def _percentile(name: str) -> float:
 
 def measured(observed: Observed) -> range:
     """The executions due in the measured window."""
-    plan, start_ms = observed.plan, observed.start_ms
+    plan = observed.plan
+    start_ms = observed.start_ms
     first_ms, last_ms = observed.window_ms
     if not plan.rate:
         return range(plan.total)
@@ -143,7 +144,8 @@ def node_figures(observed: Observed) -> Figures:
     leader = observed.leader or ""
     before = observed.metrics_before.get(leader, {})
     after = observed.metrics_after.get(leader, {}) if before else {}
-    wheel, commit = Buckets(WHEEL_LAG, before, after), Buckets(COMMIT, before, after)
+    wheel = Buckets(WHEEL_LAG, before, after)
+    commit = Buckets(COMMIT, before, after)
     return {
         "wheel_lag_ms": {
             "p50": wheel.bound_ms(50),
@@ -159,7 +161,8 @@ def node_figures(observed: Observed) -> Figures:
 def sampled_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
     """Return the metrics before and after the window, for the nodes that ran throughout."""
     killed = {kill.node for kill in observed.kills}
-    before, after = observed.metrics_before, observed.metrics_after
+    before = observed.metrics_before
+    after = observed.metrics_after
     return {
         name: (before[name], after[name])
         for name in sorted(before)
@@ -198,7 +201,8 @@ def stall_figures(observed: Observed) -> Figures:
 
 def snapshot_figures(observed: Observed) -> Figures:
     """The snapshots that were completed in the window, of all nodes, and how long one took."""
-    taken, seconds = 0, 0.0
+    taken = 0
+    seconds = 0.0
     for before, after in sampled_twice(observed).values():
         of_node = int(after.get(SNAPSHOTS, 0) - before.get(SNAPSHOTS, 0))
         taken += of_node
@@ -223,7 +227,8 @@ def _cluster_cpu_s(observed: Observed) -> float:
 
 def cpu_per_execution(observed: Observed, executions: int) -> Figures:
     """CPU time in the window over executions in it, microseconds; workers in sum."""
-    began, ended = observed.began, observed.ended
+    began = observed.began
+    ended = observed.ended
     spent = _cpu_spent_s(began.nodes, ended.nodes)
     followers = [cpu_s for name, cpu_s in spent.items() if name != observed.leader]
     known = observed.leader is not None and bool(spent)
@@ -317,7 +322,8 @@ def run_context(observed: Observed, driver: Driver) -> Figures:
 
 def processor_use(observed: Observed) -> Figures:
     """Processors in use during the window: by all, by this run's processes, stolen by the host."""
-    began, ended = observed.began, observed.ended
+    began = observed.began
+    ended = observed.ended
     if began.processors is None or ended.processors is None:
         return {"all": None, "run": None, "stolen": None}
     first_ms, last_ms = observed.window_ms

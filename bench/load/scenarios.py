@@ -263,7 +263,8 @@ async def claim(directory: Path, options: Options, show: Show) -> Figures:
     """Measure the maximum rate of claims and completions on a backlog that is already due."""
     async with options.driver(directory, show) as driver:
         observed = await _due_together(driver, options, hold_workers_ms=1_000)
-        at_us, leases = observed.merged.arrivals_us, observed.merged.account.delivered
+        at_us = observed.merged.arrivals_us
+        leases = observed.merged.account.delivered
         seconds = (at_us[-1] / 1000 - observed.go_ms) / 1000 if leases else 0.0
         return {
             "executions": observed.merged.account.delivered,
@@ -351,7 +352,8 @@ async def _measure_memory(driver: Driver, options: Options) -> Figures:
     """Create the pending jobs and report their memory use."""
     if driver.cluster is None:
         raise WorkloadFailed("memory and restarts cannot be measured on an external cluster")
-    empty, before = driver.usage(), await driver.metrics()
+    empty = driver.usage()
+    before = await driver.metrics()
     began = time.monotonic()
     await fill(driver, options)
     filled_s = time.monotonic() - began

@@ -46,7 +46,8 @@ def show_miss(figures: Figures, observed: Observed, show: Show) -> None:
 
 def describe_held(figures: Figures) -> str:
     """Give a run's rate and lag."""
-    rate, p99_ms = figures["rate_requested"], figures["fire_lag_ms"]["p99"]
+    rate = figures["rate_requested"]
+    p99_ms = figures["fire_lag_ms"]["p99"]
     return f"{rate:,.0f} jobs a second with a p99 fire lag of {p99_ms:,.1f} ms"
 
 
@@ -72,7 +73,8 @@ def explain(figures: Figures, observed: Observed) -> str:
 
 
 def _why(figures: Figures, observed: Observed) -> str:
-    is_external, stall = not observed.began.nodes, figures["loop_stall_ms"]
+    is_external = not observed.began.nodes
+    stall = figures["loop_stall_ms"]
     shortage = _full_machine(figures["cores_used"], is_external)
     shortage = shortage or _busiest_loop(observed, figures["seconds"])
     causes = find_causes(figures["versions"]["core"], shortage, *_syncs_ms(observed))
@@ -99,7 +101,8 @@ def _full_machine(cores: Figures, is_external: bool) -> str | None:
 
 def _busiest_loop(observed: Observed, seconds: float) -> str | None:
     """Find a process that has filled its core, or that a container's CPU limit has held up."""
-    began, ended = observed.began.loops, observed.ended.loops
+    began = observed.began.loops
+    ended = observed.ended.loops
     return cpu_shortage({x: ended[x].shares_since(began[x], seconds) for x in began if x in ended})
 
 

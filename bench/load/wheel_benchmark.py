@@ -76,7 +76,8 @@ class _Heap:
 
     def advance(self, now_ms: int) -> list[int]:
         fired: list[int] = []
-        heap, cancelled = self._heap, self._cancelled
+        heap = self._heap
+        cancelled = self._cancelled
         while heap and heap[0][0] <= now_ms:
             _, handle, item = heapq.heappop(heap)
             if handle in cancelled:

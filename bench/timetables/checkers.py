@@ -41,7 +41,9 @@ def check_accounted(run: Run, finding: Finding) -> None:
     time was lost. If it is too high, the job's history lists times that never existed.
     """
     for record in timetable_records(run):
-        view, creation, counts = record.view, record.creation, record.timetable
+        view = record.view
+        creation = record.creation
+        counts = record.timetable
         finding.examined += len(record.expected)
         created_ms = instant_ms(view.created_at)
         if not creation.sent_us // 1000 <= created_ms <= creation.at_us // 1000:
@@ -137,7 +139,8 @@ def check_folded(run: Run, finding: Finding) -> None:
             if following is None:
                 finding.violated(subject, "no catch-up run followed, despite catch_up=one")
             until_us = (oldest + GRACE_MS - SLACK_MS) * 1000
-            low, high = bisect_right(instants, oldest * 1000), bisect_right(instants, until_us)
+            low = bisect_right(instants, oldest * 1000)
+            high = bisect_right(instants, until_us)
             for at_us, nominal in arrivals[low:high]:
                 if nominal > oldest:
                     finding.violated(

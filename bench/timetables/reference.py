@@ -81,7 +81,8 @@ def timetable_records(run: Run) -> Iterator[TimetableRecord]:
         ran = grouped(runs, lambda one: instant_ms(one.nominal_at))
         until_ms = schedule.until
         assert isinstance(until_ms, int)
-        sent_ms, acked_ms = creation.sent_us // 1000, creation.at_us // 1000
+        sent_ms = creation.sent_us // 1000
+        acked_ms = creation.at_us // 1000
         after_ms = next(
             (ms - 1 for ms in fire_times(creation.label, sent_ms, acked_ms) if ms in ran), acked_ms
         )

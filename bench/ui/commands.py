@@ -56,7 +56,8 @@ class _Filler:
     """Gives a cluster `size` pending and `size` archived executions, schedules and a workflow."""
 
     def __init__(self, client: Client, size: int) -> None:
-        self._client, self._size = client, size
+        self._client = client
+        self._size = size
         self._execution_id = ""
 
     async def fill(self, url: str) -> dict[str, str]:
@@ -98,7 +99,8 @@ class _Filler:
         claimed = await client.claim(
             queue=queue, worker=f"{queue}-worker", max_executions=MAX_BATCH
         )
-        successes, failures = [], []
+        successes = []
+        failures = []
         for one in claimed.executions:
             hold = (one.execution_id, one.token)
             if one.payload % DEAD_EVERY:
@@ -214,7 +216,9 @@ async def _p99_ms(driver: Driver, options: Options, show: Show) -> float:
 
 async def compare_fire_lag(options: Options, rounds: int, directory: Path, show: Show) -> Figures:
     """Return the p99 of every run, and the ratio of the medians. The overviews use the leader."""
-    closed, opened, responses = [], [], []
+    closed = []
+    opened = []
+    responses = []
     async with options.driver(directory, lambda *_: None) as driver:
         for number in range(rounds):
             for with_overviews in (False, True) if number % 2 == 0 else (True, False):

@@ -260,7 +260,8 @@ def nominal_times(creation: JobAcknowledged, until_ms: int) -> range:
     """
     match schedule := creation.schedule:
         case Cron(expression=expression) if expression in CRON_PERIODS_MS:
-            anchor_ms, step_ms = 0, CRON_PERIODS_MS[expression]
+            anchor_ms = 0
+            step_ms = CRON_PERIODS_MS[expression]
         case Every(anchor=anchor, interval_ms=step_ms) if anchor is not None:
             anchor_ms = _epoch_ms(anchor)
         case Every(interval_ms=step_ms) if creation.next_fires:

@@ -251,7 +251,8 @@ class Recorder:
 
     def record(self, event: Event) -> None:
         """Write one event before returning; raises OSError when the file can't take it."""
-        at_us, source = event.at_us or self.clock_us(), event.source or self.source
+        at_us = event.at_us or self.clock_us()
+        source = event.source or self.source
         line = self._encoder.encode(replace(event, at_us=at_us, source=source)) + b"\n"
         assert len(line) <= MAX_LINE_BYTES
         written = os.write(self._file, line)

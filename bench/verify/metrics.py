@@ -168,7 +168,8 @@ def fault_windows(run: Run) -> list[Window]:
             end_us = gap[1] if gap else signal.at_us
         else:
             continue
-        start_ms, end_ms = signal.at_us // 1000 - IN_FLIGHT_MS, end_us // 1000 + SETTLING_MS
+        start_ms = signal.at_us // 1000 - IN_FLIGHT_MS
+        end_ms = end_us // 1000 + SETTLING_MS
         windows.append(Window(f"{signal.signal} {signal.process}", start_ms, end_ms))
     return windows
 

@@ -74,7 +74,8 @@ def checkpointed(function: F) -> F:
     """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"checkpointed cannot store what the generator {function.__name__} yields")
-    name, is_async = function.__name__, inspect.iscoroutinefunction(function)
+    name = function.__name__
+    is_async = inspect.iscoroutinefunction(function)
     is_method = False
     with suppress(ValueError):  # some built-in functions have no signature
         is_method = list(signature_of(function).parameters)[:1] == ["self"]
@@ -113,7 +114,8 @@ def checkpointed(function: F) -> F:
 
 def _has_framework_object(argument: object) -> bool:
     """Such objects, like the messages of a history, hold ids that differ in each replay."""
-    pending, seen = [argument], set[int]()
+    pending = [argument]
+    seen = set[int]()
     for value in pending:
         if id(value) in seen:
             continue

@@ -313,7 +313,9 @@ class _Node(runnables.Runnable[Any, Any]):
     def __init__(
         self, name: str, node: runnables.Runnable[Any, Any], body: object, place: Place
     ) -> None:
-        self.name, self._node, self._of_graph = name, node, place
+        self.name = name
+        self._node = node
+        self._of_graph = place
         self._has_tools = isinstance(body, ToolNode)
         self._blocks = getattr(body, "afunc", True) is None
         """LangChain runs a plain hook in the event loop, where it could make no durable call."""
@@ -443,7 +445,8 @@ class _Jump:
 
 def _jump_of(raised: ParentCommand) -> _Jump:
     """Address the node by its name, because its namespace has ids that change in a replay."""
-    command, node = raised.args[0], runnables.ensure_config()["metadata"]
+    command = raised.args[0]
+    node = runnables.ensure_config()["metadata"]
     is_for_node = command.graph == node.get("langgraph_checkpoint_ns")
     return _Jump(replace(command, graph=node["langgraph_node"]) if is_for_node else command)
 

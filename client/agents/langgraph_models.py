@@ -175,13 +175,16 @@ class _Request:
     def __init__(
         self, model: BaseChatModel, prompt: object, config: Any, options: dict[str, Any]
     ) -> None:
-        config, place = runnables.ensure_config(config), current_place()
+        config = runnables.ensure_config(config)
+        place = current_place()
         position = config["configurable"].get(_BATCH_ITEM)
         self.name = "model" if position is None else f"model of item {position}"
         self._tokens = calls.TokenStream(None) if TAG_NOSTREAM in config["tags"] else place.tokens
         has_cache = model.cache is not False and (model.cache or get_llm_cache()) is not None
         self.is_streamed = self._tokens.is_open and not has_cache  # `stream` ignores a cache
-        self._model, self._limits, self._numbers = model, place.limits, place.numbers
+        self._model = model
+        self._limits = place.limits
+        self._numbers = place.numbers
         self._parts: list[Any] = []
         self._prompt = calls.digest(text_of(prompt))
         place.prompts.add(self._prompt)

@@ -71,7 +71,9 @@ class _Series:
     """
 
     def __init__(self, run: ExecutionContext, name: str) -> None:
-        self._run, self._name, self._durable = run, name, run.start_durable()
+        self._run = run
+        self._name = name
+        self._durable = run.start_durable()
         self._scope = self._durable.scopes.qualify(name).removesuffix(name)
         self._prefix = f"{MODEL_PROMPT}{digest_of(self._scope + name)}-"
         self._running = self._last_number = 0

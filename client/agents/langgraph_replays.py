@@ -25,7 +25,9 @@ class NodeRun:
     """
 
     def __init__(self, run: ExecutionContext) -> None:
-        self._run, self._name, self._durable = run, run.scope_name, run.start_durable()
+        self._run = run
+        self._name = run.scope_name
+        self._durable = run.start_durable()
         self._end = AGENT_ENDED + digest_of(self._name)
         end = self._durable.stored.get(self._end)
         self._had_ended = end is not None and end.value <= self._count(self._durable.stored)
@@ -38,7 +40,8 @@ class NodeRun:
 
     def _check_arguments(self, tool: str) -> None:
         """Another branch of the node may only be late."""
-        stored, prefix = self._durable.stored, f"{self._name}/"
+        stored = self._durable.stored
+        prefix = f"{self._name}/"
         own = [name for name in list(stored) if name.startswith(prefix)]
         ahead = [name for name in own if name not in self._durable.made]
         is_replaced = any(runs.tool_of(x.removeprefix(prefix)) == calls.label(tool) for x in ahead)

@@ -27,7 +27,9 @@ from timeball.client.agents import calls, runs
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.runtime.script_names import SCRIPT_FIELD, module_here, script_field
 
-_TYPE, _MESSAGES, _ID = "$type", "$messages", "$id of message"
+_TYPE = "$type"
+_MESSAGES = "$messages"
+_ID = "$id of message"
 _COLLECTIONS = (tuple, set, frozenset)
 
 
@@ -93,7 +95,8 @@ class ResultCodec:
         if (fields := _fields_of(value)) is not None:
             content = self._encode(fields)
         elif isinstance(value, dict):
-            kind, content = dict, self._encode([list(pair) for pair in value.items()])
+            kind = dict
+            content = self._encode([list(pair) for pair in value.items()])
         elif kind in _COLLECTIONS:
             content = self._encode(list(value))
         elif kind is bytes:

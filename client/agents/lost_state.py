@@ -46,7 +46,8 @@ class Watch:
         """Name the first field that differs."""
         if self._state is None or (run := current_execution(required=False)) is None:
             return
-        before, after = self._before, _snapshot(self._state)
+        before = self._before
+        after = _snapshot(self._state)
         if changed := [name for name in before | after if before.get(name) != after.get(name)]:
             run.warn(
                 f"{changed[0]!r} in the agent's deps or context has changed during {function!r}. "
@@ -73,7 +74,9 @@ def _snapshot(state: object) -> dict[object, list[object]]:
 
 def _flattened(root: object) -> list[object]:
     """Describe a value by its outermost parts. Only the type of a library's object counts."""
-    pending, seen, parts = [root], set[int](), list[object]()
+    pending = [root]
+    seen = set[int]()
+    parts = list[object]()
     for value in pending:
         if isinstance(value, _SINGLE):
             parts.append(value)

@@ -169,7 +169,9 @@ class _Run:
                 )
         config = options.get("run_config") or {}
         is_own = isinstance(config, dict) and "model_provider" not in config
-        self.tokens, self.limits, self.is_strict = tokens, limits, is_strict
+        self.tokens = tokens
+        self.limits = limits
+        self.is_strict = is_strict
         self.agent = _durable_agent(agent, {})
         self.options = _durable_options({**options, "run_config": config})
         self._own_provider = self.options["run_config"].model_provider if is_own else None
@@ -185,7 +187,8 @@ class _Run:
 
     async def check_prompt(self) -> None:
         """Check it once. `run_streamed` cannot wait, so it leaves this to the first model call."""
-        prompt, self._prompt = self._prompt, None
+        prompt = self._prompt
+        self._prompt = None
         if prompt is not None:
             await runs.check_prompt(current_execution(), prompt, self.record.is_repeat)
 
@@ -352,7 +355,8 @@ def _durable_handoff(handoff: Any, copies: dict[int, _DurableAgent]) -> Any:
 
 
 def _durable_options(options: dict[str, Any]) -> dict[str, Any]:
-    session, config = options.get("session"), options.get("run_config")
+    session = options.get("session")
+    config = options.get("run_config")
     if hasattr(session, "run_compaction"):
         _refuse("a replay would compact this session again; pass its underlying session")
     if config is not None:
@@ -433,7 +437,8 @@ class _Model(_Proxy):
     ) -> agents.ModelResponse:
         await run.check_prompt()
         given = dict(zip(PARAMETERS, args, strict=False)) | kwargs
-        settings, model = given["model_settings"], str(getattr(self.wrapped, "model", ""))
+        settings = given["model_settings"]
+        model = str(getattr(self.wrapped, "model", ""))
         source = run.instructions.get(given["system_instructions"])
         checks = ModelCall(question_of(given, model, source))
         if is_streamed and run.limits.counts_tokens and settings.include_usage is None:
@@ -528,7 +533,8 @@ class _ToolCall(_Proxy):
         )
 
     async def _stored_call(self, context: ToolContext[Any], arguments: str) -> Any:
-        shared, own = context.usage, _ToolUsage()
+        shared = context.usage
+        own = _ToolUsage()
         Usage.add(own, replace(shared, request_usage_entries=[]))
         own.request_usage_entries = list(shared.request_usage_entries)
         context.usage = own

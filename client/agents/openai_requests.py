@@ -24,7 +24,8 @@ PARAMETERS = (
 
 def question_of(given: dict[str, Any], model: str, source: object) -> Question:
     """Return the question, given a request's arguments by name and the agent's `instructions`."""
-    items, schema = given["input"], given["output_schema"]
+    items = given["input"]
+    schema = given["output_schema"]
     items = [{"role": "user", "content": items}] if isinstance(items, str) else [*map(dict, items)]
     template = (given.get("prompt") or {}).get("id", "")
     fixed = [template, *_texts_of(items, "system", "developer")]

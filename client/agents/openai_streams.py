@@ -45,7 +45,8 @@ def finish_at_done(response: Any) -> None:
                 yield body.add(piece)
         yield body.rest
 
-    response.iter_bytes, response.aiter_bytes = iter_bytes, aiter_bytes
+    response.iter_bytes = iter_bytes
+    response.aiter_bytes = aiter_bytes
 
 
 async def finish_at_done_async(response: Any) -> None:

@@ -45,7 +45,8 @@ async def dump_stream(
     events: AsyncIterator[TResponseStreamEvent], tokens: TokenStream, keeps_raw_usage: bool
 ) -> dict[str, Any]:
     """Write the text of a streamed response as it arrives, and return its stored form."""
-    response, items = None, []
+    response = None
+    items = []
     async for event in events:
         if event.type == "response.output_text.delta":
             tokens.write(event.delta)

@@ -19,10 +19,12 @@ async def run_once(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
     """Return what the function returns, or has returned in an earlier run."""
     if (run := calls.durable_run()) is None:
         return await function()
-    record, numbered = runs.ScopeRecord(run), run.next_name("final output")
+    record = runs.ScopeRecord(run)
+    numbered = run.next_name("final output")
     if record.has(numbered):
         return await _replay(record, name, numbered)
-    before, watch = _count_calls(record), lost_state.Watch()
+    before = _count_calls(record)
+    watch = lost_state.Watch()
     with calls.listing_checkpointed() as helpers:
         result = await function()
     if _count_calls(record) > before + len(helpers) or DRY_NOTE in run.notes:

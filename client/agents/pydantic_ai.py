@@ -399,7 +399,8 @@ async def _tool_result(body: Callable[[], Awaitable[Any]]) -> Any:
     The total is stored and not the increase, because parallel tools add to the same object.
     """
     _REACHED.get([]).append(True)
-    usage, codec = _AGENT_RUN.get(_AgentRun()).usage, durable_exec.JSON_CODEC
+    usage = _AGENT_RUN.get(_AgentRun()).usage
+    codec = durable_exec.JSON_CODEC
 
     async def call() -> object:
         requests = usage.requests
@@ -488,7 +489,8 @@ class ModelFailed(Exception):
 async def _request(
     body: Callable[[], Awaitable[Any]], question: Question, limits: ModelLimits
 ) -> object:
-    checks, model = ModelCall(question), question.model
+    checks = ModelCall(question)
+    model = question.model
 
     async def call() -> object:
         checks.before_request()

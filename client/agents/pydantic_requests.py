@@ -26,7 +26,8 @@ class WholeRequest:
 
 def question_of(request: durable_exec.ModelRequestParams, model: str) -> Question:
     """Return what a request asks."""
-    history, given = request.messages, request.model_request_parameters
+    history = request.messages
+    given = request.model_request_parameters
     parts = [part for message in history for part in message.parts]
     system = [part for part in parts if isinstance(part, messages.SystemPromptPart)]
     return Question(

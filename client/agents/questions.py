@@ -81,7 +81,8 @@ class ModelCall:
     """The checks around one checkpoint of a model call. Create it before that checkpoint."""
 
     def __init__(self, question: Question) -> None:
-        self._run, self._is_checked = calls.durable_run(), not UNCHECKED.get()
+        self._run = calls.durable_run()
+        self._is_checked = not UNCHECKED.get()
         self._agent = agent = runs.current_agent() if self._run else None
         if agent is not None:
             agent.check_tools(question.called)
@@ -119,7 +120,9 @@ class ModelCall:
 
     def answer_in(self, stored: dict[str, Any]) -> dict[str, Any]:
         """Reverse `with_question`. Report an answer that is to another question."""
-        run, asked, earlier = self._run, self._asked, stored.pop("question", None)
+        run = self._run
+        asked = self._asked
+        earlier = stored.pop("question", None)
         if self._agent is not None:
             self._agent.is_unrecorded = earlier is None
         if run is None or earlier is None or not self._is_checked:
@@ -127,7 +130,8 @@ class ModelCall:
         found = [text for part, text in _DIFFERENCES.items() if earlier[part] != asked[part]]
         if not set(earlier["tools"]) <= set(self._tools.values()):
             found.append("a tool that is gone or has other parameters")
-        where, how = run.scope_name or "model", " and ".join(found) or "other text"
+        where = run.scope_name or "model"
+        how = " and ".join(found) or "other text"
         what = f"the stored answer of {where!r} is to a request with {how}"
         differences = run.start_durable().differences
         differences.compare(_key_of(asked), _key_of(earlier), _stored_question, what)

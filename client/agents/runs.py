@@ -52,7 +52,8 @@ class ScopeRecord:
     """The calls that are stored in the caller's scope when it is entered, without its prefix."""
 
     def __init__(self, run: ExecutionContext) -> None:
-        self.run, self.name = run, str(run.scope_name)
+        self.run = run
+        self.name = str(run.scope_name)
         self._durable, self._prefix = run.start_durable(), f"{self.name}/"
         self._earlier = self._inside(self._durable.stored)
 
@@ -78,7 +79,8 @@ class ScopeRecord:
 
     def check_tools(self, tools: Collection[str] | None = None) -> None:
         """Report a call of these tools, or of any, that is left out before the next answer."""
-        labels, unreached = set(map(calls.label, tools or ())), self._unreached()
+        labels = set(map(calls.label, tools or ()))
+        unreached = self._unreached()
         for name in unreached:
             if "/" not in name and _MODEL_CALL.fullmatch(name):
                 return
@@ -99,7 +101,8 @@ class AgentRun(ScopeRecord):
         self, run: ExecutionContext, name: str, is_repeat: bool, in_helper_task: bool
     ) -> None:
         super().__init__(run)
-        self.is_repeat, self.is_named = is_repeat, name not in _DEFAULT_NAMES
+        self.is_repeat = is_repeat
+        self.is_named = name not in _DEFAULT_NAMES
         self.is_unrecorded = False
         """Whether the latest answer is from a release that stored no question and no end."""
         self._outer = current_agent()
@@ -123,7 +126,8 @@ class AgentRun(ScopeRecord):
 
     def declare_nodes(self, names: Collection[str]) -> None:
         """Record the nodes of a graph, or compare them with those that the run has begun with."""
-        record, nodes = GRAPH_NODES + digest_of(self.name), calls.digest(*sorted(names))
+        record = GRAPH_NODES + digest_of(self.name)
+        nodes = calls.digest(*sorted(names))
         if stored := self._durable.stored.get(record):
             self._has_other_nodes = stored.value != nodes and not UNCHECKED.get()
         elif not self._earlier:
@@ -272,7 +276,8 @@ def _comparing(run: ExecutionContext, asked: str, is_repeat: bool) -> AbstractCo
     stored = durable.stored.get(durable.scopes.qualify("prompt"))
     if stored is None or stored.value is None or UNCHECKED.get():
         return nullcontext()
-    own, what = _prompt_of(stored), f"{run.scope_name!r} has another input than in an earlier run"
+    own = _prompt_of(stored)
+    what = f"{run.scope_name!r} has another input than in an earlier run"
     durable.differences.compare(own and (own[0], asked), own, _prompt_of, what)
     if stored.value == asked:
         return nullcontext()

@@ -77,7 +77,8 @@ class ApiKeyCalls(BaseClient):
         min_index: int = 0,
     ) -> AsyncIterator[messages.ApiKeyView]:
         """Iterate over the API keys by name, including revoked and expired ones."""
-        path, query = "/v1/apikeys", {"limit": page_size}
+        path = "/v1/apikeys"
+        query = {"limit": page_size}
         async for page in self._pages(path, messages.ApiKeyList, query, consistency, min_index):
             for key in page.api_keys:
                 yield key

@@ -58,7 +58,8 @@ class AuditCalls(BaseClient):
         warned = False
         async for page in pages:
             if page.dropped and not warned:
-                lost, warned = "; ".join(map(_describe, page.dropped)), True
+                lost = "; ".join(map(_describe, page.dropped))
+                warned = True
                 message = f"the audit log was full, and dropped {lost}"
                 warnings.warn(message, IncompleteHistoryWarning, stacklevel=caller_level())
             for entry in page.entries:

@@ -206,7 +206,8 @@ class BaseClient:
         transport, policy, _ = self._route
         if transport is not self._own.transport or type(transport) not in _SIGNALS:
             return None
-        groups, key = self._waits.get(), policy.breaker is not None
+        groups = self._waits.get()
+        key = policy.breaker is not None
         return groups.get(key) or groups.setdefault(
             key, SharedWaits(_SIGNALS[type(transport)], policy.now_ms)
         )
@@ -310,7 +311,8 @@ class BaseClient:
         self, path: str, response_type: type[T], body: bytes | None, request_id: str | None
     ) -> T:
         """Create something. Every release recognises a repeat of this by its request id."""
-        request_id, repeat = request_id or self.new_request_id(), Repeat.ALWAYS_SAFE
+        request_id = request_id or self.new_request_id()
+        repeat = Repeat.ALWAYS_SAFE
         return await self._call(
             HttpCall("POST", path, response_type, body, request_id, repeat=repeat)
         )
@@ -374,7 +376,8 @@ def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None
     given = {name: query_value(name, value) for name, value in query.items() if value is not None}
     if isinstance(job := given.get("job"), str):
         given["job"] = job_id_of(job)
-    seen_index, min_index = given.pop("seen_index", 0), given.get("min_index", 0)
+    seen_index = given.pop("seen_index", 0)
+    min_index = given.get("min_index", 0)
     strong_path = ""
     if isinstance(seen_index, int) and isinstance(min_index, int) and seen_index > min_index:
         strong_path = target(path, given | {"consistency": "strong"})
@@ -410,14 +413,16 @@ async def paginate(fetch: Callable[[str | None], Awaitable[P]]) -> AsyncIterator
 
     Issues one `IncompleteHistoryWarning` if any page says that its history is incomplete.
     """
-    cursor, warned = None, False
+    cursor = None
+    warned = False
     while True:
         page = await fetch(cursor)
         history: HistoryStatus | None = getattr(page, "history", None)
         # Only a search needs an archive, so for other lists one that is off is no surprise.
         expected = ("complete",) if isinstance(page, SearchPage) else ("complete", "off")
         if history is not None and history.state not in expected and not warned:
-            message, warned = f"some executions may be missing: {history.detail}", True
+            message = f"some executions may be missing: {history.detail}"
+            warned = True
             warnings.warn(message, IncompleteHistoryWarning, stacklevel=caller_level())
         yield page
         if (cursor := page.cursor) is None:

@@ -117,7 +117,8 @@ class _Batch(Generic[E]):
             return
 
     def _new_request(self, client: BaseClient) -> _Request:
-        jobs, request_id = self.jobs.copy(), client.new_request_id()
+        jobs = self.jobs.copy()
+        request_id = client.new_request_id()
         body = encode({"jobs": list(jobs.values()), "request_id": request_id})
         call = HttpCall("POST", "/v1/jobs/batch", JobsCreated, body, repeat=Repeat.ALWAYS_SAFE)
         return _Request(request_id, call._replace(on_lost=self._note_lost), list(jobs))
@@ -182,7 +183,8 @@ async def send_batch(
         if call.on_lost is not None:
             call.on_lost()
 
-    now_ms, watched = client._policy.now_ms, call._replace(on_lost=note_lost)
+    now_ms = client._policy.now_ms
+    watched = call._replace(on_lost=note_lost)
     deadline_ms = now_ms() + timeout_ms
     while True:
         try:
@@ -286,7 +288,8 @@ class CreateBatcher(ABC, Generic[E]):
                 return batch
             batch.ready.set()
             self._open = None
-        sent_ms, hold_ms = self._sent_ms, min(MAX_HOLD_MS, slack_ms)
+        sent_ms = self._sent_ms
+        hold_ms = min(MAX_HOLD_MS, slack_ms)
         while sent_ms and sent_ms[0] + hold_ms <= now_ms:
             del sent_ms[0]
         is_busy = len(sent_ms) >= MAX_IN_FLIGHT

@@ -150,7 +150,9 @@ class Client(
     ) -> None:
         settings = resolve(urls, api_key, api_key_file, ca_file, use_environment=transport is None)
         authorization = Secret(f"Bearer {settings.api_key}") if settings.api_key else None
-        nodes, backoff, rng = Nodes(settings.urls), backoff or Backoff(), rng or SystemRandom()
+        nodes = Nodes(settings.urls)
+        backoff = backoff or Backoff()
+        rng = rng or SystemRandom()
         reads_environment = transport is None and not isinstance(urls, ConnectionSettings)
         wait_ms = resolve_failover_wait(failover_wait_ms, use_environment=reads_environment)
         breaker = Breaker(wait_ms) if wait_ms else None

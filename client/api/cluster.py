@@ -195,7 +195,8 @@ class ClusterCalls(BaseClient):
         self, method: str, path: str, body: messages.Request | None
     ) -> messages.Membership:
         encoded = None if body is None else encode_request(body)
-        path, repeat = f"/v1/cluster/{path}", Repeat.ALWAYS_SAFE
+        path = f"/v1/cluster/{path}"
+        repeat = Repeat.ALWAYS_SAFE
         return await self._call(HttpCall(method, path, messages.Membership, encoded, repeat=repeat))
 
     @facts.changes(one_deadline=False)
@@ -265,7 +266,8 @@ class ClusterCalls(BaseClient):
         Waits up to `wait_ms` for the connected nodes. The result names those that are not done.
         """
         deadline_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
-        path, kind = "/v1/cluster/compact", messages.Compaction
+        path = "/v1/cluster/compact"
+        kind = messages.Compaction
         begun = await self._call(
             HttpCall("POST", path, kind, writes=True, repeat=Repeat.ALWAYS_SAFE)
         )

@@ -301,10 +301,13 @@ def _masked(text: str) -> str:
 
 
 def _find_key(key: str | None, file: FilePath | None, environ: Mapping[str, str]) -> Secret | None:
-    key_source, file_source = "the API key", "the API key file"
+    key_source = "the API key"
+    file_source = "the API key file"
     if key is None and file is None:
-        key_source, file_source = API_KEY_VARIABLE, API_KEY_FILE_VARIABLE
-        key, file = environ.get(key_source), environ.get(file_source)
+        key_source = API_KEY_VARIABLE
+        file_source = API_KEY_FILE_VARIABLE
+        key = environ.get(key_source)
+        file = environ.get(file_source)
     if key and file:
         raise ValueError(f"both {key_source} and {file_source} are set; use only one")
     if file:
@@ -347,7 +350,8 @@ def _checked_key(text: str, source: str) -> Secret:
 def _trust_store(ca_file: FilePath | None, environ: Mapping[str, str]) -> TrustStore:
     source = "the CA file"
     if ca_file is None:
-        source, ca_file = CA_FILE_VARIABLE, environ.get(CA_FILE_VARIABLE)
+        source = CA_FILE_VARIABLE
+        ca_file = environ.get(CA_FILE_VARIABLE)
     if not ca_file:
         return TrustStore()
     try:

@@ -254,7 +254,8 @@ class DeadLetterCalls(ExecutionCalls):
         def move(cursor: str | None) -> Awaitable[messages.DeadMoved]:
             size = MAX_BATCH if limit is None else min(limit - matched, MAX_BATCH)
             body = encode_request({**chosen, "limit": size, "cursor": cursor})
-            path, repeat = f"/v1/dead/{verb}-matching", Repeat.NEW_EFFECT
+            path = f"/v1/dead/{verb}-matching"
+            repeat = Repeat.NEW_EFFECT
             return self._call(
                 HttpCall("POST", path, messages.DeadMoved, body, prefer=prefer, repeat=repeat)
             )

@@ -346,7 +346,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         """
         limit_ms = None if wait_ms is None else max(duration_ms(wait_ms, "wait_ms"), 0)
         deadline_ms = self._policy.now_ms() + limit_ms if limit_ms else None
-        waits, has_ended = bool(follow) and limit_ms != 0, False
+        waits = bool(follow) and limit_ms != 0
+        has_ended = False
         if waits:
             guards.before_wait()
         execution_id = await self._execution_id(execution_id)

@@ -110,7 +110,8 @@ class ErasureCalls(StoreCalls):
         if (store := await self._find_store()) is None:
             raise errors.InvalidRequest(f"this process has no store: {HOW_TO_SET}")
         give_up = GiveUpPolicy(each_ms=self.timeout_ms, retries_refusals=False)
-        access, info = self._access(store, give_up, StoreHealth()), await self._store_info()
+        access = self._access(store, give_up, StoreHealth())
+        info = await self._store_info()
         if info.ids and set(info.ids).isdisjoint(await copies.ids_of(access)):
             raise errors.InvalidRequest(f"no worker of this cluster uses the store {store.name}")
         retired = {x: await copies.retire(access, x, info) for x in await self._unused(hashes)}
@@ -125,7 +126,8 @@ class ErasureCalls(StoreCalls):
 
     async def _unused(self, hashes: list[str], mode: str = "local") -> list[str]:
         """Ask only one node, because another may be down; see `POST /v1/store/unused`."""
-        digits, unused = 2 * messages.STORED_PREFIX_BYTES, set[str]()
+        digits = 2 * messages.STORED_PREFIX_BYTES
+        unused = set[str]()
         wait_ms = MAX_SEARCH_MS if mode == "local" else 0
         for start in range(0, len(hashes), messages.MAX_STORED_PREFIXES):
             prefixes = [

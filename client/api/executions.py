@@ -271,7 +271,9 @@ class ExecutionCalls(StoreCalls):
         limit = WaitLimit(now_ms() + duration_ms(wait_ms, "wait_ms"))
         if guards.BEFORE_WAIT and wait_ms:
             guards.before_wait()
-        polls, shared, early_returns = self._long_polls.get(), self._shared_waits(), 0
+        polls = self._long_polls.get()
+        shared = self._shared_waits()
+        early_returns = 0
         quiet_until_ms = now_ms() + QUIET_WAIT_MS if diagnoses else None
         while True:
             if quiet_until_ms is not None and quiet_until_ms <= now_ms():

@@ -80,7 +80,8 @@ class Facts:
     takes as long as its work does. Iterators and the methods of workers never have one."""
 
     def __call__(self, method: Method) -> Method:
-        FACTS[method.__name__], METHODS[method.__name__] = self, method
+        FACTS[method.__name__] = self
+        METHODS[method.__name__] = method
         first = method.__code__.co_varnames[1:2]
         takes_id = method.__name__ == "executions" or (
             not self.changes and any(x.endswith("_id") for x in first)

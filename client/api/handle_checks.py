@@ -60,7 +60,8 @@ class _State:
     __class__ = FunctionType  # type: ignore[assignment]
 
     def __init__(self, method: Any) -> None:
-        self._method, self.__doc__ = method, method.__doc__
+        self._method = method
+        self.__doc__ = method.__doc__
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._method, name)

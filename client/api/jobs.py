@@ -184,7 +184,8 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         """
         fields = {"rows": list(rows), "seen_index": seen_index}
         body = encode_request({**fields, "watched": list(watched)} if watched else fields)
-        path, safe = "/v1/outbox/send", Repeat.ALWAYS_SAFE
+        path = "/v1/outbox/send"
+        safe = Repeat.ALWAYS_SAFE
         call = HttpCall("POST", path, messages.RowsSent, body, repeat=safe)
         sent = await self._call(call, timeout_ms)
         for row, result in zip(rows, sent.results, strict=True):
@@ -199,5 +200,6 @@ class JobCalls(ExecutionCalls, QueueWarnings):
     async def release_outbox_rows(self, keys: Sequence[str]) -> messages.RowsReleased:
         """Let the cluster forget up to 1,000 rows that are durably marked as sent. For relays."""
         body = encode_request({"keys": list(keys)})
-        path, safe = "/v1/outbox/release", Repeat.ALWAYS_SAFE
+        path = "/v1/outbox/release"
+        safe = Repeat.ALWAYS_SAFE
         return await self._call(HttpCall("POST", path, messages.RowsReleased, body, repeat=safe))

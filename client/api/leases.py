@@ -230,7 +230,8 @@ def lease_call(
     path: str, kind: type[T], body: bytes, prefer: str = "", wait_ms: int = 0
 ) -> HttpCall[T]:
     """Build a write that a node recognises by its request id or its fencing tokens."""
-    lane, repeat = Lane.LEASES, Repeat.ALWAYS_SAFE
+    lane = Lane.LEASES
+    repeat = Repeat.ALWAYS_SAFE
     return HttpCall(
         "POST", path, kind, body, prefer=prefer, wait_ms=wait_ms, lane=lane, repeat=repeat
     )

@@ -56,7 +56,8 @@ class NotificationCalls(BaseClient):
             ui_url=ui_url,
             owner=owner,
         )
-        path, result = f"{_RULES}/{segment(name)}", messages.NotificationRuleChanged
+        path = f"{_RULES}/{segment(name)}"
+        result = messages.NotificationRuleChanged
         return await self._call(HttpCall("PUT", path, result, encode_request(body)))
 
     @facts.reads()

@@ -90,7 +90,8 @@ def warn_of_queue(
             continue
         if kind in _WARNINGS and subject not in _warned and len(_warned) < _MAX_WARNINGS:
             _warned.add(subject)
-            log, level = logging.getLogger("timeball.client"), caller_level()
+            log = logging.getLogger("timeball.client")
+            level = caller_level()
             file, line, *_ = log.findCaller(stacklevel=level)
             # A call that an event loop runs as a task of its own has no caller to name.
             place = origin or ("" if Path(file).parent.name == "asyncio" else f"{file}:{line}")
@@ -201,7 +202,8 @@ class QueueCalls(BaseClient):
         min_index: int = 0,
     ) -> AsyncIterator[messages.QueueDetails]:
         """Iterate, by name, over the queues that have jobs or settings or are configured."""
-        path, query = "/v1/queues", {"limit": page_size}
+        path = "/v1/queues"
+        query = {"limit": page_size}
         async for page in self._pages(path, messages.QueueList, query, consistency, min_index):
             for queue in page.queues:
                 yield queue
@@ -289,7 +291,8 @@ class QueueCalls(BaseClient):
     async def _declare_queues(
         self, declarations: messages.QueueDeclarations
     ) -> list[messages.DeclarationResult]:
-        body, reply = encode_request(declarations), messages.SchedulesDeclared
+        body = encode_request(declarations)
+        reply = messages.SchedulesDeclared
         call = HttpCall("POST", "/v1/queues", reply, body, repeat=Repeat.ALWAYS_SAFE)
         try:
             return (await self._call(call)).results

@@ -22,7 +22,8 @@ from timeball.client.transport.gates import Signal
 from timeball.client.transport.injected import raise_if_injected
 
 OWN_POLLS = 8
-_MIN_PAUSE_MS, _MAX_PAUSE_MS = 10, 200
+_MIN_PAUSE_MS = 10
+_MAX_PAUSE_MS = 200
 _AGE_FRACTION = 5
 """The pause between checks is this fraction of the newest wait's age, within those bounds."""
 _WAITS_PER_MS = 20
@@ -86,7 +87,9 @@ class SharedWaits:
             self._waits[wait] = None
             self._joined_ms = self._now_ms()
             if self._checker is None:
-                self._checker, self._checked_ms, self._unfinished = wait, self._joined_ms, 0
+                self._checker = wait
+                self._checked_ms = self._joined_ms
+                self._unfinished = 0
             self._checker.signal.set()  # its pause is now shorter
 
     def _leave(self, wait: Wait) -> None:
@@ -100,7 +103,8 @@ class SharedWaits:
     def _release(self, wait: Wait, execution: ExecutionView | None) -> None:
         with self._lock:
             self._waits.pop(wait, None)
-        wait.execution, wait.is_released = execution, True
+        wait.execution = execution
+        wait.is_released = True
         wait.signal.set()
 
     def _pause_ms(self) -> int:

@@ -223,7 +223,8 @@ class StoreCalls(BaseClient):
                     raise
                 if self._policy.now_ms() >= by_ms:
                     raise errors.Unavailable(error.detail) from None
-            refused, moved = moved.barrier, await move(checks_again=True)
+            refused = moved.barrier
+            moved = await move(checks_again=True)
             if moved.barrier == refused:  # it came from a node that has missed the erase
                 self._policy.nodes.failed(self._policy.nodes.preferred, "")
 

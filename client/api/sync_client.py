@@ -76,7 +76,8 @@ def _wrap(method: Callable[..., Any], *, is_iterator: bool) -> Callable[..., Any
             drop_frames(error)
             raise
 
-    call.__name__, call.__doc__ = method.__name__, method.__doc__
+    call.__name__ = method.__name__
+    call.__doc__ = method.__doc__
     vars(call)["__signature__"] = inspect.signature(method)
     return call
 

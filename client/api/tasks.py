@@ -102,7 +102,8 @@ class TaskCalls(QueueWarnings):
         return results
 
     async def _declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
-        body, reply = encode_request(declarations), messages.SchedulesDeclared
+        body = encode_request(declarations)
+        reply = messages.SchedulesDeclared
         call = HttpCall("POST", "/v1/tasks", reply, body, repeat=Repeat.ALWAYS_SAFE)
         declared = await self._call(call)
         self._warn_of_unserved(declared.unserved, has_caller=False)

@@ -302,7 +302,8 @@ class TimetableCalls(JobCalls, QueueWarnings):
         """
         after = None if after is None else instant(after, "after")
         preview = messages.SchedulePreview(schedule=schedule, after=after, count=count)
-        path, body = "/v1/schedules/preview", encode_request(preview)
+        path = "/v1/schedules/preview"
+        body = encode_request(preview)
         return await self._call(
             HttpCall("POST", path, messages.SchedulePreviewed, body, writes=False)
         )
@@ -407,7 +408,8 @@ class TimetableCalls(JobCalls, QueueWarnings):
 
         If the check of any job fails, its result is "refused" and nothing is changed.
         """
-        path, body = "/v1/schedules/apply", encode_request(request)
+        path = "/v1/schedules/apply"
+        body = encode_request(request)
         call = HttpCall("POST", path, messages.SchedulesApplied, body, repeat=Repeat.ALWAYS_SAFE)
         try:
             return await self._call(call._replace(writes=not request.dry_run))
@@ -433,7 +435,8 @@ class TimetableCalls(JobCalls, QueueWarnings):
     async def _declare(
         self, declaration: messages.ScheduleDeclaration
     ) -> list[messages.DeclarationResult]:
-        path, body = "/v1/schedules/declare", encode_request(declaration)
+        path = "/v1/schedules/declare"
+        body = encode_request(declaration)
         call = HttpCall("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
         return (await self._call(call)).results
 
@@ -457,7 +460,8 @@ class TimetableCalls(JobCalls, QueueWarnings):
     async def _change(
         self, method: str, target: str, request: messages.Request, if_version: int | None = None
     ) -> messages.JobChanged:
-        path, body = f"/v1/jobs/{target}", encode_request(request)
+        path = f"/v1/jobs/{target}"
+        body = encode_request(request)
         call = HttpCall(method, path, messages.JobChanged, body, if_version=if_version)
         changed = await self._call(call)
         _log_new_warnings(request, changed.warnings)

@@ -29,7 +29,8 @@ class VersionCalls(StoreCalls):
         """Return what declarations would do. Unlike a dry run, this needs only the role `read`."""
         if check.schedules is not None:
             check = replace(check, schedules=await self._as_if_stored(check.schedules))
-        path, body = "/v1/declarations/check", encode_request(check)
+        path = "/v1/declarations/check"
+        body = encode_request(check)
         call = HttpCall("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
         return (await self._call(call)).results
 
@@ -62,5 +63,6 @@ class VersionCalls(StoreCalls):
             Conflict: The execution has ended, or is not pinned.
         """
         body = encode_request(messages.RunsMove(to=to, version=version, execution_id=execution_id))
-        path, repeat = "/v1/versions/move", Repeat.ALWAYS_SAFE
+        path = "/v1/versions/move"
+        repeat = Repeat.ALWAYS_SAFE
         return await self._call(HttpCall("POST", path, messages.RunsMoved, body, repeat=repeat))

@@ -48,7 +48,8 @@ class WorkerCalls(BaseClient):
         min_index: int = 0,
     ) -> AsyncIterator[messages.ExecutionView]:
         """Iterate over the executions that a worker holds now, in the order of their claims."""
-        path, query = f"/v1/workers/{segment(name)}/executions", {"limit": page_size}
+        path = f"/v1/workers/{segment(name)}/executions"
+        query = {"limit": page_size}
         async for page in self._pages(path, messages.ExecutionList, query, consistency, min_index):
             for execution in page.executions:
                 yield execution
@@ -68,7 +69,8 @@ class WorkerCalls(BaseClient):
         body = messages.WorkerDescription(
             queues=list(queues), host=host, version=version, store_problem=store_problem
         )
-        path, reply = f"/v1/workers/{segment(name)}", messages.WorkerRegistered
+        path = f"/v1/workers/{segment(name)}"
+        reply = messages.WorkerRegistered
         call = HttpCall("PUT", path, reply, encode_request(body), writes=False)
         return await self._call(call, timeout_ms)
 
@@ -77,10 +79,8 @@ class WorkerCalls(BaseClient):
         self, name: str, *, after: int = 0, wait_ms: Duration = 0
     ) -> messages.Cancellations:
         """Wait for leases of a worker to be cancelled after a log index. `Worker` does this."""
-        wait_ms, path = (
-            duration_ms(wait_ms, "wait_ms"),
-            f"/v1/workers/{segment(name)}/cancellations",
-        )
+        wait_ms = duration_ms(wait_ms, "wait_ms")
+        path = f"/v1/workers/{segment(name)}/cancellations"
         call = read_call(path, messages.Cancellations, {"after": after, "wait_ms": wait_ms})
         return await self._call(call._replace(wait_ms=wait_ms))
 

@@ -205,7 +205,8 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
     ) -> AsyncIterator[messages.ParentResult]:
         """Like `parent_results`, with references in place of stored results."""
         path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/parents"
-        query, prefer = {"limit": page_size}, messages.PREFER_STORED
+        query = {"limit": page_size}
+        prefer = messages.PREFER_STORED
         async for page in self._pages(path, messages.ParentResults, query, prefer=prefer):
             for parent in page.parents:
                 yield parent

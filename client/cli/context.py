@@ -168,7 +168,8 @@ _CONNECTION_OPTIONS = (
 
 
 def _connection(options: dict[str, Any]) -> ConnectionSettings:
-    context, given = click.get_current_context(), options.get("urls", ())
+    context = click.get_current_context()
+    given = options.get("urls", ())
     if context.get_parameter_source("urls") is ParameterSource.ENVIRONMENT:
         given = split_variable(os.environ[URLS_VARIABLE])
     try:

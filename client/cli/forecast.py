@@ -38,7 +38,8 @@ def _caveats(forecast: ScheduleForecast) -> Iterator[tuple[str, str]]:
 
 
 def _histogram(forecast: ScheduleForecast, minutes: int) -> str:
-    start, rows = datetime.fromisoformat(forecast.start_at), Counter[datetime]()
+    start = datetime.fromisoformat(forecast.start_at)
+    rows = Counter[datetime]()
     for place, runs in enumerate(forecast.runs_per_minute):
         at = start + place * _MINUTE
         rows[max(at - (at.hour * 60 + at.minute) % minutes * _MINUTE, start)] += runs

@@ -31,7 +31,8 @@ def problems(view: ClusterView) -> list[str]:
     if view.leader is None:
         found.append(f"there is no leader that node {view.node} can reach, so it serves no jobs")
     voters = [node for node in view.nodes if node.votes]
-    reachable, needed = sum(node.connected for node in voters), len(voters) // 2 + 1
+    reachable = sum(node.connected for node in voters)
+    needed = len(voters) // 2 + 1
     if reachable < needed:
         found.append(
             f"there is no quorum: node {view.node} reaches {reachable} of {len(voters)} "

@@ -71,7 +71,8 @@ class _Commands:
         self._root = root
 
     def meant(self, group: str, words: Sequence[str]) -> list[str]:
-        word, following = words[0], "".join(words[1:2])
+        word = words[0]
+        following = "".join(words[1:2])
         if group:
             return self._in_group(group, word) or self._taking_argument(group, word)
         top = self._names("")

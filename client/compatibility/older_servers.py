@@ -184,7 +184,8 @@ class ReportFallback(Generic[Outcome]):
 
     async def __call__(self, items: Sequence[Outcome]) -> list[Report]:
         """Send a batch of reports."""
-        now_ms, fields = self._clock() * 1_000, self._fields
+        now_ms = self._clock() * 1_000
+        fields = self._fields
         omitted = {name for name, field in fields.items() if field.is_omitted(now_ms)}
         while True:
             empty = {name: _REPORT_DETAILS[name] for name in omitted}
@@ -271,11 +272,13 @@ async def apply_one_by_one(
     """Serve a request with other methods of `Client`, by the rules that the server uses."""
     checked = await check(request.jobs, reserved=request.reserved) if request.jobs else []
     pairs = zip(request.jobs, checked, strict=True)
-    results, written = [schedule_rules.decide(request, *pair) for pair in pairs], 0
+    results = [schedule_rules.decide(request, *pair) for pair in pairs]
+    written = 0
 
     async def write(index: int) -> None:
         nonlocal written
-        named, result = request.jobs[index], results[index]
+        named = request.jobs[index]
+        result = results[index]
         job = await put(named.name, if_version=result.version or None, **asdict(named.job))
         results[index] = replace(result, job_id=job.job_id, version=job.version)
         written += 1

@@ -182,7 +182,8 @@ class CronDays:
         days = self._known.get((length, first))
         if days is None:
             month = Month(length, first)
-            of_month, of_week = self._of_month.of(month), self._of_week.of(month)
+            of_month = self._of_month.of(month)
+            of_week = self._of_week.of(month)
             named = of_month & of_week if self._both else of_month | of_week
             days = self._known[length, first] = _shared(tuple(sorted(named)))
         return days

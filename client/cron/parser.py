@@ -186,7 +186,8 @@ def _span(field: _Field, item: str) -> range:
         raise expression_error(f"{field.name}: empty list item; remove the extra comma")
     span, slash, step_text = item.partition("/")
     if span == "*":
-        low, high = field.low, field.high
+        low = field.low
+        high = field.high
     else:
         first, dash, last = span.partition("-")
         low = _value(field, first)

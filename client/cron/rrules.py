@@ -40,7 +40,8 @@ def rrule_hint(text: str) -> str:
 
 
 def _spelling(parts: dict[str, str], time: tuple[str, str]) -> str:
-    frequency, count = parts["FREQ"], int(parts.get("INTERVAL", "1"))
+    frequency = parts["FREQ"]
+    count = int(parts.get("INTERVAL", "1"))
     by = {name: value for name, value in parts.items() if name.startswith("BY")}
     bounds = f", max_runs={int(parts['COUNT'])}" if "COUNT" in parts else ""
     bounds += ", until=..." if "UNTIL" in parts else ""

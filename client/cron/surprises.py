@@ -40,7 +40,8 @@ def nth_weekdays(days: set[int] | frozenset[int], weekdays: set[int] | frozenset
 
 def _either_day(fields: CronFields, others: list[str]) -> str:
     """Warn of a week of the month with a weekday, which Celery and systemd read as "and"."""
-    days, weekdays = fields.days_of_month.numbers, fields.days_of_week.numbers
+    days = fields.days_of_month.numbers
+    weekdays = fields.days_of_week.numbers
     has_week = any(days.issuperset(range(day, day + 7)) for day in days)
     if not has_week or len(weekdays) in (0, 7):
         return ""

@@ -55,7 +55,8 @@ _IF_GIVEN = {
     "concurrency_key partition_key tags expires_at",
 }
 """The fields that are included unless they are the default object itself, or its empty copy."""
-_FIXMAP, _MAP_16 = 0x80, 0xDE
+_FIXMAP = 0x80
+_MAP_16 = 0xDE
 _SHORT_TO_LONG = {bytes([_FIXMAP + n]): bytes([_MAP_16, 0, n]) for n in range(16)}
 
 
@@ -68,7 +69,8 @@ def canonical(value: Any, encode: _Encode = msgpack.encode) -> Any:
         return [canonical(each, encode) if isinstance(each, Request) else each for each in value]
     if not isinstance(value, Request | TaskCall):
         return value
-    config, kind = value.__struct_config__, value.__class__
+    config = value.__struct_config__
+    kind = value.__class__
     fields: dict[str, Any] = {config.tag_field: config.tag} if config.tag_field else {}
     for name, default, by_identity in _layout(kind):
         item = getattr(value, name)

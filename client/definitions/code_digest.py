@@ -133,7 +133,8 @@ class _Reach:
 
     def __init__(self, sources: Sources, packages: frozenset[str]) -> None:
         self.hashes: set[str] = set()
-        self._sources, self._packages = sources, packages
+        self._sources = sources
+        self._packages = packages
         self._modules: dict[str, _Module | None] = {}
         self._pending: list[tuple[str, Path]] = []
         self._added: set[tuple[str, str]] = set()
@@ -169,7 +170,8 @@ class _Reach:
         if not path:
             self._pending += [(name, (each,)) for each in (*module.statements, *module.imports)]
             return
-        first, rest = path[0], path[1:]
+        first = path[0]
+        rest = path[1:]
         if first in module.statements and not (rest and first in module.tasks):
             self._add(module, module.statements[first])
         if first == "*" or first not in module.imports:
@@ -203,7 +205,9 @@ class _Module:
     """The top-level statements of a module, by the names that they bind or configure."""
 
     def __init__(self, name: str, source: Source) -> None:
-        self.name, self._package, self.is_package = name, source.package, source.package == name
+        self.name = name
+        self._package = source.package
+        self.is_package = source.package == name
         nodes: list[ast.stmt] = []
         with suppress(SyntaxError, ValueError, RecursionError):
             nodes = ast.parse(source.text, source.file).body
@@ -327,7 +331,8 @@ class _Walk:
 
     def _read(self, scope: Any, nodes: list[Any], outer: set[str]) -> None:
         """Read the nodes of one scope, breadth first. `outer` has the variables around it."""
-        words, local = self.words, set(outer)
+        words = self.words
+        local = set(outer)
         paths: set[Path] = set()
         stored: set[str] = set()
         changed: set[str] = set()
@@ -338,7 +343,8 @@ class _Walk:
                 changed.update(_root_of(node))
             while type(node) is ast.Attribute:
                 words.append(f".{node.attr}")
-                path, node = (node.attr, *path), node.value
+                path = (node.attr, *path)
+                node = node.value
             if (kind := type(node)) is ast.Name:
                 words.append(f"${node.id}")
                 paths.add((node.id, *path))
@@ -364,7 +370,8 @@ class _Walk:
 
     def _describe(self, node: Any, nodes: list[Any]) -> None:
         """Add the words of a node, and append those of its parts that are in the same scope."""
-        words, kind = self.words, type(node)
+        words = self.words
+        kind = type(node)
         words.append(kind.__name__)
         for name in _own_fields(kind):  # type: ignore[arg-type]
             value: Any = getattr(node, name, None)

@@ -21,7 +21,9 @@ from timeball.client.messages.warnings import named_days
 
 _CYCLES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
 """The values of each field, from the second to the day of week."""
-_DAY_OF_MONTH, _MONTH, _DAY_OF_WEEK = 3, 4, 5
+_DAY_OF_MONTH = 3
+_MONTH = 4
+_DAY_OF_WEEK = 5
 _NAMES = {_MONTH: tuple(map(str.lower, MONTHS)), _DAY_OF_WEEK: tuple(map(str.lower, WEEKDAYS))}
 
 _SPAN = re.compile(r"(?:\*|(?P<first>\w+)(?:-(?P<last>\w+))?)(?:/(?P<step>[0-9]{1,2}))?", re.ASCII)
@@ -59,7 +61,8 @@ def _without_first_week_idiom(fields: list[str]) -> list[str]:
         parsed = parse_fields(_rewritten(["0", "0", f"1,{step[2]}", *fields[-2:]]), second="0")
     except TimetableError:
         return fields
-    days, weekdays = parsed.days_of_month, parsed.days_of_week
+    days = parsed.days_of_month
+    weekdays = parsed.days_of_week
     are_plain = not (any(days[1:]) or any(weekdays[1:]))
     nth = nth_weekdays(days.numbers, weekdays.numbers) if are_plain else ""
     return [*fields[:-3], "*", fields[-2], nth] if nth else fields
@@ -89,7 +92,9 @@ def canonical_zone(name: str, field: str, names: frozenset[str]) -> str:
     if folded in known:
         return known[folded]
     if offset := _OFFSET.fullmatch(name.strip()):
-        sign, hours, minutes = offset[1], int(offset[2]), int(offset[3] or 0)
+        sign = offset[1]
+        hours = int(offset[2])
+        minutes = int(offset[3] or 0)
         if not hours and not minutes:
             return "UTC"
         fixed = f"Etc/GMT{'-' if sign == '+' else '+'}{hours}"
@@ -114,7 +119,8 @@ def zone_suggestion(name: str, names: frozenset[str]) -> str:
 
     A name that only looks alike is hours away: MST for PST, or Asia/Dubai for Asia/Mumbai.
     """
-    folded, known = _folded(name), _zones_by_folded_name(names)
+    folded = _folded(name)
+    known = _zones_by_folded_name(names)
     region, _, city = folded.rpartition("/")
     found = [known[folded]] if folded in known else []
     found += [zone for key, zone in known.items() if key.endswith(f"/{city}")]
@@ -154,7 +160,8 @@ def _item(item: str, position: int, any_weekday: bool) -> str:
     span = _SPAN.fullmatch(item)
     if span is None:
         return item
-    cycle, step = _CYCLES[position], int(span["step"] or 1)
+    cycle = _CYCLES[position]
+    step = int(span["step"] or 1)
     first = _value(span["first"], position) if span["first"] else cycle[0]
     last = _value(span["last"], position) if span["last"] else None
     if first is None or step == 0:

@@ -75,7 +75,8 @@ def checked_headers(headers: Mapping[str, str], task: str) -> dict[str, str]:
     """Return a copy of an application's headers. Raises TypeError or ValueError."""
     if not isinstance(headers, Mapping):
         raise TypeError(f"{task}: headers must be a dict of strings, got {type(headers).__name__}")
-    checked, size = {}, 0
+    checked = {}
+    size = 0
     for name, value in headers.items():
         if not isinstance(name, str) or not _NAME.fullmatch(name):
             raise ValueError(

@@ -158,7 +158,8 @@ class Limit:
 
         Neither may show one of the call's sensitive arguments, which `masker` has.
         """
-        key, cost = self._key or "", self._cost
+        key = self._key or ""
+        cost = self._cost
         if masker is not None and self._cost_argument in masker.names:
             raise self._would_show("cost")
         if isinstance(key, _FromCall):
@@ -174,7 +175,8 @@ class Limit:
 
     def for_declaration(self) -> TaskLimit:
         """Return this use as the cluster can repeat it for a call from another language."""
-        key, cost = self._key, self._cost
+        key = self._key
+        cost = self._cost
         if any(isinstance(each, _FromCall) and not each.is_path for each in (key, cost)):
             return TaskLimit(self.name, sensitive=self.sensitive, computed=True)
         key, key_from = ("", key.text) if isinstance(key, _FromCall) else (key or "", "")

@@ -107,7 +107,8 @@ class Masker:
                 spans += _starts(secret, text)
                 ends = _starts(secret[::-1], text[::-1])
                 spans += [(len(text) - end, len(text) - start) for start, end in ends]
-        parts, done = [], 0
+        parts = []
+        done = 0
         for start, end in sorted(spans):
             if start >= done:
                 parts += [text[done:start], MASK]
@@ -221,7 +222,8 @@ def _as_word(secret: str, text: str) -> list[tuple[int, int]]:
 
 def _starts(secret: str, text: str) -> Iterator[tuple[int, int]]:
     """Yield the spans of a text that are the secret, or its start up to a cut."""
-    at, enough = 0, secret[:_PART_CHARS]
+    at = 0
+    enough = secret[:_PART_CHARS]
     while (at := text.find(secret[:_LONG_CHARS], at)) >= 0:
         has_enough = text.startswith(enough, at)
         end = at + sum(takewhile(bool, map(eq, secret, text[at : at + len(secret)])))

@@ -73,8 +73,11 @@ async def check_jobs(
 
 class _Check:
     def __init__(self, client: Client, found: Discovered, code: NewCode) -> None:
-        self.report, self.findings = JobReport(), Findings()
-        self._client, self._found, self._code = client, found, code
+        self.report = JobReport()
+        self.findings = Findings()
+        self._client = client
+        self._found = found
+        self._code = code
         self.moves = MovingSchedules(client, code)
 
     async def scan_jobs(self, redeclared: Collection[str]) -> AsyncIterator[_Run]:
@@ -95,7 +98,8 @@ class _Check:
             if verdict and job.job_name:
                 task, verdict = await self.moves.judge(job.queue, job.task, job.job_id, verdict)
                 if task and job.attempts and task.options.get("hold_key"):
-                    task, verdict = None, KEEPS_ITS_KEY
+                    task = None
+                    verdict = KEEPS_ITS_KEY
             if not (task or verdict) or _escapes_new_code(job, redeclared):
                 continue
             if job.pinned_to and job.pinned_to not in self._code.versions:
@@ -103,7 +107,8 @@ class _Check:
                 continue
             self.report.checked += 1
             place = frozenset(generalized(x.name or x.kind) for x in job.waiting_for or ())
-            is_sensitive, app = bool(names_in(job.payload)), self._code.other_app(job)
+            is_sensitive = bool(names_in(job.payload))
+            app = self._code.other_app(job)
             run = _Run(
                 job.execution_id, job.queue, job.task, place, job.checkpoints, is_sensitive, app
             )
@@ -122,7 +127,8 @@ class _Check:
     async def scan_schedules(self, redeclared: Collection[str]) -> None:
         """Check the calls that no pending run shows: those of workflows and paused schedules."""
         async for view in self._client.schedules(page_size=MAX_BATCH):
-            job, calls = view.job, []
+            job = view.job
+            calls = []
             if job.step_count:
                 with suppress(NotFound):
                     steps = (await self._client.job(job.job_id, show_sensitive=False)).steps or {}
@@ -155,7 +161,8 @@ class _Check:
 
     async def replay(self, runs: list[_Run], options: ReplayOptions) -> None:
         """Replay a sample, and report how much of each task it has covered."""
-        readable, replayed = [], []
+        readable = []
+        replayed = []
         for run in runs:
             if run.is_sensitive and not options.show_sensitive:
                 self._add(run, _SENSITIVE)
@@ -171,7 +178,8 @@ class _Check:
 
     async def _replay_sample(self, runs: list[_Run], options: ReplayOptions) -> AsyncIterator[_Run]:
         """Yield the runs whose replay was conclusive."""
-        found, loop = self._found, asyncio.get_running_loop()
+        found = self._found
+        loop = asyncio.get_running_loop()
         middleware = [*found.with_django([]), *handler_middleware(found.tasks)]
         replayer = Replayer(self._client, middleware)
         slow_places = set()

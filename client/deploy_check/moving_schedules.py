@@ -24,7 +24,8 @@ class MovingSchedules:
     """Asks the cluster once for each task that has left a queue."""
 
     def __init__(self, client: Client, code: NewCode) -> None:
-        self._client, self._code = client, code
+        self._client = client
+        self._code = code
         self._follows: dict[tuple[str, str], dict[str, tuple[bool, str]] | None] = {}
         self.moving: set[str] = set()
         """The ids of the jobs that were found to move."""

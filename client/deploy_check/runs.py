@@ -84,8 +84,10 @@ class Replayer:
             return []  # it would start from the top
         seen = replace(table, checkpoints=seen_by(calls[-1], table.checkpoints))
         context = ExecutionContext(replace(delivery, durable=seen))
-        context.worker_access, self._has_refused = self._access, False
-        replay, stored = Replay(), {each.name for each in calls}
+        context.worker_access = self._access
+        self._has_refused = False
+        replay = Replay()
+        stored = {each.name for each in calls}
         replaying = asyncio.Task(self._replay(task, context, replay, calls))
         if not await _ends_by_itself(replaying, replay, stored):
             made = {each.name for each in replay.calls}
@@ -141,7 +143,8 @@ class Replayer:
         if error and not is_only(error, RetryLater):
             failure = failed(error, context)
             return Verdict("error", f"the replay raises {failure.error_type}: {failure.message}")
-        stored, made = {each.name for each in calls}, {each.name for each in replay.calls}
+        stored = {each.name for each in calls}
+        made = {each.name for each in replay.calls}
         if calls[-1].name in made and (stored <= made or made <= stored):
             return None  # calls may be removed or reordered, or be added beside the last one
         missed = next(each.name for each in calls if each.name not in made)
@@ -188,7 +191,8 @@ def seen_by(last: Checkpoint, table: list[Checkpoint]) -> list[Checkpoint]:
     A replay of those cannot get further than the run has. Otherwise the check would be the first to
     run the code behind a wait that has just ended, which may send a mail without a checkpoint.
     """
-    end, called_ms = table.index(last), last.created_ms or last.end_ms
+    end = table.index(last)
+    called_ms = last.created_ms or last.end_ms
     names = {each.name for each in table[:end]}
 
     def as_seen(each: Checkpoint) -> Checkpoint:

@@ -135,7 +135,8 @@ class _Attempt:
         if earlier is not None:
             attempts = [each for each in earlier.attempts if each.token < context.token]
             jobs.add_attempts(self._result, attempts)
-        self.args, self.kwargs = list(call.args), call.kwargs
+        self.args = list(call.args)
+        self.kwargs = call.kwargs
         if task.takes_context:
             self.args.insert(0, base.TaskContext(task_result=self._result))
 

@@ -48,7 +48,8 @@ _ERROR_CLASSES = {
     "timed_out": "builtins.TimeoutError",
     "failed": "builtins.Exception",
 }
-_TEXT, _CODED = "$json", "$coded"
+_TEXT = "$json"
+_CODED = "$coded"
 _MAX_DEPTH = 58
 """A payload may be 64 levels deep, and an argument is inside its envelope."""
 

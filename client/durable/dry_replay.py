@@ -117,7 +117,8 @@ class _DryRun(DurableRun):
         may_block_loop: bool,
         task: asyncio.Task[Any] | None,
     ) -> None:
-        memory, loop = _MemoryWriter(context), current_loop()
+        memory = _MemoryWriter(context)
+        loop = current_loop()
         writer = RunWriter(
             memory.write_async,
             memory.write,
@@ -129,11 +130,13 @@ class _DryRun(DurableRun):
         )
         context.notes[DRY_NOTE] = True
         super().__init__(writer, context)
-        self._replay, context.durable = replay, self
+        self._replay = replay
+        context.durable = self
 
     def finish(self, outcome: object) -> None:
         """Record how the handler has ended."""
-        outcome, self._replay.suspension = self.end(outcome), self.suspension
+        outcome = self.end(outcome)
+        self._replay.suspension = self.suspension
         self._replay.is_lenient = self.differences.is_lenient
         if not isinstance(outcome, BaseException):
             self._replay.result = outcome

@@ -64,7 +64,8 @@ class BatchSearch(Generic[T]):
         self._seed = seed
         self._parts: list[list[T]] = []
         self._failures = 0
-        self._tolerated, self._probes = 0, _PROBES
+        self._tolerated = 0
+        self._probes = _PROBES
         self._stakes = Stakes.AN_ATTEMPT
         self._halves_to_end = False
         """Whether an outage is ruled out for jobs that have only one attempt."""
@@ -75,7 +76,8 @@ class BatchSearch(Generic[T]):
 
     def take_all(self) -> list[T]:
         """Remove and return the jobs that wait."""
-        jobs, self._parts = self.waiting(), []
+        jobs = self.waiting()
+        self._parts = []
         return jobs
 
     def next_call(self, undecided: list[T], diagnosis: Diagnosis, stakes: Stakes) -> list[T]:
@@ -89,7 +91,8 @@ class BatchSearch(Generic[T]):
         self._halves_to_end |= not diagnosis.is_turned_away
         self._failures = self._failures + 1 if self._may_be_outage(diagnosis) else 0
         if not self._failures:
-            self._tolerated, self._probes = _FAILURES_WHILE_HALVING, _LATER_PROBES
+            self._tolerated = _FAILURES_WHILE_HALVING
+            self._probes = _LATER_PROBES
         failed_probes = self._failures - self._tolerated - 1
         self.suspects_outage = failed_probes >= 0 and bool(self._parts)
         self.is_last_call = failed_probes >= self._probes

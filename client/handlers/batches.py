@@ -72,8 +72,10 @@ def call_delivery(first: Delivery) -> Delivery:
 
 def begin_call(call: ExecutionContext, jobs: list[ExecutionContext], is_last: bool) -> None:
     """Give a call its jobs, the headers that they all have, and their sensitive values to mask."""
-    call.notes[BATCH_NOTE], call.notes[_LAST_CALL_NOTE] = jobs, is_last
-    payloads, own = [job.delivery.payload for job in jobs], call.delivery.payload
+    call.notes[BATCH_NOTE] = jobs
+    call.notes[_LAST_CALL_NOTE] = is_last
+    payloads = [job.delivery.payload for job in jobs]
+    own = call.delivery.payload
     if headers := headers_in(payloads[0]):
         for other in map(headers_in, payloads):
             headers = {name: value for name, value in headers.items() if other.get(name) == value}
@@ -90,7 +92,8 @@ def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
         return noted
     if isinstance(ended, Snooze):
         return Diagnosis(wait_ms=ended.delay_ms)
-    failure, error = failed(ended, call), original_error(ended)
+    failure = failed(ended, call)
+    error = original_error(ended)
     if isinstance(error, RemoteError) and DIAGNOSIS_NOTE in call.notes:
         return noted
     is_final = is_never_retried(ended, call)
@@ -217,7 +220,8 @@ def _ended(job: ExecutionContext, outcome: msgspec.Raw | BaseException | None) -
 
 def _adopt(job: ExecutionContext, ended: _Ended) -> msgspec.Raw | BaseException | None:
     job.notes.update(ended.notes)
-    job.packed_progress, job.warnings = ended.progress, ended.warnings or job.warnings
+    job.packed_progress = ended.progress
+    job.warnings = ended.warnings or job.warnings
     if ended.follow_ups is not None:
         _add_follow_ups(job, ended.follow_ups)
     if isinstance(ended.outcome, Failed):

@@ -121,7 +121,8 @@ class Signal:
         """Set the signal and wake all waiters. The worker calls this."""
         with _lock:
             self._is_set = True
-            callbacks, self._callbacks = self._callbacks, []
+            callbacks = self._callbacks
+            self._callbacks = []
         for callback in callbacks:
             self._was_seen = True
             callback()
@@ -334,7 +335,8 @@ class _WorkerSide(HasDurable):
         if self.loss is None:
             if isinstance(why, str):
                 why = LeaseLost(f"{self.delivery.execution_id}, token {self.delivery.token}: {why}")
-            self.loss, self.may_finish = why, False
+            self.loss = why
+            self.may_finish = False
             self._interrupt(self._signal("lost"))
 
     def forfeit(self) -> None:

@@ -420,7 +420,8 @@ def with_encoded_message(
 def _stored_hashes(method: str, request: bytes | _StoredHashes) -> _StoredHashes:
     if isinstance(request, tuple):
         return request
-    decoded, hashes_of = msgspec.msgpack.decode(request), functools.partial(_hashes, method)
+    decoded = msgspec.msgpack.decode(request)
+    hashes_of = functools.partial(_hashes, method)
     return hashes_of(decoded), canonical_hashes(decoded, hashes_of)
 
 

@@ -51,7 +51,8 @@ def _clear_frames(error: BaseException) -> None:
 
 def _drop_frames_of_asgiref(error: BaseException) -> None:
     """`sync_to_async` raises a pending error again in its thread, whose outer frames keep it."""
-    entry, kept = error.__traceback__, None
+    entry = error.__traceback__
+    kept = None
     while entry is not None:
         if entry.tb_frame.f_globals.get("__name__") != "asgiref.sync":
             kept = entry

@@ -62,7 +62,8 @@ class HandlerExited(Exception):
 
 def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
     """Install the task factory, once per loop. The application's factory is still used."""
-    install, installed = loop.set_task_factory, loop.get_task_factory
+    install = loop.set_task_factory
+    installed = loop.get_task_factory
 
     def set_task_factory(factory: Any) -> None:
         install(factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))
@@ -90,19 +91,23 @@ def is_observed(loop: asyncio.AbstractEventLoop) -> bool:
 
 class _TaskFactory:
     def __init__(self, previous: Callable[..., Any] | None) -> None:
-        self.previous, self.is_eager = previous, False
+        self.previous = previous
+        self.is_eager = False
         code = getattr(previous, "__code__", None)
         if sys.version_info >= (3, 12) and code is asyncio.eager_task_factory.__code__:
             # anyio's tasks must not start eagerly. It recognises asyncio's eager factory by these
             # two attributes, and then calls the constructor in the closure instead.
-            lazy, self.is_eager = _TaskFactory(None), True
+            lazy = _TaskFactory(None)
+            self.is_eager = True
             eager = asyncio.create_eager_task_factory(lambda run, loop, **x: lazy(loop, run, **x))
-            self.__code__, self.__closure__ = code, eager.__closure__
+            self.__code__ = code
+            self.__closure__ = eager.__closure__
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
         if CURRENT.get(None) is None or not asyncio.iscoroutine(coroutine):
             return self._create(loop, coroutine, options)
-        parent, tick = asyncio.current_task(loop), next(TICKS)
+        parent = asyncio.current_task(loop)
+        tick = next(TICKS)
         task = self._create(loop, contained := _Contained(coroutine), options)
         if parent is not None and not _is_in_finalizer():
             origin = ORIGINS.get(parent)

@@ -59,7 +59,8 @@ def call_isolated(function: Handler, context: ExecutionContext) -> object:
 
     A task may set `decimal` or Flask up at its first job, so later jobs get those two.
     """
-    variables, has_flask = copy_context(), has_flask_context()
+    variables = copy_context()
+    has_flask = has_flask_context()
     try:
         return variables.run(
             call_plain, partial(_call, function) if has_flask else function, context

@@ -62,7 +62,8 @@ def capture_log_records() -> None:
 
 def log_for(context: ExecutionContext, record: logging.LogRecord) -> None:
     """Log a record that a handler has created in another process."""
-    logger, previous = logging.getLogger(record.name), CURRENT.set(context)
+    logger = logging.getLogger(record.name)
+    previous = CURRENT.set(context)
     try:
         if logger.isEnabledFor(record.levelno):
             _prepare(record)
@@ -117,7 +118,8 @@ class _Capture:
             # `logging` reports a record that cannot be formatted.
             with contextlib.suppress(Exception):
                 if text := self._render(record).encode("utf-8", "backslashreplace"):
-                    earlier, _stored.text = getattr(_stored, "text", b""), text
+                    earlier = getattr(_stored, "text", b"")
+                    _stored.text = text
                     if text != earlier:
                         context.add_output(text, earlier)
         return True
@@ -184,7 +186,8 @@ def mask_record(masker: Masker, record: logging.LogRecord) -> None:
         if (masked := masker.mask(message)) != message:
             record.msg, record.args = masker.mask_data((record.msg, record.args))
             if not _has_message(record, masked):
-                record.msg, record.args = masked, ()
+                record.msg = masked
+                record.args = ()
     if record.exc_info and record.exc_info[1] is not None:
         with suppress(Exception):  # what a user's exception does when it is rendered
             parts = traceback.format_exception(*record.exc_info)

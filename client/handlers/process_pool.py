@@ -268,7 +268,8 @@ class _Process:
     ) -> Finished:
         """Send a delivery and wait for its outcome, serving the handler. Raises `ProcessDied`."""
         calls = ProxiedCalls(target, self._reply)
-        importing, delivery = contextlib.ExitStack(), context.delivery
+        importing = contextlib.ExitStack()
+        delivery = context.delivery
         if delivery.timeout_ms and delivery.task not in self._imported:
             run = run._replace(reports_import=True)
             for job in context.batch:
@@ -327,7 +328,8 @@ class _Process:
         lost = str(context.loss) if context.loss is not None else ""
         if lost and (sys.platform != "linux" or process_tree.descendants(self._pid)):
             context.forfeit()  # the handler may return because its programs are terminated
-        cancelled, overdue = bool(context.cancelled), OVERDUE_NOTE in context.notes
+        cancelled = bool(context.cancelled)
+        overdue = OVERDUE_NOTE in context.notes
         lapsed = context.has_lapsed()
         message = Interrupt(context.token, lost, cancelled, context.may_finish, overdue, lapsed)
         with self._lock, contextlib.suppress(OSError):

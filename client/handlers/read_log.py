@@ -57,7 +57,8 @@ KEEP_IT = (
     "To keep a job's outcome, start the job with `run.call`, wait for it before the long wait, or "
     "give its queue a longer `archive_keep`"
 )
-MAX_ANSWER_BYTES, MAX_BYTES = 512 * 1024, 4 * 1024 * 1024
+MAX_ANSWER_BYTES = 512 * 1024
+MAX_BYTES = 4 * 1024 * 1024
 _MAX_COUNTED = 100_000
 _POLL_LOOKUPS = 4
 """A task that looks a job up this often without using it only asks whether the job exists."""
@@ -65,7 +66,9 @@ _SMALL_RECORD_BYTES = 4 * 1024
 _INLINE_BYTES = 32 * 1024
 """A record with more than this in answers may be moved to an object store."""
 _FINAL_STATES = ("succeeded", "cancelled", "skipped")  # a dead letter may be replayed
-_REFUSED, _MISSED, _ELSEWHERE = "refused ", "missed ", " elsewhere"
+_REFUSED = "refused "
+_MISSED = "missed "
+_ELSEWHERE = " elsewhere"
 _GONE = "gone "
 """Before a key: its answer has the number of the first read that was new, and found no job."""
 _AS_ENDED: Mapping[str, Callable[[str], object]] = {
@@ -148,13 +151,15 @@ class ReadLog:
 
     async def iterate(self, read: Read, items: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
         """Like `read`, for an iterator. Its reader may wait, or stop, after any item."""
-        number, seen = self._number_of(read), _Items()
+        number = self._number_of(read)
+        seen = _Items()
         self._keep_items()
         while not seen.is_whole:
             try:
                 found = [await as_logged(items.__anext__)]
             except StopAsyncIteration:
-                found, seen.is_whole = [], True
+                found = []
+                seen.is_whole = True
             except NotFound as error:
                 answer = self._recall(read, number, error)
                 earlier, is_whole = decode(answer, type=tuple[list[msgspec.Raw], bool])
@@ -349,7 +354,8 @@ class ReadLog:
         with self._lock:
             if self.is_closed or not self._unstored:
                 return []
-            keys, self._unstored = dict.fromkeys(self._unstored), {}
+            keys = dict.fromkeys(self._unstored)
+            self._unstored = {}
             dropped = [
                 name
                 for name, record in self._records.items()
@@ -400,7 +406,8 @@ def _split(answers: Mapping[str, StoredAnswer]) -> Iterator[dict[str, StoredAnsw
     for key, each in answers.items():
         if record and size + _size({key: each}) > MAX_ANSWER_BYTES:
             yield record
-            record, size = {}, 0
+            record = {}
+            size = 0
         record[key], size = each, size + _size({key: each})
     yield record
 

@@ -131,7 +131,8 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
     """Call a plain task's handler between its hooks."""
     if not hooks.of_run:
         return handler(context)
-    run, pid = TaskRun(hooks.task, context), os.getpid()
+    run = TaskRun(hooks.task, context)
+    pid = os.getpid()
     context.retry_on = hooks.retry_on
     try:
         for hook in hooks.of_run.get("before_run", ()):
@@ -155,7 +156,8 @@ async def run_async(hooks: Hooks, handler: Handler, context: ExecutionContext) -
     """Await an async task's handler between its hooks."""
     if not hooks.of_run:
         return await handler(context)
-    run, caller = TaskRun(hooks.task, context), AsyncCaller()
+    run = TaskRun(hooks.task, context)
+    caller = AsyncCaller()
     context.retry_on = hooks.retry_on
     try:
         for hook in hooks.of_run.get("before_run", ()):
@@ -259,11 +261,13 @@ def closing_hooks(
         context.notes[OVERDUE_NOTE] = False
     has_stopped = may_fail and (run.error is not None or context.suspending)
     if has_stopped and (overdue := deadline_error(context)):
-        run.result, run.error = None, overdue
+        run.result = None
+        run.error = overdue
         if claim_failure(context, final=True):
             yield from (("on_failure", hook) for hook in hooks.of_run.get("on_failure", ()))
     elif context.must_stop and context.is_void():
-        run.result, run.error = None, context.loss
+        run.result = None
+        run.error = context.loss
     elif context.suspending or isinstance(run.error, Suspended):
         run.result = run.error = None
     if may_fail and run.error is not None and _is_failure(run.error, context):
@@ -275,7 +279,8 @@ def closing_hooks(
 
 
 def _ends_overdue_cleanup(run: TaskRun) -> bool:
-    context, table = run.context, run.context.delivery.durable
+    context = run.context
+    table = run.context.delivery.durable
     if table is None or not table.overdue or context.must_stop or context.suspending:
         return False
     return run.error is not None and is_cancellation(run.error)

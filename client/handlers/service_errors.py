@@ -135,7 +135,8 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
 def _own_response_of(error: BaseException) -> tuple[object, Mapping[str, str]]:
     if isinstance(own := getattr(error, "status", None), int):  # aiohttp and urllib
         return own, getattr(error, "headers", None) or {}
-    response, code = getattr(error, "response", None), getattr(error, "code", None)
+    response = getattr(error, "response", None)
+    code = getattr(error, "code", None)
     if code == "insufficient_quota":  # OpenAI reports it as 429
         return _NO_CREDIT, {}
     if isinstance(response, Mapping):  # AWS

@@ -43,7 +43,8 @@ class PoolWork:
 
     def __init__(self, context: ExecutionContext) -> None:
         self.context = context
-        self.submitter, self.scope = running_branch(), SCOPE.get()
+        self.submitter = running_branch()
+        self.scope = SCOPE.get()
         self.tick = next(TICKS)
         self.read_tick: int | None = None
         self.has_returned = False
@@ -118,13 +119,15 @@ def observe_threads() -> None:
         context = calling_execution()
         if context is None or INSIDE.get() is not None or _is_of_interpreters(pool):
             return submit(pool, function, *args, **kwargs)
-        work, IN_POOL.is_submitting = PoolWork(context), True
+        work = PoolWork(context)
+        IN_POOL.is_submitting = True
         try:
             future: Any = submit(pool, functools.partial(work.run, function), *args, **kwargs)
         finally:
             IN_POOL.is_submitting = False
         if type(future) is Future:  # a pool cannot be told which class to use
-            vars(future)["work"], future.__class__ = work, _PoolFuture
+            vars(future)["work"] = work
+            future.__class__ = _PoolFuture
             with _lock:
                 lease = context.execution_id, context.token
                 vars(future)["siblings"] = siblings = _SUBMITTED.setdefault(lease, WeakSet())

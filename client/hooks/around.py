@@ -58,7 +58,8 @@ class _Block:
     """One call of a hook. It suppresses no error."""
 
     def __init__(self, hook: Hook, run: Any) -> None:
-        self._hook, self._run = hook, run
+        self._hook = hook
+        self._run = run
         self._manager = as_context_manager(hook(run))
         self.is_async = hasattr(self._manager, "__aenter__")
 
@@ -86,7 +87,8 @@ class _Block:
 
     def _note(self, error: object) -> None:
         if error is not None:
-            self._run.result, self._run.error = None, error
+            self._run.result = None
+            self._run.error = error
 
     def _explain(self, error: RuntimeError) -> None:
         """The traceback of a generator that has returned does not show it."""

@@ -101,7 +101,8 @@ def prepare(calls: Iterable[OutgoingCall]) -> list[Any]:
 
 async def aprepare(calls: Iterable[OutgoingCall]) -> list[Any]:
     """Like `prepare`, without blocking the event loop."""
-    batch, caller = _Batch(calls), AsyncCaller()
+    batch = _Batch(calls)
+    caller = AsyncCaller()
     for hook, outgoing in batch.hooks():
         await caller.call(hook, outgoing)
     return batch.jobs()
@@ -152,7 +153,8 @@ class _Batch:
         return OutgoingJob(call.task, call.job, headers, call.arguments)
 
     def _job(self, outgoing: OutgoingJob) -> NewJob:
-        job, headers = outgoing.options, outgoing.headers
+        job = outgoing.options
+        headers = outgoing.headers
         if headers != self._inherited:
             headers = checked_headers(headers, job.payload.task)
         own = {name: value for name, value in job.payload.headers.items() if is_reserved(name)}

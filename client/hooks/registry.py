@@ -163,7 +163,8 @@ class AsyncCaller:
 
             result = await sync_to_async(self._call_plain)(hook, argument)
         else:
-            loop, variables = asyncio.get_running_loop(), copy_context()
+            loop = asyncio.get_running_loop()
+            variables = copy_context()
             try:
                 result = await loop.run_in_executor(
                     None, variables.run, self._call_plain, hook, argument
@@ -201,7 +202,8 @@ def await_with_asgiref(result: Awaitable[object], loop: asyncio.AbstractEventLoo
     from asgiref.sync import SyncToAsync, async_to_sync
 
     state = vars(SyncToAsync.threadlocal)  # where `async_to_sync` looks for its loop
-    before, error = dict(state), sys.exception()
+    before = dict(state)
+    error = sys.exception()
     frames = None if error is None else error.__traceback__
     if loop is not None:
         state.update(main_event_loop=loop, main_event_loop_pid=os.getpid())

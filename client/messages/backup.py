@@ -29,7 +29,10 @@ BACKUP_MEDIA_TYPE = "application/octet-stream"
 MAGIC = b"TBBACKUP"
 FORMAT_VERSION = 1
 MAX_FRAME_BYTES = 32 * 1024 * 1024
-HEADER, STATE, ARCHIVE, END = b"H", b"S", b"a", b"E"
+HEADER = b"H"
+STATE = b"S"
+ARCHIVE = b"a"
+END = b"E"
 
 _START = struct.Struct(">8sI")
 _FRAME = struct.Struct(">cII")

@@ -77,6 +77,7 @@ class PlainDurations(msgspec.StructMeta):
             try:
                 return super().__call__(*args, **with_ms_names(keywords, cls.__struct_fields__))
             except TypeError:
-                name, unknown = cls.__name__, sorted(keywords.keys() - cls.__struct_fields__)
+                name = cls.__name__
+                unknown = sorted(keywords.keys() - cls.__struct_fields__)
                 refuse_keywords(f"{name}()", unknown, CONSTRUCTOR_KEYWORDS.get(name, {}))
                 raise

@@ -139,7 +139,8 @@ def explain_encoding(value: Any, encode: Callable[[Any], bytes]) -> tuple[str, s
     for _ in range(_MAX_DEPTH):
         for step, part in _parts(value):
             if not _encodes(part, encode):
-                path, value = path + step, part
+                path = path + step
+                value = part
                 break
         else:
             break

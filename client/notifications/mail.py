@@ -55,7 +55,8 @@ class Mailer:
     def __init__(self, environ: Mapping[str, str]) -> None:
         try:
             url = urlsplit(environ[SMTP_URL].strip())
-            self._host, port = url.hostname or "", url.port
+            self._host = url.hostname or ""
+            port = url.port
         except ValueError:
             raise ValueError(f"{SMTP_URL} has an invalid host or port") from None
         if "@" in environ[SMTP_URL]:
@@ -65,7 +66,8 @@ class Mailer:
                 f"{SMTP_URL} must be smtp://HOST[:PORT] (STARTTLS), smtps://HOST[:PORT] (TLS) or"
                 " smtp+insecure://HOST[:PORT]"
             )
-        self._user, self._password = environ.get(SMTP_USER, ""), environ.get(SMTP_PASSWORD, "")
+        self._user = environ.get(SMTP_USER, "")
+        self._password = environ.get(SMTP_PASSWORD, "")
         if bool(self._user) != bool(self._password) or not (self._user + self._password).isascii():
             raise ValueError(f"set both {SMTP_USER} and {SMTP_PASSWORD}, in ASCII, or neither")
         if self._user and url.scheme == "smtp+insecure":

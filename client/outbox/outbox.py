@@ -123,7 +123,8 @@ class Outbox:
     def status(self) -> OutboxStatus:
         """Count the rows that have no job."""
         with self._table() as rows:
-            oldest, time_ms = rows.rows("pending", 1), table.now_ms()
+            oldest = rows.rows("pending", 1)
+            time_ms = table.now_ms()
             holder, seen_ms = rows.relay() or ("", 0)
             return OutboxStatus(
                 rows.count("pending"),

@@ -74,7 +74,8 @@ class _OwnRows:
         try:
             threading.Thread(target=self._run, name="timeball-own-rows", daemon=True).start()
         except RuntimeError:  # the process is exiting, or may have no more threads
-            self._paused_until_s, self.has_ended = time.monotonic() + _FAILED_S, True
+            self._paused_until_s = time.monotonic() + _FAILED_S
+            self.has_ended = True
 
     def _run(self) -> None:
         try:
@@ -158,7 +159,8 @@ def send_at_commit(
     keys: Sequence[str],
 ) -> None:
     """Send these rows of an `outbox` when the transaction of the connection `driver` has ended."""
-    threads, route = _threads.get(), (outbox, cluster.urls)
+    threads = _threads.get()
+    route = (outbox, cluster.urls)
     if (found := threads.get(route)) is None or found.is_replaceable():
         for name, each in threads.copy().items():
             if each.is_replaceable():

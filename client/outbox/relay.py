@@ -26,7 +26,8 @@ from timeball.client.outbox.table import LEASE_MS, OutboxTable, now_ms
 _TEND_S = LEASE_MS / 3_000
 """How often the active relay renews its lease and cleans up."""
 _STANDBY_S = 0.5
-_MIN_RETRY_S, _MAX_RETRY_S = 0.1, 2.0
+_MIN_RETRY_S = 0.1
+_MAX_RETRY_S = 2.0
 _REPEAT_LOG_S = 60.0
 _STOP_S = 1.0
 _MAX_UNRELEASED = 1_000
@@ -61,7 +62,8 @@ class Relay:
         self._name += name_suffix(cluster)
         self._stopped = threading.Event()
         self._retry_s = 0.0
-        self._error, self._logged_s = "", -math.inf
+        self._error = ""
+        self._logged_s = -math.inf
         self._report_s = 0.0
         self._thread = threading.Thread(target=self._run, name="timeball-outbox", daemon=True)
         self._thread.start()
@@ -141,4 +143,5 @@ class Relay:
     def _recovered(self) -> None:
         if self._error:
             log.info("relaying the outbox of %s works again", self._database.name)
-        self._error, self._retry_s = "", 0.0
+        self._error = ""
+        self._retry_s = 0.0

@@ -36,8 +36,10 @@ REQUEST_TIMEOUT_MS = 5_000
 _REQUEST_BYTES = MAX_BODY_BYTES // 8
 _FINAL = (errors.InvalidRequest, errors.NotFound, errors.DuplicateJob)
 """After any other refusal, such as by a full queue, a row stays pending."""
-_MIN_PAUSE_S, _MAX_PAUSE_S = 0.25, 8.0
-_UPLOAD_BYTES_PER_MS, _MAX_SLOWNESS = 1_000, 64
+_MIN_PAUSE_S = 0.25
+_MAX_PAUSE_S = 8.0
+_UPLOAD_BYTES_PER_MS = 1_000
+_MAX_SLOWNESS = 64
 _MAX_PAUSED_QUEUES = 900
 """Each is a parameter of a statement."""
 

@@ -130,7 +130,8 @@ def inserts(dialect: str, rows: Sequence[NewRow]) -> Iterator[Statement]:
     In PostgreSQL they return the table's oid, because the `search_path` chooses the table.
     """
     for start in range(0, len(rows), BATCH // 2):
-        part, changed_ms = rows[start : start + BATCH // 2], now_ms()
+        part = rows[start : start + BATCH // 2]
+        changed_ms = now_ms()
         sql = (
             "INSERT INTO timeball_outbox (row_key, kind, queue, name, body, changed_ms, state)"
             " VALUES " + ", ".join(["(?, ?, ?, ?, ?, ?, 'pending')"] * len(part))
@@ -246,7 +247,8 @@ class OutboxTable:
         """Put done rows into a state, behind its other rows, so that its oldest rows come first."""
         if not keys:
             return
-        new_id, parameters = "DEFAULT", [*keys]
+        new_id = "DEFAULT"
+        parameters = [*keys]
         if self._dialect == "sqlite":
             places = "".join(f" WHEN ? THEN {place + 1}" for place in range(len(keys)))
             new_id = f"(SELECT max(id) FROM timeball_outbox) + CASE row_key{places} END"
@@ -297,7 +299,8 @@ class OutboxTable:
 
         The lease only saves work: several relays that send at once create nothing twice.
         """
-        known, time_ms = self.relay(), now_ms()
+        known = self.relay()
+        time_ms = now_ms()
         if known is None:
             self._execute(
                 "INSERT INTO timeball_outbox_relay (id, holder, seen_ms) VALUES (1, '', 0)"

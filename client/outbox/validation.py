@@ -91,7 +91,9 @@ def _has_store() -> bool:
 
 def _check(job: NewJob, prefix: str) -> None:
     check_size(job.payload, f"{prefix}payload")
-    retry, rule, debounce = job.retry, job.idempotency, job.debounce
+    retry = job.retry
+    rule = job.idempotency
+    debounce = job.debounce
     is_timed = job.schedule or job.expires_at or job.expires_after_ms
     faults = (
         (not re.match(messages.QUEUE_NAME, job.queue), "queue", f"expected {messages.NAME_RULE}"),

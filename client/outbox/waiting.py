@@ -27,7 +27,8 @@ NO_RELAY = (
     "no worker is relaying the outbox of %s, so its rows do not become jobs; start a worker whose "
     "App or Django settings declare this outbox"
 )
-_MIN_POLL_S, _MAX_POLL_S = 0.002, 0.1
+_MIN_POLL_S = 0.002
+_MAX_POLL_S = 0.1
 
 
 def underlying_client() -> Client | None:
@@ -93,7 +94,9 @@ def created_by(row: StoredRow) -> JobCreated | WorkflowCreated:
 
 
 def _poll(database: Database, link: Link, key: str, wait_ms: int | None) -> StoredRow | None:
-    table, began_s, pause_s = OutboxTable(link), time.monotonic(), _MIN_POLL_S
+    table = OutboxTable(link)
+    began_s = time.monotonic()
+    pause_s = _MIN_POLL_S
     if is_test_cluster():
         relay_once(link)
         return table.find(key)

@@ -230,13 +230,16 @@ async def _insert(connection: Borrowed, dialect: str, rows: Sequence[table.NewRo
 
 async def _active_relay(connection: Borrowed, dialect: str, outbox: tuple[str, Hashable]) -> str:
     """Return an outbox's relay as of a few seconds ago. Warn if it has long had none."""
-    known, time_s = _sightings.get(outbox, _Sighting()), time.monotonic()
+    known = _sightings.get(outbox, _Sighting())
+    time_s = time.monotonic()
     if time_s < known.looked_s + _LOOK_S:
         return known.relay
     holder, seen_ms = next(iter(await connection.execute(table.LAST_RELAYED)), ("", 0))
-    silent_ms, warned_s = table.now_ms() - seen_ms, known.warned_s
+    silent_ms = table.now_ms() - seen_ms
+    warned_s = known.warned_s
     if silent_ms > UNRELAYED_MS and time_s >= warned_s + UNRELAYED_MS / 1_000:
-        name, warned_s = outbox[0], time_s
+        name = outbox[0]
+        warned_s = time_s
         if dialect == "postgresql":
             [(path,)] = await connection.execute("SELECT current_setting('search_path')")
             name += f" (search_path: {path})"

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from timeball._system import users
 
-DEV_DIRECTORY, DEV_PORTS_FILE = "timeball-data", "ports"
+DEV_DIRECTORY = "timeball-data"
+DEV_PORTS_FILE = "ports"
 DEV_WORKER_VARIABLE = "_TIMEBALL_DEV"
 """Marks the worker of `timeball dev`. Its value is the `TIMEBALL_URLS` of the user's shell."""
 

@@ -52,7 +52,8 @@ class Sources:
 
     def updated(self, module: str) -> Sources:
         """Read the new modules. Return a copy if one has replaced a module that was read."""
-        loaded, packages = sys.modules.copy(), installed_packages(module)
+        loaded = sys.modules.copy()
+        packages = installed_packages(module)
         is_new_application = not packages <= self._installed
         self._installed |= packages
         specs = {name: _variables(each).get("__spec__") for name, each in loaded.items()}
@@ -71,7 +72,8 @@ class Sources:
         return result
 
 
-_latest, _last_seen = Sources(), ("", 0, 0)
+_latest = Sources()
+_last_seen = ("", 0, 0)
 
 
 def record_new_modules(module: str = "") -> None:
@@ -91,7 +93,8 @@ def loaded_sources(module: str) -> Sources:
 
 def installed_packages(module: str) -> frozenset[str]:
     """Return the top-level packages that were installed with a module; none if it is not."""
-    file, package = _variables(sys.modules.get(module)).get("__file__"), module.partition(".")[0]
+    file = _variables(sys.modules.get(module)).get("__file__")
+    package = module.partition(".")[0]
     if package in _NEVER or not (found := _INSTALLED.fullmatch(str(file))):
         return frozenset()
     return _distribution(found["directory"], package) | {package}
@@ -127,7 +130,9 @@ def _read(name: str, packages: frozenset[str] | set[str]) -> Source | None:
             package = getattr(variables.get("__spec__"), "parent", "")
             is_package = "__path__" in variables
         elif (spec := _find(name)) is not None:
-            file, loader, package = spec.origin, spec.loader, spec.parent
+            file = spec.origin
+            loader = spec.loader
+            package = spec.parent
             is_package = spec.submodule_search_locations is not None
         else:
             return None

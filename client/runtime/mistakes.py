@@ -91,9 +91,11 @@ def warn_of_mistake(
 
 def caller_level() -> int:
     """Return the `stacklevel` of the nearest frame outside Timeball and `django.tasks`."""
-    frame, level = inspect.currentframe(), 0
+    frame = inspect.currentframe()
+    level = 0
     while frame and frame.f_back and frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     return level
 
 

@@ -12,7 +12,8 @@ from timeball.client.runtime import django_project
 
 def is_in_flask_or_django_view() -> bool:
     """Whether one of these frameworks has a current request."""
-    flask, urls = sys.modules.get("flask"), sys.modules.get("django.urls")
+    flask = sys.modules.get("flask")
+    urls = sys.modules.get("django.urls")
     if getattr(flask, "has_request_context", bool)():
         return True
     return django_project.is_ready() and bool(getattr(urls, "get_urlconf", bool)())

@@ -209,7 +209,8 @@ class StoreAccess:
 
     async def put(self, new_key: Callable[[], str], data: memoryview) -> bool:
         """Write an object, under a key for each attempt. Return what `Backend.put` does."""
-        by_ms, now_ms = self._deadline(), self._runner.policy.now_ms
+        by_ms = self._deadline()
+        now_ms = self._runner.policy.now_ms
         limit_s = 120 + len(data) / _SLOWEST_BYTES_PER_S
         if by_ms is not None:
             limit_s = max(by_ms - now_ms(), 0) / 1_000
@@ -250,13 +251,16 @@ class StoreAccess:
         return attempt.future.result().pop()
 
     def _deadline(self) -> int | None:
-        by_ms, each_ms = self._give_up.by_ms, self._give_up.each_ms
+        by_ms = self._give_up.by_ms
+        each_ms = self._give_up.each_ms
         return by_ms if each_ms is None else self._runner.policy.now_ms() + each_ms
 
     async def _call(
         self, operation: Operation, work: Callable[[StoreAttempt[Any]], T], size: int = 0
     ) -> T:
-        runner, policy, by_ms = self._runner, self._runner.policy, self._deadline()
+        runner = self._runner
+        policy = self._runner.policy
+        by_ms = self._deadline()
         began_ms = active_ms = retry_ms = policy.now_ms()
         stall_ms = STALL_MS if by_ms is None else min(STALL_MS, max((by_ms - began_ms) // 3, 100))
         stall_ms += size // _UPLOAD_BYTES_PER_MS
@@ -264,7 +268,8 @@ class StoreAccess:
         latest: StoreAttempt[list[T]] | None = None
         failures = steps = 0
         cause: OSError | None = None
-        problem, is_outage = "", False
+        problem = ""
+        is_outage = False
         try:
             while True:
                 now_ms = policy.now_ms()
@@ -293,9 +298,11 @@ class StoreAccess:
                         latest, failures = None, failures + 1
                 made = sum(each.steps for each in attempts)
                 if made != steps or latest is None or not latest.steps:
-                    steps, active_ms = made, now_ms
+                    steps = made
+                    active_ms = now_ms
                 elif now_ms - active_ms >= stall_ms:
-                    cause, is_outage = None, True
+                    cause = None
+                    is_outage = True
                     problem = f"the store {self.store.name} has stalled: a {operation} has made "
                     problem += f"no visible progress for {stall_ms / 1_000:.1f} s"
                     self._report(operation, problem, is_outage)

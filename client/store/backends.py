@@ -88,7 +88,8 @@ class Directory:
 
     def get(self, key: str, on_progress: Callable[[], None]) -> memoryview:
         with (self._root / key).open("rb", buffering=0) as file:
-            data, size = memoryview(bytearray(os.fstat(file.fileno()).st_size)), 0
+            data = memoryview(bytearray(os.fstat(file.fileno()).st_size))
+            size = 0
             while count := file.readinto(data[size : size + 16 * _CHUNK_BYTES]):
                 size += count
                 on_progress()
@@ -97,7 +98,8 @@ class Directory:
     def keys(self, folder: str = "", after: str = "") -> list[str]:
         if not self._root.parent.exists():
             raise OSError(f"the directory {self._root.parent} does not exist: mount or create it")
-        root, first = self._root.stat(), after.partition("/")[0]
+        root = self._root.stat()
+        first = after.partition("/")[0]
         found: list[str] = []
         for each in [folder] if folder else sorted(os.listdir(self._root)):
             if each < first or each == "lost+found":
@@ -174,7 +176,8 @@ class Bucket:
 
     def get(self, key: str, on_progress: Callable[[], None]) -> memoryview:
         with self._translating_errors():
-            response, size = self._reader.get(key), 0
+            response = self._reader.get(key)
+            size = 0
             data = memoryview(bytearray(response.meta["size"]))
             for chunk in response.stream(min_chunk_size=1):
                 data[size : size + len(chunk)] = memoryview(chunk).cast("B")

@@ -50,7 +50,8 @@ class BucketOptions:
     """The settings of one bucket. Raises ValueError."""
 
     def __init__(self, url: str, options: Mapping[str, str]) -> None:
-        self._url, scheme = url, url.partition(":")[0]
+        self._url = url
+        scheme = url.partition(":")[0]
         prefix = _PREFIXES[scheme]
         variables = {k.lower(): v for k, v in os.environ.items() if k.lower().startswith(prefix)}
         self._client: dict[str, Any] = {}

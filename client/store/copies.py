@@ -98,7 +98,8 @@ async def retire(access: StoreAccess, name: str, info: StoreInfo) -> list[str]:
 
     `name` is its hash. Return the keys of the cluster's expired copies, and of their notes.
     """
-    digest, own = bytes.fromhex(name), await own_clusters(access, info)
+    digest = bytes.fromhex(name)
+    own = await own_clusters(access, info)
     copies = [copy for copy in await _copies(access, digest) if copy.cluster in own]
     if recent := [copy for copy in copies if copy.until_ms > info.now_ms]:
         await _put(access, digest, await read(access, digest), info.cluster, info.now_ms)

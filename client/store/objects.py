@@ -26,7 +26,8 @@ class Store:
 
     def __init__(self, setting: str) -> None:
         name, _, query = setting.partition("?")
-        url, options = urlsplit(name), dict(parse_qsl(query, keep_blank_values=True))
+        url = urlsplit(name)
+        options = dict(parse_qsl(query, keep_blank_values=True))
         self.name = name
         """Without the options, which may hold a secret."""
         self.keep_ms = _parse_keep(options.pop("keep", None))

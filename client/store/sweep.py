@@ -112,10 +112,8 @@ class Sweep:
     async def begin_pass(self, interval_ms: int) -> bool:
         """Return False if another worker has begun a pass in this interval. It only saves work."""
         folder = f"swept-{self._info.cluster}"
-        key, earlier = (
-            f"{folder}/{self._info.now_ms // interval_ms}",
-            await self._access.keys(folder),
-        )
+        key = f"{folder}/{self._info.now_ms // interval_ms}"
+        earlier = await self._access.keys(folder)
         if key not in earlier and await self._write_note(key):
             for each in earlier:
                 await self._delete(each)
@@ -144,7 +142,8 @@ class Sweep:
         batch = self._expired[:MAX_STORED_PREFIXES]
         del self._expired[:MAX_STORED_PREFIXES]
         for value in batch:
-            key, times_ms = value.copies[-1].key, [note.unused_ms or 0 for note in value.notes]
+            key = value.copies[-1].key
+            times_ms = [note.unused_ms or 0 for note in value.notes]
             self._earlier.pop(key, None)
             if (unwritten_ms := self._unwritten.pop(key, None)) is not None:
                 times_ms.append(unwritten_ms)
@@ -162,7 +161,8 @@ class Sweep:
 
     async def _examine(self, entries: list[ListedObject]) -> None:
         """Delete what is obsolete among the objects of one value, and note if it has expired."""
-        own, now_ms = self._own | {PROBES}, self._info.now_ms
+        own = self._own | {PROBES}
+        now_ms = self._info.now_ms
         self.result.other_clusters.update({entry.cluster for entry in entries} - own)
         entries = [entry for entry in entries if entry.cluster in own]
         copies = [x for x in entries if x.key == x.copy and x.cluster != PROBES]

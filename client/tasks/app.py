@@ -477,7 +477,8 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         return task
 
     def _register(self, task: Task[..., Any]) -> None:
-        names, origin = (task.name, *task.aliases), _import_of(task)
+        names = (task.name, *task.aliases)
+        origin = _import_of(task)
         is_in_cell = _is_in_cell(task)
         for name in names:
             other, other_origin = self._owners.get(name, (None, None))

@@ -67,7 +67,9 @@ class Parameters:
         only_warns: bool = False,
     ) -> None:
         """Raises TypeError, naming the parameter, if a job could not call the function."""
-        self._function, self._task, self._only_warns = function, task, only_warns
+        self._function = function
+        self._task = task
+        self._only_warns = only_warns
         self.shape = CallShape(function)
         self.signature = self.shape.signature
         self._types: dict[str, ValueType] = {}
@@ -268,7 +270,8 @@ class Parameters:
             types = " ".join([str(hint[0]) for hint in hints if hint[1] == name])
             if surrogates.HINT in types:  # msgspec cannot convert such a string
                 continue
-            kind, value = self.type_of(name), sent[name]
+            kind = self.type_of(name)
+            value = sent[name]
             try:
                 if CODEC_HINT in types or kind.has_dumpers or kind.may_list_arrays:
                     value = kind.adapt(value, strict=True)
@@ -339,12 +342,14 @@ class Parameters:
 
     def _masked(self, error: Altered, args: Mapping[str, Any]) -> tuple[str, str]:
         """Return the full field and the detail of an error, without any sensitive value."""
-        field, detail = error.field, error.detail
+        field = error.field
+        detail = error.detail
         if self.sensitive:
             if re.split(r"[.\[]", field)[0] in self.sensitive:
                 detail = _GOT_VALUE.sub(f", got {MASK}", detail)
             masker = Masker(self.sensitive, args)
-            field, detail = masker.mask(field, short=False), masker.mask(detail)
+            field = masker.mask(field, short=False)
+            detail = masker.mask(detail)
         return f"{self._task}.{field}", detail
 
     def _define(self, left_out: frozenset[str]) -> type[msgspec.Struct]:

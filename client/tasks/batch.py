@@ -142,7 +142,8 @@ class BatchTask(Task[[T], R]):
         outcomes: Outcomes = {}
         call.notes[OUTCOMES_NOTE] = outcomes
         hooks = _JobHooks(self, jobs, blocking)
-        live, items = [], []
+        live = []
+        items = []
         try:
             for job in jobs:
                 try:
@@ -255,7 +256,8 @@ class _JobHooks:
     """Calls a task's hooks for each job of a call. `runs` is empty if it has none."""
 
     def __init__(self, task: Task[..., Any], jobs: list[ExecutionContext], blocking: bool) -> None:
-        self._hooks, self._pid = task._hooks, os.getpid()
+        self._hooks = task._hooks
+        self._pid = os.getpid()
         self._caller = None if blocking else AsyncCaller()
         self.runs = {job: TaskRun(task, job) for job in jobs} if self._hooks.of_run else {}
 
@@ -270,7 +272,8 @@ class _JobHooks:
         for job, run in self.runs.items() if os.getpid() == self._pid else ():
             outcome = outcomes.get(job.token, error)
             if isinstance(outcome, BaseException):
-                run.result, run.error = None, outcome
+                run.result = None
+                run.error = outcome
             for kind, hook in closing_hooks(self._hooks, run, may_fail=job.token in outcomes):
                 with logging_errors(kind, hook, run):
                     await self._call(hook, run)
@@ -432,7 +435,8 @@ def _one_each(returned: Any, count: int) -> Sequence[object]:
 
 def _is_reordered(given: list[Any], original: list[Any]) -> bool:
     """Return whether a list has the same objects as before, in another order."""
-    now, before = list(map(id, given)), list(map(id, original))
+    now = list(map(id, given))
+    before = list(map(id, original))
     return now != before and sorted(now) == sorted(before)
 
 

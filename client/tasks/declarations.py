@@ -40,7 +40,8 @@ def task_declarations(tasks: Iterable[Task[..., Any]]) -> Iterator[DeclaredTask]
     for task in tasks:
         if not task.is_declared:
             continue
-        definition, app = _definition(task), task.app.name if task.app else ""
+        definition = _definition(task)
+        app = task.app.name if task.app else ""
         for name in (task.name, *task.aliases):
             own = definition if name == task.name else replace(definition, alias_of=task.name)
             fields = msgspec.msgpack.decode(canonical(own))

@@ -97,7 +97,8 @@ async def with_stored_fingerprints(
     probes = [next(each) for each in untried.values()]
     while probes:
         results = await client.declare_schedules(ScheduleDeclaration(tuple(probes), dry_run=True))
-        tried, probes = probes, []
+        tried = probes
+        probes = []
         for probe, result in zip(tried, results, strict=True):
             if result.status in (*_IN_EFFECT, "superseded"):
                 found[probe.name] = probe

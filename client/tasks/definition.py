@@ -513,7 +513,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                 return annotation.
             NotFound: The execution does not exist, is no longer retained, or is another task's.
         """
-        wait_ms, names = wait_limit(wait_ms), ("", self.name, *self.aliases)
+        wait_ms = wait_limit(wait_ms)
+        names = ("", self.name, *self.aliases)
         warn_if_blocking(self.name, self.queue, wait_ms)
         return wait_for_result(
             client, self.name, self._result_type, execution_id, wait_ms, names=names
@@ -700,7 +701,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             return run_plain(self._hooks, self._handle, context)
         function: Callable[..., Any] = self.function
         context.task_call = self._parameters, args
-        result, kind = function(**args), self._result_type
+        result = function(**args)
+        kind = self._result_type
         return result if type(result) in kind.simple_types else kind.encode(result)
 
     async def _handle_simple_async(self, context: ExecutionContext) -> object:
@@ -708,7 +710,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             return await run_async(self._hooks, self._handle_async, context)
         function: Callable[..., Any] = self.function
         context.task_call = self._parameters, args
-        result, kind = await function(**args), self._result_type
+        result = await function(**args)
+        kind = self._result_type
         return result if type(result) in kind.simple_types else kind.encode(result)
 
     def _as_declared(self) -> tuple[Mapping[str, Any], Parameters]:

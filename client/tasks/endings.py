@@ -136,7 +136,8 @@ async def reaction_arguments(
 ) -> dict[str, Any]:
     """Return the arguments for a reaction's function, and mask the sensitive ones in them."""
     assert call.ending is not None
-    ended, task = call.ending, _ended_task(reacting, call.ending)
+    ended = call.ending
+    task = _ended_task(reacting, call.ending)
     if task is None:
         context.warn(
             f"this worker has no task {ended.task!r}, so ending.args has the values as they are "
@@ -160,7 +161,8 @@ async def reaction_arguments(
 def stored_arguments(reacting: Any, call: Envelope) -> dict[str, Any]:
     """Like `reaction_arguments`, from the payload alone. Raises `InvalidArguments`."""
     assert call.ending is not None
-    ended, task = call.ending, _ended_task(reacting, call.ending)
+    ended = call.ending
+    task = _ended_task(reacting, call.ending)
     if not (name := ending_parameter(reacting._parameters)):
         raise InvalidArguments(f"{reacting.name} does not take an Ending")
     ending = Ending(

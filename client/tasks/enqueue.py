@@ -226,7 +226,8 @@ class EnqueueMethods(Generic[P, R]):
         value_type: Any = None,
     ) -> Any:
         """Like `send_or_start`, for async code."""
-        client, message = await self._client(), {"message_id": message_id, "value_type": value_type}
+        client = await self._client()
+        message = {"message_id": message_id, "value_type": value_type}
         return await _send_or_start(_once(self), client, key, args, topic, value, message)
 
     @overload

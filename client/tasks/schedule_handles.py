@@ -24,7 +24,9 @@ class _Schedule:
     """What both kinds of handle know. `is_masked` says that the view has no sensitive value."""
 
     def __init__(self, client: Client, task: Any, view: TaskScheduleView, is_masked: bool) -> None:
-        self._client, self._task, self._payload = client, task, view.payload
+        self._client = client
+        self._task = task
+        self._payload = view.payload
         self._is_masked = is_masked
         self.name: str = view.name
         self.job_id: str = view.job_id

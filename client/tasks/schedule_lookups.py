@@ -97,7 +97,8 @@ async def get(kind: type[H], client: Client, task: Any, name: str) -> H | None:
     else:  # only this request reveals sensitive arguments, and an older server has no other
         job = await client.job(job_id, consistency="strong")
         assert job.timetable is not None
-        paused, next_at = job.timetable.paused is not None, next(iter(job.next_fires), None)
+        paused = job.timetable.paused is not None
+        next_at = next(iter(job.next_fires), None)
         timetable = cast("Timetable", job.schedule)
         view = TaskScheduleView(name, job_id, job.queue, timetable, job.payload, paused, next_at)
     return kind(client, task, await _loaded(client, view), is_masked=False)

@@ -115,7 +115,8 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
                 f"{task.name}: declare_schedule sends nothing: workers read it when they start. "
                 "To create a schedule now, as in a view, use put_schedule"
             )
-        options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
+        options = _options(task, schedule, args, kwargs)
+        call = task.envelope(*args, **kwargs)
         call.headers.pop(APP_HEADER, None)  # it would change the fingerprint; `module` has the app
         new = DeclaredSchedule(_job_name(task, name), module, call, options)
         if new in self.declared_schedules:  # the module runs again, as it does after a reload
@@ -268,7 +269,8 @@ def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bo
     from timeball.client.outbox.adapters import django as adapter
     from timeball.client.outbox.adapters.django import alias_in_transaction
 
-    client, alias = current_sync_client().stepped, alias_in_transaction()
+    client = current_sync_client().stepped
+    alias = alias_in_transaction()
     seen: TaskSchedules | None = None
     schedule = None if job is None else job["schedule"]
     timeout_ms = _CHECK_MS if alias and client._policy.breaker is None else None
@@ -359,7 +361,8 @@ def _job(
     """Return the keywords of `put_job`."""
     if isinstance(schedule, At):
         schedule = Union([schedule], overlap="buffer_one")  # no other run may skip its only one
-    options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
+    options = _options(task, schedule, args, kwargs)
+    call = task.envelope(*args, **kwargs)
     warn_of_machine_zone(options["schedule"], task)
     tags = (*options.get("tags", ()), OWNER_TAG + task_owner(task.name))
     job = NewJob(payload=call, limits=options.get("limits", ()))

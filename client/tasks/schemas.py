@@ -54,7 +54,8 @@ def schema_of(parameters: Parameters, compared: Collection[str]) -> Schema:
             if id(part) not in keyed:
                 part.pop("default", None)  # also a number may be a secret here
     for name, own in schema["properties"].items():
-        default, is_secret = named[name].default, name in parameters.sensitive
+        default = named[name].default
+        is_secret = name in parameters.sensitive
         is_compared = any(path[0] == name for path in paths)
         is_harmless = isinstance(default, int | float | Enum | None)
         if default is named[name].empty or (is_secret and is_compared and default is not None):

@@ -102,7 +102,8 @@ def decode_with_parents(
     Raises `InvalidArguments`, or `NonRetryable` if a result was not stored as it was returned, or
     if such a None is what the task does not accept.
     """
-    args, hints = dict(envelope.args), list(envelope.types)
+    args = dict(envelope.args)
+    hints = list(envelope.types)
     try:
         selected = select(args.pop(INPUTS), parents)
         described = msgspec.json.decode(envelope.headers.get(OUTPUTS, "{}"), type=_Described)

@@ -42,7 +42,8 @@ class _Reader(Generic[T]):
         self._wait_ms = None if wait_ms is None else duration_ms(wait_ms, "wait_ms")
 
     async def _entries(self, blocking: bool = False) -> Any:
-        began_s, left_ms = time.monotonic(), self._wait_ms
+        began_s = time.monotonic()
+        left_ms = self._wait_ms
         while True:
             try:
                 client, execution_id = await self._locate()

@@ -117,7 +117,8 @@ def warn_of_machine_zone(schedule: object, task: Any) -> None:
 
 
 def _warn_of_elapsed_days(every: Every, app_zone: str | None, task: str) -> None:
-    first, length = counted_from(every), every.interval_ms
+    first = counted_from(every)
+    length = every.interval_ms
     if first is None or getattr(every, "after_end", False):
         return
     is_days = isinstance(length, int | timedelta) and not duration_ms(length, "") % DAY_MS

@@ -97,7 +97,8 @@ class Catalog:
 
     def take_declarations(self) -> QueueDeclarations | None:
         """Return the declared queues of the tasks that have come into use since the last call."""
-        new, self._new = self._new, []
+        new = self._new
+        self._new = []
         return queue_declarations(new) if new else None
 
     def find(self, queue: str, name: str) -> Task[..., Any] | None:

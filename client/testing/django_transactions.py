@@ -40,7 +40,8 @@ class SharedConnections:
 
     def lend_to(self, task: Task[..., Any]) -> Task[..., Any]:
         """Return a copy of a task that uses those which are in a transaction when it starts."""
-        handling, copy = task.handling, task.with_options()
+        handling = task.handling
+        copy = task.with_options()
         if handling.run_in != "process":
             run = self._await if handling.run_in == "loop" else self._call
             copy.handling = handling._replace(function=partial(run, handling.function))

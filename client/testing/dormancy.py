@@ -125,14 +125,17 @@ class Dormancy:
 
     async def _repeat(self, send: Send, sender: Sender) -> Reply | NoReply:
         """Hold a description or declaration that tells neither side anything new."""
-        liveness, wakes, task = self._node.liveness, self._wakes, asyncio.current_task()
+        liveness = self._node.liveness
+        wakes = self._wakes
+        task = asyncio.current_task()
         with liveness.confirmations() as subjects:
             reply = await sender(send)
         if isinstance(reply, NoReply) or reply.status != 200 or not (task and send.body):
             return reply
         if _decode(send.body).dry_run:  # it precedes the declaration, which is the one to keep
             return reply
-        previous, self._previous[task] = self._previous.get(task), (send.body, reply.body)
+        previous = self._previous.get(task)
+        self._previous[task] = (send.body, reply.body)
         is_repeat = previous == (send.body, reply.body) and wakes == self._wakes
         if is_repeat and (due_ms := self._idle_until()):
             liveness.keep_declarations(subjects)
@@ -174,7 +177,9 @@ class Dormancy:
         return due_ms if is_far and (may_skip or due_ms < MAX_INSTANT_MS) else None
 
     async def _hold(self, due_ms: int) -> None:
-        now_ms, woken, is_free = self._time.now_ms, self._woken, False
+        now_ms = self._time.now_ms
+        woken = self._woken
+        is_free = False
         hold_ms = min([due_ms, *self._advances]) - now_ms - _WAKE_AHEAD_MS
         if due_ms >= MAX_INSTANT_MS:
             hold_ms = hold_ms if self._advances else _LONG_HOLD_MS

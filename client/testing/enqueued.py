@@ -53,7 +53,9 @@ class Enqueued:
 
 def decode(recorded: InlineJob, task: Task[..., Any] | None) -> Enqueued:
     """Describe a job. Its arguments stay encoded if the task is unknown or they need a parent's."""
-    job, args, headers = recorded.job, {}, {}
+    job = recorded.job
+    args = {}
+    headers = {}
     due = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=recorded.due_ms)
     with suppress(InvalidArguments):
         envelope = envelope_of(job.payload)

@@ -53,7 +53,8 @@ class FrozenTime:
         move_ms = self._move_ms(reading, now_ms)
         self._moved_ms += move_ms
         self._jumped_ms += min(target_ms - now_ms, max(move_ms, 0))  # the rest was settled
-        self._followed, self._settled = reading, None
+        self._followed = reading
+        self._settled = None
         return target_ms
 
     def settle(self) -> None:
@@ -67,7 +68,8 @@ class FrozenTime:
         moved_ms = self._moved_ms + self._move_ms(reading, now_ms)
         if reading is None or not by_ms or abs(by_ms - moved_ms) > _SAME_WITHIN * moved_ms:
             return None
-        self._followed, self._settled = reading, None
+        self._followed = reading
+        self._settled = None
         return now_ms + max(by_ms - self._jumped_ms, 0)
 
     def _move_ms(self, new: _Reading | None, now_ms: int) -> int:

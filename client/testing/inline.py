@@ -94,7 +94,9 @@ class RecordingCluster:
     ) -> None:
         self._catalog = Catalog(tasks)
         self._rules = Rules(self._IMMEDIATE, retry, raise_errors, check_replays)
-        self._start, self._queues, self._seed = start, queues, seed
+        self._start = start
+        self._queues = queues
+        self._seed = seed
         self._skip_delays = skip_delays
         self._lifespan = Lifespan(on_startup, on_shutdown)
         self._stack = ExitStack()
@@ -117,7 +119,8 @@ class RecordingCluster:
                 cluster._environment,
                 spares_named=False,
             )
-            redirect.catalog, redirect.worker = self._catalog, worker
+            redirect.catalog = self._catalog
+            redirect.worker = worker
             self._redirect = redirect
             worker.access = WorkerAccess(WORKER, redirect.sync_client, _target(redirect.client))
             stack.enter_context(guards.forbidding())  # for the processes that the test starts
@@ -227,7 +230,8 @@ class RecordingCluster:
         self, count: int, task: Any, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> list[Enqueued]:
         __tracebackhide__ = True
-        name, expected = _name_of(task), calls.by_name(task, args, kwargs)
+        name = _name_of(task)
+        expected = calls.by_name(task, args, kwargs)
         found = [job for job in self.enqueued(task) if not calls.differences(job, expected)]
         if len(found) != count:
             raise AssertionError(

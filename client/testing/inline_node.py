@@ -269,7 +269,8 @@ class InlineNode:
             changed = list(self._changed)
             self._changed.clear()
             for execution in changed:
-                job, due_ms = execution.job, execution.due_ms
+                job = execution.job
+                due_ms = execution.due_ms
                 if execution.token or job.options.workflow is not None:
                     continue
                 if job.recurrence is not None:

@@ -160,7 +160,8 @@ class InlineWorker:
 
     async def _wait(self, send: Send, blocking: bool) -> Reply | NoReply:
         """Serve a long poll for a result: run jobs and advance the clock until there is one."""
-        node, headers = self._node, dict(send.headers)
+        node = self._node
+        headers = dict(send.headers)
         wait_s = float(headers.pop("Prefer").removeprefix("wait="))
         by_ms = node.cluster.now_ms + round(wait_s * 1_000)
         threads_until_s = time.monotonic() + _THREAD_WAIT_S
@@ -181,7 +182,8 @@ class InlineWorker:
                 time.sleep(0.001) if blocking else await asyncio.sleep(0.001)  # noqa: ASYNC251
             else:
                 due_ms = node.step(node.next_due_ms())
-                now_ms, left = node.cluster.now_ms, node.step(node.unfinished())
+                now_ms = node.cluster.now_ms
+                left = node.step(node.unfinished())
                 waits = any(now_ms < each.due_ms < MAX_INSTANT_MS for each in left)
                 waits |= node.step(node.next_deadline_ms()) < MAX_INSTANT_MS
                 if wait_s == _MAX_WAIT_S and not waits and (due_ms or by_ms) >= by_ms:
@@ -194,7 +196,8 @@ class InlineWorker:
 
     async def _run_from(self, delivery: Delivery | None, blocking: bool) -> None:
         """Run this delivery and all that are due after it. Then raise the first error."""
-        node, errors = self._node, []
+        node = self._node
+        errors = []
         retrying: set[str] = set()
         runs_left = MAX_RUNS + len(node.recorded)
         batch: list[ExecutionContext] = []

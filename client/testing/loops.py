@@ -142,7 +142,8 @@ class TaskLoop(SteppedLoop):
 
     def _responds(self) -> bool:
         """A task may be joining this thread."""
-        responded, until_s = threading.Event(), real_s() + _MIN_TIMEOUT_S
+        responded = threading.Event()
+        until_s = real_s() + _MIN_TIMEOUT_S
         self.loop.call_soon_threadsafe(responded.set)
         while self.loop.is_running() and not responded.wait(_POLL_S):
             if real_s() > until_s:

@@ -67,7 +67,8 @@ class Redirect(Guard):
         self._spares_named = spares_named
         self._pid = os.getpid()
         self._postponed: list[Callable[[], object]] | None = None
-        middleware, clock = configured_middleware(), environment.wall_clock_ms
+        middleware = configured_middleware()
+        clock = environment.wall_clock_ms
         self.client = Client(
             URL, middleware=middleware, now_ms=clock, transport=awaited, surroundings=environment
         )

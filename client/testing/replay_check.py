@@ -77,7 +77,8 @@ def _checked_plain(function: Handler, context: ExecutionContext) -> object:
 
 
 async def _checked_async(function: Handler, context: ExecutionContext) -> object:
-    check, clock = _Check(context, asyncio.current_task()), asyncio.get_running_loop().time
+    check = _Check(context, asyncio.current_task())
+    clock = asyncio.get_running_loop().time
     began_s = clock()
     result = await function(context)
     if (again := check.prepare(result)) is not None:
@@ -152,7 +153,8 @@ class _Check(Replay):
 
     def prepare(self, result: object) -> ExecutionContext | None:
         """Return the context of the replay; None if the task is not durable, or is cancelled."""
-        context, again = self._context, self._again
+        context = self._context
+        again = self._again
         table = context.delivery.durable or Durable(0, [])
         is_durable = self._made or any(not is_internal(each.name) for each in table.checkpoints)
         if not is_durable or context.must_stop or context.cleaning_up:
@@ -170,7 +172,8 @@ class _Check(Replay):
 
     def note_call(self, call: DurableCall) -> None:
         super().note_call(call)
-        made, own = self._made.get(call.name), self._describe(call, self._again)
+        made = self._made.get(call.name)
+        own = self._describe(call, self._again)
         if made is None and not is_internal(call.name):
             self._stop(own.line, f"calls {call.name!r}, which the task has not called")
         if made is not None and made.hashes != own.hashes:

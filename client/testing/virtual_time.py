@@ -134,8 +134,10 @@ class VirtualTime:
         loop = self._loop
         _OF_LOOP[loop] = self
         self._selector.select = self._select
-        self._resolution_s, loop._clock_resolution = loop._clock_resolution, _RESOLUTION_S
-        self._in_executor, loop.run_in_executor = loop.run_in_executor, self._run_in_executor
+        self._resolution_s = loop._clock_resolution
+        loop._clock_resolution = _RESOLUTION_S
+        self._in_executor = loop.run_in_executor
+        loop.run_in_executor = self._run_in_executor
         loop.time = lambda: self._now_s
 
     def release(self) -> None:
@@ -261,7 +263,8 @@ class VirtualTime:
         return []
 
     def _come_to_rest(self) -> bool:
-        waiting, self._at_rest = self._at_rest, []
+        waiting = self._at_rest
+        self._at_rest = []
         for future in waiting:
             _end(future)
         return bool(waiting)

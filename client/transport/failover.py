@@ -128,7 +128,8 @@ class Nodes:
         """When a call may next log that no node responds; see `Outage`."""
         self._avoided_until_ms: dict[str, int] = {}
         self._avoided_for_ms = 0
-        self._silent, self._silent_until_ms = "", 0
+        self._silent = ""
+        self._silent_until_ms = 0
         self._response_ms = 0.0
         """Moving average of the time that a worker's reports take."""
 
@@ -153,7 +154,8 @@ class Nodes:
         if not briefly:
             self._avoided_until_ms[url] = now_ms + AVOID_LEADER_MS
         elif until_ms <= now_ms:
-            self._silent, self._silent_until_ms = url, now_ms + SKIP_SILENT_MS
+            self._silent = url
+            self._silent_until_ms = now_ms + SKIP_SILENT_MS
             again_ms = 2 * self._avoided_for_ms if now_ms - until_ms < MIN_AVOID_MS else 0
             self._avoided_for_ms = min(max(again_ms, MIN_AVOID_MS), AVOID_LEADER_MS)
             self._avoided_until_ms[url] = now_ms + self._avoided_for_ms
@@ -248,7 +250,8 @@ class Attempts:
             briefly = self.fails_fast and failure is FailureKind.TIMED_OUT
             self._nodes.avoid(self._direct, now_ms, briefly=briefly)
         self._nodes.failed(self.url, leader)
-        self._direct, self.fails_fast = "", False
+        self._direct = ""
+        self.fails_fast = False
         if failure is FailureKind.UNTRUSTED and self.url not in self._untrusted:
             self._untrusted += (self.url,)
             if len(self._untrusted) == len(self._nodes.urls):

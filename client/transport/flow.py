@@ -212,14 +212,16 @@ def pausing(pause_ms: int) -> Steps[None]:
 
 def probing(policy: Policy, breaker: Breaker, timeout_ms: int) -> Steps[None]:
     """Return a flow that closes an open breaker if a node is ready, or else raises its error."""
-    nodes, began_ms = policy.nodes, policy.now_ms()
+    nodes = policy.nodes
+    began_ms = policy.now_ms()
     limit_ms = min(breaker.begin_probe(began_ms), timeout_ms)
     if not limit_ms:
         raise breaker.error()
     headers: dict[str, str] = {}
     if policy.authorization is not None:
         headers["Authorization"] = policy.authorization
-    url, only_url = nodes.preferred, len(nodes.urls) == 1
+    url = nodes.preferred
+    only_url = len(nodes.urls) == 1
     for _ in nodes.urls:
         if (left_ms := began_ms + limit_ms - policy.now_ms()) < MIN_ATTEMPT_MS:
             break
@@ -403,7 +405,8 @@ class _Retries:
 
     def excuse_freeze(self, limit_ms: int) -> None:
         """Move the deadline by a freeze in the step that has ended, which had this limit."""
-        call, now_ms = self._call, self._policy.now_ms()
+        call = self._call
+        now_ms = self._policy.now_ms()
         excused_ms = frozen_ms(now_ms - self.now_ms, limit_ms)
         self._was_frozen = excused_ms > 0
         if not self._was_frozen:
@@ -420,8 +423,10 @@ class _Retries:
         self, reply: Reply | NoReply, failure: FailureKind, error: errors.TimeballError
     ) -> int:
         """Return the pause before the next attempt. Raise the call's error if there is none."""
-        call, attempts = self._call, self._attempts
-        sent_ms, now_ms = self.now_ms, self._policy.now_ms()
+        call = self._call
+        attempts = self._attempts
+        sent_ms = self.now_ms
+        now_ms = self._policy.now_ms()
         self.now_ms = now_ms
         self._spare_ms -= reply.queued_ms
         attempts.deadline_ms += reply.queued_ms
@@ -505,7 +510,8 @@ def _learn_as_worker(
     reply: Reply, url: str, *, call: HttpCall[Any], policy: Policy, sent_ms: int
 ) -> None:
     """Record the response time, and that a node which did not forward is the leader."""
-    nodes, now_ms = policy.nodes, policy.now_ms()
+    nodes = policy.nodes
+    now_ms = policy.now_ms()
     if call.writes and not call.wait_ms:
         nodes.responded_after(now_ms - sent_ms)
     if not reply.leader and nodes.leader != url and len(nodes.urls) > 1:
@@ -731,7 +737,8 @@ def in_batches(items: Iterable[object]) -> Iterator[list[msgspec.Raw]]:
         full = len(batch) == MAX_BATCH or size + len(encoded) > MAX_BODY_BYTES - _ENVELOPE_BYTES
         if batch and full:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(msgspec.Raw(encoded))
         size += len(encoded)
     if batch:

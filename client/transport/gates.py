@@ -51,7 +51,8 @@ class LoopSignal:
                 await self._woken
             finally:
                 timer.cancel()
-        was_set, self._is_set = self._is_set, False
+        was_set = self._is_set
+        self._is_set = False
         return was_set
 
     def _wake(self) -> None:
@@ -120,7 +121,8 @@ class Ticket:
 
     def __init__(self, send: Send, now_s: float, stalls: Stalls) -> None:
         self.send = send
-        self.stalls, self._earlier_stalls_s = stalls, stalls.total_s
+        self.stalls = stalls
+        self._earlier_stalls_s = stalls.total_s
         self.began_s = now_s
         self.turn_s = now_s
         """When the attempt's own time began."""
@@ -141,7 +143,8 @@ class Ticket:
 
     def excuse(self, waited_s: float = 0.0) -> bool:
         """Move the deadline by this wait, or by the stalls. Return whether it has moved."""
-        before_s, stalled_s = self.excused_s, self.stalls.total_s - self._earlier_stalls_s
+        before_s = self.excused_s
+        stalled_s = self.stalls.total_s - self._earlier_stalls_s
         self.excused_s = min(max(before_s, waited_s, stalled_s), self.send.spare_ms / 1_000)
         return self.excused_s > before_s
 
@@ -182,7 +185,8 @@ class Gate:
                 self._inside.add(ticket)
                 return None
             signal = self._waiting[ticket] = self._signal()
-        send, has_turn = ticket.send, False
+        send = ticket.send
+        has_turn = False
         known = self._failures.get(send.url)
         ticket.stalls.time_iteration()
         while not has_turn:

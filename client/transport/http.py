@@ -222,7 +222,8 @@ class HttpTransport:
     async def _connect_in_turn(
         self, pool: Pool[C], ticket: Ticket, *, may_reuse: bool = True
     ) -> C | NoReply:
-        url, gate = ticket.send.url, pool.gates.handshakes(ticket.send)
+        url = ticket.send.url
+        gate = pool.gates.handshakes(ticket.send)
         try:
             if failure := await gate.enter(ticket, pool.now_s):
                 return failure

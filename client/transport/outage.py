@@ -9,7 +9,8 @@ from timeball.client.transport.failover import FailureKind, NextAttempt, Nodes
 
 log = logging.getLogger("timeball.client")
 
-_NOTICE_AFTER_MS, _NOTICE_INTERVAL_MS = 1_000, 30_000
+_NOTICE_AFTER_MS = 1_000
+_NOTICE_INTERVAL_MS = 30_000
 _SILENT = (FailureKind.UNREACHABLE, FailureKind.BROKEN, FailureKind.TIMED_OUT, FailureKind.NO_ROUTE)
 
 

@@ -112,7 +112,8 @@ class PerLoop(Generic[T]):
 
     def get(self) -> T:
         """Return the running loop's value."""
-        values, loop = self._values.get(), running_loop()
+        values = self._values.get()
+        loop = running_loop()
         value = values.get(loop)
         if value is None:
             for other in list(values):

@@ -116,7 +116,8 @@ async def follow_events(
             if not (query.pop("min_index", None) and "unknown query parameter" in error.detail):
                 raise
             continue
-        url, frames = policy.nodes.preferred, FrameParser()
+        url = policy.nodes.preferred
+        frames = FrameParser()
         try:
             while not isinstance(part := await opened.read(), NoReply):
                 if not part and query["follow"] is False and not frames.is_partial:
@@ -124,7 +125,8 @@ async def follow_events(
                 if not part:
                     break
                 for event in frames.feed(part):
-                    query["after"], empty_streams = event.id, 0
+                    query["after"] = event.id
+                    empty_streams = 0
                     policy.seen.advance(log_index(event.id.partition("-")[0]))
                     yield event
                 query["after"] = frames.last_id or query["after"]
@@ -173,7 +175,8 @@ async def follow_stream(
         except errors.Unavailable:
             within_deadline(0)
             raise
-        url, frames = policy.nodes.leader or policy.nodes.preferred, FrameParser()
+        url = policy.nodes.leader or policy.nodes.preferred
+        frames = FrameParser()
         try:
             while not isinstance(part := await read(), NoReply) and part:
                 for frame in frames.split(part):
@@ -184,7 +187,8 @@ async def follow_stream(
                         yield entry
                         return
                     if entry is not None:
-                        query["after"], empty_streams = entry.position, 0
+                        query["after"] = entry.position
+                        empty_streams = 0
                         yield entry
             if part == b"" and query["follow"] is False and not frames.is_partial:
                 return
@@ -199,7 +203,8 @@ def _entry(frame: dict[bytes, bytes]) -> StreamEntry | StreamEnd | None:
     if b"data" not in frame or frame.get(b"event") not in (None, b"discard", b"end"):
         return None
     try:
-        position, data = frame[b"id"].decode(), frame[b"data"]
+        position = frame[b"id"].decode()
+        data = frame[b"data"]
         if frame.get(b"event") == b"end":
             return msgspec.json.decode(data, type=StreamEnd)
         if b"event" in frame:
@@ -253,7 +258,8 @@ async def open_stream(
     That node becomes the preferred one. Raises `EventsGone` only if all that respond do.
     With `direct`, the leader is tried first if it is known. `strong_path` is as in `HttpCall`.
     """
-    nodes, now_ms = policy.nodes, policy.now_ms
+    nodes = policy.nodes
+    now_ms = policy.now_ms
     last_ms = now_ms() + timeout_ms
     if (breaker := policy.breaker) is not None:
         if breaker.cause:
@@ -285,7 +291,8 @@ async def open_stream(
             responded = error
             policy.seen.advance(log_index(found.applied_index))
         if failure is FailureKind.BEHIND and strong_path:
-            request, strong_path = request._replace(path=strong_path), ""
+            request = request._replace(path=strong_path)
+            strong_path = ""
             continue
         if isinstance(error, errors.EventsGone):
             gone[attempts.url] = error

@@ -14,7 +14,10 @@ _CERTIFICATE = re.compile(
     r"-----BEGIN (?:X509 )?CERTIFICATE-----[^-]*-----END (?:X509 )?CERTIFICATE-----"
 )
 
-_NOT_YET_VALID, _EXPIRED, _WRONG_NAME, _WRONG_ADDRESS = 9, 10, 62, 64
+_NOT_YET_VALID = 9
+_EXPIRED = 10
+_WRONG_NAME = 62
+_WRONG_ADDRESS = 64
 _UNKNOWN_ISSUER = frozenset({2, 7, 18, 19, 20, 21})
 """OpenSSL's `X509_V_ERR_` codes. 7, a bad signature, is another CA with the same name."""
 
@@ -39,7 +42,8 @@ class TrustStore:
             # A file that is missing or half written leaves the previous CAs in use.
             with contextlib.suppress(OSError, ValueError):
                 if (stamp := _stamp(self.ca_file)) != self._stamp:
-                    self._context, self._stamp = _load(self.ca_file), stamp
+                    self._context = _load(self.ca_file)
+                    self._stamp = stamp
         if self._context is None:
             self._context = _new_context(None)
         return self._context

@@ -139,7 +139,8 @@ def is_hashable(kind: Any) -> bool:
 
 
 def _parts(kind: Any, of_models: bool) -> Sequence[Any]:
-    found, seen = [kind], set[Any]()
+    found = [kind]
+    seen = set[Any]()
     for part in found:
         origin = get_origin(part)
         inner: Any

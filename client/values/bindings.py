@@ -23,7 +23,8 @@ from timeball.client.values.record_defaults import fields_of_record
 _WITHOUT_DATA = frozenset({str, int, float, bool, bytes, type(None), FunctionType})
 _IMMUTABLE = _WITHOUT_DATA - {FunctionType} | {date, datetime, time, timedelta, Decimal, UUID}
 _COLLECTIONS = (list, tuple, set, frozenset)
-_MAX_PARTS, _MAX_DEPTH = 10_000, 32
+_MAX_PARTS = 10_000
+_MAX_DEPTH = 32
 _MAX_SHARED_PARTS = 200
 """Each checkpoint of a task may copy the same shared record twice."""
 
@@ -36,7 +37,8 @@ class Binding:
     ) -> None:
         self._given = args, kwargs
         while isinstance(function, functools.partial):
-            args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+            args = (*function.args, *args)
+            kwargs = {**function.keywords, **kwargs}
             function = function.func
         self._function = function
         self._name = str(getattr(function, "__qualname__", type(function).__qualname__))
@@ -62,7 +64,8 @@ class Binding:
 
         That is in what a lambda or a partial binds, or in keywords beside equal arguments.
         """
-        (args, kwargs), (other_args, other_kwargs) = self._given, other._given
+        (args, kwargs) = self._given
+        (other_args, other_kwargs) = other._given
         return (
             (self._name, self._code) == (other._name, other._code)
             and _is_equal(args or kwargs, other_args or other_kwargs)

@@ -102,7 +102,8 @@ class Decoders:
         """`written` is the annotation before `expand`. Only an alias can resolve its own name."""
         if needs_only_msgspec(kind):
             return partial(_convert, kind)
-        origin, args = get_origin(kind) or kind, get_args(kind)
+        origin = get_origin(kind) or kind
+        args = get_args(kind)
         if (codec := codecs.find(kind)) is not None:
             return partial(decode_with, codec)
         is_beyond_msgspec = not _msgspec_decodes(kind) or any(
@@ -283,7 +284,8 @@ def _has_computed(record: Any, name: str, plain: Any) -> bool:
 
 def _choose(decoders: list[tuple[str, Decoder]], plain: Any) -> Any:
     """Decode as the first member that loses nothing, or else as the first that fits."""
-    fitting, faults = [], []
+    fitting = []
+    faults = []
     for name, decode in decoders:
         try:
             value = decode(plain)
@@ -360,7 +362,8 @@ def _recomputes_fields(kind: Any) -> bool:
 
 def _crashes_msgspec(kind: Any) -> bool:
     """msgspec 0.23 ends the process on a union of a fixed tuple and a type with a bound."""
-    choices, metadata = members(kind), list[Any]()
+    choices = members(kind)
+    metadata = list[Any]()
     for each in choices:
         if get_origin(each) is Annotated:
             choices.extend(members(get_args(each)[0]))

@@ -64,7 +64,8 @@ class Canonical(NamedTuple):
 
     def matches(self, other: Canonical) -> bool:
         """Whether one call only has more such fields. A changed default makes it another call."""
-        own, others = set(self.defaults), set(other.defaults)
+        own = set(self.defaults)
+        others = set(other.defaults)
         return self.hash == other.hash and (own <= others or others <= own)
 
 
@@ -95,7 +96,8 @@ def inputs_of_call(
 ) -> tuple[str, list[Any]]:
     """Return a call's name and arguments, with the immutable ones that its function is bound to."""
     while isinstance(function, functools.partial):
-        args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+        args = (*function.args, *args)
+        kwargs = {**function.keywords, **kwargs}
         function = function.func
     name = getattr(function, "__name__", None) or type(function).__name__
     bound = [getattr(function, "__self__", None)]

@@ -403,7 +403,8 @@ def _hints_for(sent: Any, kind: type) -> Sequence[str]:
 
 
 def _different(sent: Any, decoded: Any, path: Place) -> Altered:
-    name, arrives = type(sent).__name__, type(decoded).__name__
+    name = type(sent).__name__
+    arrives = type(decoded).__name__
     if "Secret" in name and type(sent).__module__.startswith("pydantic"):
         return Altered("a secret would arrive masked; pass a reference to it", path)
     remedy = "pass the type that the annotation names, or annotate the type that you pass"
@@ -513,7 +514,8 @@ def _restore(value: Any, path: Sequence[Any], name: str, choices: Mapping[str, t
     """Give the part of a decoded value at `path` the type `name`; return the value."""
     if not path:
         return _retyped(value, name, choices)
-    step, rest = path[0], path[1:]
+    step = path[0]
+    rest = path[1:]
     if isinstance(value, tuple):
         items = _restore(list(value), path, name, choices)
         return getattr(value, "_make", tuple)(items)

@@ -136,7 +136,9 @@ class _Omitter:
         lists: bool = False,
     ) -> None:
         self.omitted: Omitted = {}
-        self._chosen, self._computed, self._lists = chosen, computed, lists
+        self._chosen = chosen
+        self._computed = computed
+        self._lists = lists
         self._budget = self._records = 0
         self._with_hints: list[tuple[dict[Any, Any], str]] = []
 
@@ -173,7 +175,8 @@ class _Omitter:
         return kind(map(self._copy, value))
 
     def _copy_fields(self, fields: Mapping[Any, Any], cls: Any) -> dict[Any, Any]:
-        names, copy = frozenset(fields), {} if cls is dict else _Fields()
+        names = frozenset(fields)
+        copy = {} if cls is dict else _Fields()
         tables = _encoded_defaults(_classes.get(names, ())) if cls is dict else [_defaults_of(cls)]
         number = self._records = self._records + 1
         for name, value in fields.items():

@@ -27,7 +27,8 @@ def only_warns(check_arguments: object, owner: str) -> bool:
 
 def log_misfit(subject: str, problem: object, *, of_caller: bool = False) -> None:
     """Log a problem once for each subject, and with `of_caller` for each line that causes it."""
-    log, level = logging.getLogger("timeball.client"), caller_level() if of_caller else 1
+    log = logging.getLogger("timeball.client")
+    level = caller_level() if of_caller else 1
     file, line, *_ = log.findCaller(stacklevel=level)
     if (file, line, subject) not in _logged and len(_logged) < _MAX_LOGGED:
         _logged.add((file, line, subject))

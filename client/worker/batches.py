@@ -41,7 +41,8 @@ def with_calls(leases: list[Lease], batch_tasks: Container[str]) -> list[Lease]:
     growing: dict[object, list[Lease]] = {}
     stored_bytes: dict[object, int] = {}
     for lease in leases:
-        delivery, batch = lease.delivery, lease.delivery.batch
+        delivery = lease.delivery
+        batch = lease.delivery.batch
         if batch is None or delivery.task not in batch_tasks or lease.context.cleaning_up:
             groups.append([lease])
             continue
@@ -69,7 +70,8 @@ class BatchCalls:
 
     async def begin(self, call: BatchCall) -> None:
         """Start the jobs of a call, and load their values. Raises if none of them is left."""
-        call.began_s, call.started = call.slot_taken_s, True
+        call.began_s = call.slot_taken_s
+        call.started = True
         call.context.worker_access = self._access
         if call.search.pause_ms:
             await asyncio.sleep(call.search.pause_ms / 1_000)
@@ -100,11 +102,14 @@ class BatchCalls:
 
     def end(self, call: BatchCall, ended: object) -> None:
         """Report the jobs that have an outcome, and start the next call for the others."""
-        slots, context = self._slots, call.context
+        slots = self._slots
+        context = call.context
         now_s = slots.end(call)
         outcomes = end_call(context, ended) if BATCH_NOTE in context.notes else {}
-        decided, call.held = call.held, {}
-        jobs, call.jobs = [job for job in call.jobs if not job.finished], []
+        decided = call.held
+        call.held = {}
+        jobs = [job for job in call.jobs if not job.finished]
+        call.jobs = []
         self._pass_on_interruption(call, ended, jobs)
         undecided = []
         for job in jobs:
@@ -112,7 +117,8 @@ class BatchCalls:
                 job.check_timeout(int(now_s * 1_000))
             own = job.context
             if isinstance(own.loss, AttemptTimedOut) and isinstance(context.loss, AttemptTimedOut):
-                own.loss.stack, own.loss.threads = context.loss.stack, context.loss.threads
+                own.loss.stack = context.loss.stack
+                own.loss.threads = context.loss.threads
             if job.delivery.token in outcomes:
                 decided[job] = outcomes[job.delivery.token]
             elif own.must_stop:
@@ -120,7 +126,8 @@ class BatchCalls:
             else:
                 undecided.append(job)
         if undecided and isinstance(ended, BaseException):
-            name, kind = call.delivery.task, error_type_of(ended)
+            name = call.delivery.task
+            kind = error_type_of(ended)
             log.info("%s: a call for %d jobs raised %s, so it is split", name, len(jobs), kind)
         self._pause_timeouts(undecided)
         stakes = stakes_of([job.context for job in undecided])

@@ -91,7 +91,8 @@ class Declarer:
             return
         for reason in periodic.skipped:
             log.warning("%s", reason)
-        request, resolved = replace(periodic.request, force=self.force), False
+        request = replace(periodic.request, force=self.force)
+        resolved = False
         delay_s: float = FIRST_RETRY_S
         takes_over = self.prunes or self._has_current_code()
         if not (request.jobs or (self.prunes and request.modules)):
@@ -101,7 +102,8 @@ class Declarer:
                 if not resolved:
                     request = replace(await periodic.resolve(self._client), force=request.force)
                 declare = self._take_over if takes_over else self._client.declare_schedules
-                results, takes_over = await declare(request), False
+                results = await declare(request)
+                takes_over = False
             except TimeballError as error:
                 if request.jobs:
                     self._log_error(periodic, error)
@@ -115,7 +117,8 @@ class Declarer:
                 # A worker of another release may have stored its fingerprint of the same code.
                 resolved = all(result.status != "superseded" for result in results)
                 request = replace(request, force=False)
-                delay_s, self._last_error = FIRST_RETRY_S, ""
+                delay_s = FIRST_RETRY_S
+                self._last_error = ""
                 await asyncio.sleep(INTERVAL_S)
 
     def _has_current_code(self) -> bool:
@@ -125,7 +128,8 @@ class Declarer:
 
     async def _take_over(self, request: ScheduleDeclaration) -> list[DeclarationResult]:
         """Declare and prune. `force` undoes operators' edits, so only superseded ones get it."""
-        declare, first = self._client.declare_schedules, replace(request, prune=self.prunes)
+        declare = self._client.declare_schedules
+        first = replace(request, prune=self.prunes)
         if self.prunes and all(task.app for task in self.tasks):  # spare the tasks without an app
             first = replace(first, modules=tuple(name for name in first.modules if "/" in name))
         try:
@@ -171,7 +175,8 @@ class Declarer:
             start_claiming()
             if not results:
                 return
-            request, logged = replace(request, force=False), results
+            request = replace(request, force=False)
+            logged = results
             await asyncio.sleep(INTERVAL_S)
 
     async def run_tasks(self) -> None:
@@ -237,7 +242,8 @@ class Declarer:
             log.warning("periodic tasks are not declared yet, retrying: %s", error)
 
     def _log_results(self, results: Sequence[DeclarationResult]) -> None:
-        before, self._logged = self._logged, {}
+        before = self._logged
+        self._logged = {}
         for result in results:
             in_effect = result.status in ("created", "changed", "unchanged", "submitted")
             state = (
@@ -246,7 +252,8 @@ class Declarer:
             self._logged[result.name] = state
             if before.get(result.name) == state:
                 continue
-            name, remedy = result.name, _REMEDIES.get(result.status)
+            name = result.name
+            remedy = _REMEDIES.get(result.status)
             if result.status == "undeclared" and name in self._declared_by_now():
                 continue
             if in_effect:

@@ -154,7 +154,8 @@ class FailureNotifier:
         self, lease: Lease, error: BaseException, in_worker_loop: bool, final: bool | None = None
     ) -> Callable[[], None] | None:
         """Tell the error trackers. Return a function that calls the hooks, if any are due."""
-        context, hooks = lease.context, self._hooks_of(lease)
+        context = lease.context
+        hooks = self._hooks_of(lease)
         if not (hooks or OBSERVERS):
             return None
         if context.must_stop and context.cancelled:
@@ -171,9 +172,11 @@ class FailureNotifier:
     ) -> Callable[[], None] | None:
         if (hooks := self._hooks_of(lease)) is None:
             return None
-        context, task = lease.context, hooks.task
+        context = lease.context
+        task = hooks.task
         if failure is None and (overdue := deadline_error(context)):
-            failure, error = claim_failure(context, final=True), overdue
+            failure = claim_failure(context, final=True)
+            error = overdue
         kinds = [failure]
         if task.handling.run_in == "process" and lease.started and claim(context, "after_run"):
             kinds.append("after_run")

@@ -84,7 +84,8 @@ class LeaseKeeper:
     def keep(self, leases: list[Lease]) -> None:
         """Keep these leases alive from now on. Call it in the worker's loop."""
         self._has_leases.set()
-        kept, first_ms = self.leases, NEVER_MS
+        kept = self.leases
+        first_ms = NEVER_MS
         for lease in leases:
             kept[lease.delivery.token] = lease
             if lease.beat_due_ms < first_ms:
@@ -158,7 +159,8 @@ class LeaseKeeper:
     @contextlib.contextmanager
     def importing(self, token: int) -> Iterator[None]:
         """Give a process's imports a limit of their own, in place of the attempt's timeout."""
-        lease, now_ms = self.leases.get(token), self.now_ms()
+        lease = self.leases.get(token)
+        now_ms = self.now_ms()
         if lease is None or lease.context.must_stop:
             yield
             return
@@ -226,7 +228,8 @@ class LeaseKeeper:
 
     def expire_overdue(self) -> None:
         """Give up the leases whose local deadline has passed."""
-        now_ms, frozen = self.now_ms(), []
+        now_ms = self.now_ms()
+        frozen = []
         for lease in list(self.leases.values()):
             if self._was_frozen(lease, now_ms):
                 lease.outlast_freeze(now_ms)
@@ -262,7 +265,8 @@ class LeaseKeeper:
 
     def due(self) -> list[Lease]:
         """List the leases that need a heartbeat now, with those that soon will."""
-        now_ms, leases = self.now_ms(), list(self.leases.values())
+        now_ms = self.now_ms()
+        leases = list(self.leases.values())
         if not any(min(one.beat_due_ms, one.progress_due_ms) <= now_ms for one in leases):
             return []
         return [
@@ -382,7 +386,8 @@ class LeaseKeeper:
     async def _sleep(self) -> None:
         self._wake.clear()
         self._wake_ms = NEVER_MS  # so that a thread that changes a lease meanwhile wakes this task
-        leases, now_ms = list(self.leases.values()), self.now_ms()
+        leases = list(self.leases.values())
+        now_ms = self.now_ms()
         times = [lease.deadline_ms for lease in leases]
         if self._beating:  # a longer sleep would look like a freeze
             times += [now_ms + lease.delivery.lease_ms // BEATS_PER_LEASE for lease in leases]

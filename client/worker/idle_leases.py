@@ -58,7 +58,8 @@ class IdleLeases:
             if result.paused and (lease := self._held(item)) is not None:
                 lease.paused_ms = self._keeper.now_ms()
             return result
-        activity, lease = item.watch.activity, self._held(item)
+        activity = item.watch.activity
+        lease = self._held(item)
         if lease is not None and activity == "idle":
             self._begin(lease)
         result = await self._send(item)
@@ -86,7 +87,8 @@ class IdleLeases:
             stopped.enter_context(soft_timeout_stopped(lease.context))
 
     def _step_aside(self, lease: Lease) -> None:
-        now_ms, leases = self._keeper.now_ms(), self._keeper.leases
+        now_ms = self._keeper.now_ms()
+        leases = self._keeper.leases
         if len(self._aside_ms) >= MAX_IDLE_LEASES:
             self._aside_ms = {token: ms for token, ms in self._aside_ms.items() if token in leases}
         if len(self._aside_ms) >= MAX_IDLE_LEASES:

@@ -163,7 +163,8 @@ class Lease:
         """Stop counting `timeout_ms`. The deadline moves only with the next heartbeat."""
         self.pauses += 1
         if self.pauses == 1:
-            self.left_ms, self.limit_ms = self.limit_ms - now_ms, NEVER_MS
+            self.left_ms = self.limit_ms - now_ms
+            self.limit_ms = NEVER_MS
 
     def resume_timeout(self, now_ms: int) -> None:
         """Undo one `pause_timeout`."""
@@ -175,7 +176,8 @@ class Lease:
         """Keep the lease if only the timeout of its handler is over. Return whether it is kept."""
         if self.finished or self.limit_ms > now_ms:
             return False
-        self.limit_ms, self.deadline_ms = NEVER_MS, self.extended_ms + self.delivery.lease_ms
+        self.limit_ms = NEVER_MS
+        self.deadline_ms = self.extended_ms + self.delivery.lease_ms
         return self.deadline_ms > now_ms
 
     def outlast_freeze(self, now_ms: int) -> None:
@@ -205,9 +207,11 @@ class Lease:
     def next_beat(self, now_ms: int, reports_timeout: bool, stopping: bool = False) -> Hold | Beat:
         """Build a heartbeat that is sent now, with the latest progress."""
         delivery = self.delivery
-        self.beat_sent_ms, self.progress_due_ms = now_ms, NEVER_MS
+        self.beat_sent_ms = now_ms
+        self.progress_due_ms = NEVER_MS
         self.beat_due_ms = now_ms + delivery.lease_ms // BEATS_PER_LEASE
-        buffered, packed = self.reserved and not self.started, self.context.packed_progress
+        buffered = self.reserved and not self.started
+        packed = self.context.packed_progress
         reports_timeout = reports_timeout and delivery.timeout_ms > 0
         if not (buffered or reports_timeout or packed or stopping):
             return self.hold
@@ -231,7 +235,8 @@ class Lease:
 
     def _clip_deadline(self) -> None:
         if self.limit_ms <= self.deadline_ms:
-            self.deadline_ms, self.timed_out = self.limit_ms, True
+            self.deadline_ms = self.limit_ms
+            self.timed_out = True
 
 
 class BatchCall(Lease):
@@ -279,7 +284,9 @@ class BatchCall(Lease):
 
 def has_references(delivery: Delivery) -> bool:
     """Return whether a delivery may refer to the object store. Most need no further call."""
-    payload, durable, step = delivery.payload, delivery.durable, delivery.step
+    payload = delivery.payload
+    durable = delivery.durable
+    step = delivery.step
     if durable is not None and any(is_reference(each.value) for each in durable.checkpoints):
         return True
     if step is not None and any(is_reference(each.result) for each in step.parents or ()):

@@ -55,7 +55,8 @@ class PrefetchEstimator:
         self.window_s = min(max(2 * round_trip_s, _MIN_WINDOW_S), _MAX_WINDOW_S)
         age = (now_ms - self._recent_at_ms) / 1_000 / max(self.window_s, _MIN_RECENT_S)
         self._recent = self._recent * math.exp(-max(age, 0.0)) + finished - self._finished
-        self._recent_at_ms, self._finished = now_ms, finished
+        self._recent_at_ms = now_ms
+        self._finished = finished
 
     def record(self, slot_s: float) -> None:
         """Add the time for which one execution occupied a slot."""
@@ -65,7 +66,8 @@ class PrefetchEstimator:
 
     def reset(self) -> None:
         """Assume long handlers again: the buffer did not drain in time."""
-        self._slot_s, self._span = _LONG_S, _MIN_SPAN
+        self._slot_s = _LONG_S
+        self._span = _MIN_SPAN
 
     @property
     def handlers_are_short(self) -> bool:

@@ -30,7 +30,8 @@ from timeball.client.worker.stopping_handlers import StoppingHandlers
 
 log = logging.getLogger("timeball.worker")
 
-_MIN_POLL_MS, _MAX_POLL_MS = 2, 500
+_MIN_POLL_MS = 2
+_MAX_POLL_MS = 500
 _RETURN_MS = 500
 """How long the turn of a released execution is kept for its next delivery."""
 
@@ -77,7 +78,8 @@ class Redeliveries:
         tokens = (delivery.token for delivery in claimed.executions)
         expiries = dict(zip(tokens, claimed.expiries, strict=False))
         running = self._refresh()
-        admitted, is_limited = [], claimed.start_within_ms is not None
+        admitted = []
+        is_limited = claimed.start_within_ms is not None
         for lease in leases:
             delivery = lease.delivery
             count = expiries.get(delivery.token, 0)
@@ -105,7 +107,8 @@ class Redeliveries:
 
     def close(self) -> None:
         """Release the waiting executions."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for one in waiting:
             self._reporter.release(one.lease)
 
@@ -140,7 +143,9 @@ class Redeliveries:
         self._poll = asyncio.get_running_loop().call_later(delay_ms / 1_000, self._advance)
 
     def _advance(self) -> None:
-        running, waiting, self._waiting = self._refresh(), self._waiting, []
+        running = self._refresh()
+        waiting = self._waiting
+        self._waiting = []
         now_ms = self._keeper.now_ms()
         for one in waiting:
             lease = one.lease

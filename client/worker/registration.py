@@ -57,7 +57,8 @@ class Registration:
         self._client = client
         self._name = name
         self._queues = queues[:MAX_SERVED_QUEUES]
-        self._host, self._version = socket.gethostname(), client_version()
+        self._host = socket.gethostname()
+        self._version = client_version()
         self._listed = False
         self._has_warned = False
         self._store_problem = store_problem
@@ -74,7 +75,8 @@ class Registration:
         limit: dict[str, Any] = {"timeout_ms": self.timeout_ms} if self.timeout_ms else {}
         while True:
             self._changed.clear()
-            options, now_ms = limit.copy(), self._client._policy.now_ms()
+            options = limit.copy()
+            now_ms = self._client._policy.now_ms()
             if (problem := self._store_problem()) and not self._store_field.is_omitted(now_ms):
                 options["store_problem"] = problem
             fields = self._queue_fields
@@ -84,7 +86,8 @@ class Registration:
                 listed = await self._client.describe_worker(
                     self._name, queues, host=self._host, version=self._version, **options
                 )
-                self._listed, self.problem = True, ""
+                self._listed = True
+                self.problem = ""
                 if listed.warning and not self._has_warned:
                     log.warning("%s", listed.warning)
                 self._has_warned = bool(listed.warning)

@@ -157,7 +157,8 @@ class ReportQueue(Generic[Item]):
                 if self._items and len(self._items) < MAX_BATCH and not self._in_flight:
                     await asyncio.sleep(self._gather_ms / 1_000 if self._expects_more() else 0)
                 while len(self._items) >= (MAX_BATCH if self._in_flight else 1):
-                    leases, items = self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
+                    leases = self._leases[:MAX_BATCH]
+                    items = self._items[:MAX_BATCH]
                     del self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
                     self._in_flight += len(items)
                     self._batches[id(leases)] = leases, items
@@ -232,8 +233,11 @@ class Reporter:
         self._started = started
         self._keep_logs = shared.options.keep_logs
         self._waiters: dict[Callable[[], None], None] = {}
-        client, gather_ms = shared.client, shared.options.gather_ms
-        settle, rng, held = self._settle, client.rng, shared.keeper.leases.__len__
+        client = shared.client
+        gather_ms = shared.options.gather_ms
+        settle = self._settle
+        rng = client.rng
+        held = shared.keeper.leases.__len__
         sending = shared.gathering.before_reports
         self._starts = ReportQueue[Hold](self._send_starts, self._settle_starts, 0, rng)
         self._successes = ReportQueue[Success](
@@ -320,7 +324,8 @@ class Reporter:
 
     def hold_back(self, leases: list[Lease]) -> None:
         """While too many values wait for the store, let it delay the jobs of their tasks only."""
-        results, runs = self._large_results, self._transfers.paused_runs
+        results = self._large_results
+        runs = self._transfers.paused_runs
         if len(results) + len(runs) >= MAX_LARGE_RESULTS and self._transfers.are_waiting:
             waiting = {(lease.queue, lease.delivery.task) for lease in results | runs}
             for lease in leases:
@@ -337,7 +342,8 @@ class Reporter:
 
     def complete(self, lease: Lease, result: msgspec.Raw | None) -> None:
         """Report a success."""
-        delivery, context = lease.delivery, lease.context
+        delivery = lease.delivery
+        context = lease.context
         is_bare = context.follow_ups is None and context.output is None
         if is_bare and context.packed_progress is None and context.warnings is None:
             success = Success(delivery.execution_id, delivery.token, result, lease.started_wall_ms)
@@ -354,7 +360,8 @@ class Reporter:
 
     def success_of(self, lease: Lease, result: msgspec.Raw | None) -> Success:
         """Return the report of a success, with all that its handler has added."""
-        delivery, context = lease.delivery, lease.context
+        delivery = lease.delivery
+        context = lease.context
         fields = context.annotations()
         if context.follow_ups is not None:
             fields |= context.follow_ups.fields()
@@ -462,7 +469,8 @@ class Reporter:
         self.free_values([lease])
 
     def _acknowledged(self) -> None:
-        waiters, self._waiters = self._waiters, {}
+        waiters = self._waiters
+        self._waiters = {}
         for callback in waiters:
             callback()
 
@@ -578,7 +586,8 @@ class Reporter:
             self.notifier.after_hooks(lease, partial(self._free_values_of, lease))
 
     def _free_values_of(self, lease: Lease) -> None:
-        lease.context.delivery, lease.context.task_call = lease.delivery, None
+        lease.context.delivery = lease.delivery
+        lease.context.task_call = None
         if lease.context.durable is not None:
             lease.context.durable.free_checkpoints()
         self._garbage_bytes += lease.stored_bytes

@@ -124,7 +124,8 @@ class HandlerRunner:
 
     def _start_tasks(self) -> None:
         """Start eager tasks. In `_launch`, each would run inside the one whose slot it takes."""
-        unstarted, until_s = self._unstarted, self._clock() + _TURN_S
+        unstarted = self._unstarted
+        until_s = self._clock() + _TURN_S
         try:
             while unstarted:
                 for _ in range(len(unstarted)):
@@ -145,7 +146,9 @@ class HandlerRunner:
             lease.task = asyncio.Task(run, loop=self._loop, context=self._variables.copy())
 
     async def _run_in_task(self, lease: Lease) -> None:
-        slots, context, chosen = self.slots, lease.context, lease.handler
+        slots = self.slots
+        context = lease.context
+        chosen = lease.handler
         outcome: Outcome
         alarm = None
         try:
@@ -188,7 +191,8 @@ class HandlerRunner:
     async def _run_call(self, call: BatchCall) -> None:
         ended: object
         try:
-            call.task, call.cancellable = asyncio.current_task(), True
+            call.task = asyncio.current_task()
+            call.cancellable = True
             CURRENT.set(call.context)
             await self._calls.begin(call)
             ended = await call_through(self._middleware, partial(self._call, call), call.context)
@@ -255,7 +259,8 @@ class HandlerRunner:
 
     def _run_in_thread(self, lease: Lease) -> None:
         """Run a lease, then buffered ones in the same slot until one needs the event loop."""
-        slots, has_raised = self.slots, False
+        slots = self.slots
+        has_raised = False
         while True:
             chosen = lease.handler
             assert chosen is not None
@@ -265,7 +270,8 @@ class HandlerRunner:
                 result = self._variables.copy().run(self._call_blocking, chosen, lease.context)
                 outcome = None if result is None else encode_result(result)
             except BaseException as error:  # noqa: BLE001 (it is the attempt's outcome)
-                outcome, has_raised = _caught(error, lease.context), True
+                outcome = _caught(error, lease.context)
+                has_raised = True
             if lease.context.durable is not None:
                 outcome = lease.context.durable.end(outcome)
             now_s = slots.end(lease)

@@ -143,10 +143,8 @@ class Session:
         self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)
         self._reporter = reporter = Reporter(shared, self._notifier, self._start_settled, transfers)
         self.stopping_handlers = stopping_handlers = StoppingHandlers(shared, reporter)
-        keeper.on_interrupt, stopping_handlers.on_change = (
-            stopping_handlers.begin,
-            self._changed.set,
-        )
+        keeper.on_interrupt = stopping_handlers.begin
+        stopping_handlers.on_change = self._changed.set
         self._redeliveries = Redeliveries(shared, reporter, stopping_handlers)
         enable_own_loggers()
         if options.keep_logs != "none":
@@ -338,7 +336,8 @@ class Session:
         self.request_stop(self.grace_ms)
 
     async def _run(self) -> None:
-        client, options = self._shared.client, self._shared.options
+        client = self._shared.client
+        options = self._shared.options
         async with client if options.owns_client else contextlib.nullcontext():
             await self._work()
 
@@ -431,7 +430,8 @@ class Session:
 
     async def _finish_reports(self) -> None:
         """Wait until the cluster has all reports, and name the jobs whose outcomes it lacks."""
-        reporter, timeouts = self._reporter, self.stopping_handlers.unsent
+        reporter = self._reporter
+        timeouts = self.stopping_handlers.unsent
         steps = self._checkpoints.overdue.values()
         report_by_ms = self._keeper.now_ms() + REPORT_GRACE_MS
 

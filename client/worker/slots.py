@@ -284,15 +284,19 @@ class Slots:
             # Later, when the runner's frame has ended too.
             self._loop.call_soon(self._env.reporter.notifier.free_frames, lease)
         if isinstance(lease, BatchCall):
-            lease.finished, lease.task = True, None
+            lease.finished = True
+            lease.task = None
             for job in lease.leases():
                 self.report(job, outcome)
             return
         has_lapsed_unstarted = not lease.started and context.has_lapsed()
-        env, is_void = self._env, context.loss is not None and self._is_void(lease, outcome)
+        env = self._env
+        is_void = context.loss is not None and self._is_void(lease, outcome)
         if env.on_outcome is not None:
             env.on_outcome(lease, outcome)
-        lease.finished, lease.task, lease.call = True, None, None
+        lease.finished = True
+        lease.task = None
+        lease.call = None
         self.finished += 1
         if has_lapsed_unstarted:  # as in a freeze, which the cluster may have shared
             env.reporter.release(lease)

@@ -191,7 +191,8 @@ class StoppingHandlers:
         self.entries.pop(entry.lease.delivery.token, None)
 
     def _mark_stuck(self, entry: _Interrupted, blocks_loop: bool) -> None:
-        lease, first = entry.lease, not entry.stuck
+        lease = entry.lease
+        first = not entry.stuck
         entry.stuck = True
         error: BaseException | None = lease.context.loss
         timed_out = isinstance(error, AttemptTimedOut)

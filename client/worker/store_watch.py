@@ -76,7 +76,8 @@ class StoreWatch:
     def take_problem(self) -> StoreProblem | None:
         """Return what fails, if anything, with the leases that have begun to wait."""
         detail = next(iter(self._health.problems.copy().values()), "")
-        waiting, self._waiting = tuple(self._waiting)[:MAX_BATCH], {}
+        waiting = tuple(self._waiting)[:MAX_BATCH]
+        self._waiting = {}
         return StoreProblem(self.name[:255], detail[:1_000], waiting) if detail else None
 
     def note_waiting(self, hold: Hold) -> None:
@@ -115,7 +116,8 @@ class StoreWatch:
         Call it within `persistently`. If they do not, it stops the worker and raises `Unavailable`.
         """
         await self.check_id()
-        client, now_ms = self._client, self._client._policy.now_ms()
+        client = self._client
+        now_ms = self._client._policy.now_ms()
         if self._asked_ms is not None and now_ms < self._asked_ms + _ASK_MS:
             return
         store = await client._find_store()
@@ -143,7 +145,8 @@ class StoreWatch:
 
     async def run(self) -> None:
         """Run until cancelled. No failure of the store stops the worker."""
-        client, loop = self._client, asyncio.get_running_loop()
+        client = self._client
+        loop = asyncio.get_running_loop()
         client._on_store = partial(post, loop, self._use)
         self._health.on_change = partial(post, loop, self._changed.set)
         try:
@@ -156,7 +159,8 @@ class StoreWatch:
                 group.create_task(self._watch(self._store))
                 group.create_task(self._clean(self._store))
         finally:
-            client._on_store, self._health.on_change = None, lambda: None
+            client._on_store = None
+            self._health.on_change = lambda: None
 
     def _use(self, store: Store) -> None:
         self._store = self._store or store
@@ -193,7 +197,8 @@ class StoreWatch:
 
     async def _clean(self, store: Store) -> None:
         """A node that loses power never ends its search, so the wait for one grows from `keep`."""
-        client, interval_ms = self._client, store.keep_ms // _SWEEPS_PER_KEEP
+        client = self._client
+        interval_ms = store.keep_ms // _SWEEPS_PER_KEEP
         search_ms = min(store.keep_ms, MAX_SEARCH_MS)
         await asyncio.sleep(client.rng.uniform(0.5, 1) * min(_FIRST_SWEEP_S, interval_ms / 1_000))
         while True:

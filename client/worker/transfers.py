@@ -84,7 +84,8 @@ class Transfers:
 
     async def load_values(self, lease: Lease) -> None:
         """Replace the references in a lease's delivery with their values, or postpone it."""
-        context, delivery = lease.context, lease.delivery
+        context = lease.context
+        delivery = lease.delivery
         context.notes[LOADING_NOTE] = True
 
         def check(is_outage: bool) -> None:
@@ -153,7 +154,8 @@ class Transfers:
 
     async def _transfer(self, token: int, method: Callable[[T], Awaitable[T]], message: T) -> T:
         """Move a value of a checkpoint. During an outage of the store, its run frees its slot."""
-        lease, is_aside = self._held(token), False
+        lease = self._held(token)
+        is_aside = False
 
         # A context that outlives the transfer may keep this function, so it must hold no value.
         def check(is_outage: bool) -> None:
@@ -202,7 +204,8 @@ async def loaded(
         return await persistently(client, partial(method, value), check)
 
     payload = await load(client._load_payload, delivery.payload)
-    durable, step = delivery.durable, delivery.step
+    durable = delivery.durable
+    step = delivery.step
     if durable is not None:
         table = [replace(x, value=await load(client.load, x.value)) for x in durable.checkpoints]
         durable = replace(durable, checkpoints=table)

@@ -51,7 +51,9 @@ class Upcoming:
         now_s = self._clock()
         ready: list[Lease] = []
         group: list[Lease] = []
-        now_ms, group_ms, due_s = claimed.now_ms, 0, 0.0
+        now_ms = claimed.now_ms
+        group_ms = 0
+        due_s = 0.0
         for lease in leases:
             due_ms = lease.delivery.due_ms
             if due_ms <= now_ms:
@@ -59,7 +61,9 @@ class Upcoming:
                 continue
             if due_ms != group_ms:
                 self._push(group, due_s, claimed)
-                group, group_ms, due_s = [], due_ms, now_s + (due_ms - now_ms) / 1_000
+                group = []
+                group_ms = due_ms
+                due_s = now_s + (due_ms - now_ms) / 1_000
             lease.arrived_ms = int(due_s * 1_000)
             group.append(lease)
         self._push(group, due_s, claimed)
@@ -96,7 +100,8 @@ class Upcoming:
     def _fire(self) -> None:
         self._timer = None
         self._fired_s = self._clock()
-        groups, now_s = self._groups, self._fired_s + _ROUNDING_S
+        groups = self._groups
+        now_s = self._fired_s + _ROUNDING_S
         while (first := groups[:1]) and first[0][0] <= now_s:
             try:
                 group = heapq.heappop(groups)

@@ -141,7 +141,8 @@ class Watchdog:
 
         Without leases, a blocked loop matters only once its claims are to be withdrawn.
         """
-        keeper, rest_s = self._keeper, self._withdraw_after_ms / 1_000
+        keeper = self._keeper
+        rest_s = self._withdraw_after_ms / 1_000
         self._needed.clear()
         keeper.on_next_lease = self._needed.set
         try:
@@ -182,7 +183,8 @@ class Watchdog:
             beating.cancel()
 
     async def _stand_in(self, since_ms: int, responded_ms: int) -> None:
-        warned, withdraw_at_ms = False, responded_ms + self._withdraw_after_ms
+        warned = False
+        withdraw_at_ms = responded_ms + self._withdraw_after_ms
         reported: set[int] = set()
         async with self._new_client() as client:
             while self._is_unresponsive():

@@ -156,7 +156,8 @@ class Worker:
             raise ValueError(f"keep_logs must be 'failed', 'all' or 'none', got {keep_logs!r}")
         self.client = client
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{client.new_request_id()[:8]}"
-        defaults, lease_ms = client.surroundings, duration_ms(lease_ms, "lease_ms")
+        defaults = client.surroundings
+        lease_ms = duration_ms(lease_ms, "lease_ms")
         self._options = WorkerOptions(
             self.name,
             lease_ms,
@@ -298,7 +299,8 @@ class Worker:
         It can be awaited in any event loop: ``asyncio.run(worker.stop())`` stops a worker that
         runs in another thread. In one of the worker's own jobs, it returns at once.
         """
-        grace_ms, session = duration_ms(grace_ms, "grace_ms"), self._session
+        grace_ms = duration_ms(grace_ms, "grace_ms")
+        session = self._session
         if session is None:
             self._early_stop_ms = grace_ms
         elif session.task.done():

@@ -23,7 +23,8 @@ from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatte
 _MAX_BYTES = MAX_BODY_BYTES - 128 * 1024
 """Leaves room in the request for the result."""
 
-_TASK, _JOB = attrgetter("task"), attrgetter("job")
+_TASK = attrgetter("task")
+_JOB = attrgetter("job")
 
 FollowUp = Step[Any] | NewJob
 

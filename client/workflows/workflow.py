@@ -247,7 +247,8 @@ class Workflow(Generic[T_co]):
         self.name = name
         self._connection: destination.Borrowed | None = None
         self._is_group = not isinstance(result, Step)
-        results, graph = list(flatten([result])), Graph()
+        results = list(flatten([result]))
+        graph = Graph()
         self.steps: dict[str, NewStep] = graph.add([*results, *flatten(others)])
         if not self.steps:
             raise ValueError("a workflow needs at least one step")
@@ -361,7 +362,8 @@ class Workflow(Generic[T_co]):
         def send(jobs: list[NewStep]) -> Any:
             return create(dict(zip(names, jobs, strict=True)))
 
-        names, calls = list(self.steps), calls_of(self.steps, self._calls)
+        names = list(self.steps)
+        calls = calls_of(self.steps, self._calls)
         return then(client, partial(send_prepared, client, calls, send), run)
 
     @overload

@@ -180,7 +180,8 @@ def _reply(reply: Reply, schemas: Schemas, *, idempotent: bool) -> dict[str, Any
         content = {EVENT_STREAM: {"schema": frame}}
     elif reply.message is None:
         kind = "object" if reply.media_type == CONTENT_TYPES["json"] else "string"
-        content, names = {reply.media_type: {"schema": {"type": kind}}}, reply.headers
+        content = {reply.media_type: {"schema": {"type": kind}}}
+        names = reply.headers
     else:
         content = {media: {"schema": schemas.of(reply.message)} for media in CONTENT_TYPES.values()}
     headers = {"headers": _headers(*names)} if names else {}

@@ -38,7 +38,8 @@ def read_backlog(state: StateReader, now_ms: int) -> list[Counts]:
     def due_in(queue: QueueCounts) -> int:
         """The executions that were not examined may all be this queue's, unless it has too few."""
         planned = state.recurring.per_queue.get(queue.name, 0) - state.paused_count(queue.name)
-        possible, known = queue.scheduled - queue.suspended - planned, by_queue[queue.name]
+        possible = queue.scheduled - queue.suspended - planned
+        known = by_queue[queue.name]
         return max(known, min(known + total - MAX_EXAMINED, possible))
 
     return [
@@ -82,5 +83,6 @@ class BacklogSamples:
         """Remove the samples to write: `everything`, or none while there is only a growing one."""
         if not everything and len(self.unwritten) <= 1:
             return []
-        taken, self.unwritten = self.unwritten, []
+        taken = self.unwritten
+        self.unwritten = []
         return taken

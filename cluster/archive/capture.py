@@ -186,13 +186,15 @@ class Capture:
 
     def execution(self, execution: Execution) -> None:
         """Record a finished execution in a row of its own."""
-        job, size = execution.job, kept_bytes(execution)
+        job = execution.job
+        size = kept_bytes(execution)
         if job.recurrence is not None and job.options.workflow is not None:
             size += len(job.options.workflow.steps)
         self._add(self._row_of(execution), size)
 
     def _row_of(self, execution: Execution) -> Any:
-        job, tries = execution.job, execution.tries
+        job = execution.job
+        tries = execution.tries
         worker = error_type = message = task = ""
         lag = duration = -1
         failed = 0
@@ -200,7 +202,8 @@ class Capture:
         if tries is not None:
             last = tries if isinstance(tries, Attempt) else tries[-1]
             worker = last.worker
-            lag, duration = lag_ms(execution, last), duration_ms(last)
+            lag = lag_ms(execution, last)
+            duration = duration_ms(last)
             if last is not tries or last.outcome is not _SUCCEEDED:
                 failed = _failed_attempts(execution)
                 others = {one.worker for one in execution.attempts if one.worker != worker}
@@ -208,7 +211,8 @@ class Capture:
                 if last is not tries:
                     labels += (rows.RETRIED,)
             if last.error is not None:
-                error_type, message = last.error.error_type, last.error.message[:MESSAGE_CHARS]
+                error_type = last.error.error_type
+                message = last.error.message[:MESSAGE_CHARS]
         queue = job.queue
         tags = _NO_LABELS
         if job.options is not NO_OPTIONS:
@@ -253,7 +257,8 @@ class Capture:
 
     def expect_steps(self, events: EventBatch) -> None:
         """Note that steps of workflows may have ended in the entry that has these events."""
-        self._has_steps, self._events = True, events
+        self._has_steps = True
+        self._events = events
 
     def _step_of(self, execution: Execution) -> tuple[int, str] | None:
         job = execution.job
@@ -270,12 +275,14 @@ class Capture:
 
     def workflow(self, workflow: Workflow) -> None:
         """Record a workflow that has ended. A retry makes it end, and be recorded, again."""
-        parts, state = step_parts(workflow), workflow.state.name.lower()
+        parts = step_parts(workflow)
+        state = workflow.state.name.lower()
         queue = min(workflow.queues) if len(workflow.queues) == 1 else ""
         origin = workflow.started_by
         row = rows.Row(self._position, rows.WORKFLOW, workflow.id, 0, self._time_ms, queue)
         row.nominal_ms = 0 if origin is None else origin[0]
-        row.task, row.reason = workflow.name, state
+        row.task = workflow.name
+        row.reason = state
         row.labels = tuple([rows.USES + name for name in sorted(workflow.queues)])
         row.body = rows.as_body(
             SUMMARY_FIELDS.stored(workflow, sorted(workflow.queues), len(parts))
@@ -294,7 +301,8 @@ class Capture:
         row = rows.Row(
             self._position, rows.JOB, job.id, rows.JOB_NOMINAL_MS, self._time_ms, job.queue
         )
-        row.recurring, row.body = True, body
+        row.recurring = True
+        row.body = body
         self._add(row, len(body))
 
 
@@ -336,7 +344,9 @@ def step_parts(workflow: Workflow) -> list[tuple[list[Any], int]]:
         owner = subgraph.owner
         head: Any = (subgraph.number, -1 if owner is None else owner.number, subgraph.owner_place)
         for place, step in enumerate(subgraph.graph.steps):
-            job, end, after = step.job, subgraph.ends[place], step.after
+            job = step.job
+            end = subgraph.ends[place]
+            after = step.after
             task = "" if job.options is None else job.options.task
             state = subgraph.states[place]
             steps.append((step.name, job.queue, task, after, step.when, state, end, head))
@@ -344,7 +354,8 @@ def step_parts(workflow: Workflow) -> list[tuple[list[Any], int]]:
             size += _STEP_BYTES + _EDGE_BYTES * len(after) + (0 if end is None else len(end.result))
             if size >= _STEPS_PART_BYTES:
                 parts.append((steps, size))
-                steps, size = [], 0
+                steps = []
+                size = 0
     if steps:
         parts.append((steps, size))
     return parts

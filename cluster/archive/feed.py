@@ -97,7 +97,8 @@ class Feed(StateObserver):
 
     def _capture(self, index: int, applied: ApplyResult) -> None:
         state = self._state
-        time_ms, counters = state.log_time_ms, state.counters
+        time_ms = state.log_time_ms
+        counters = state.counters
         removed = counters.replayed + counters.purged
         if index > self.stored_index:
             capture = Capture(index, time_ms, state.keys, state.workflows, self._templates)
@@ -124,8 +125,11 @@ class Feed(StateObserver):
                 self.changed_index = index
         else:  # no write may claim this entry, in case the archive is deleted before the next
             self._chunks.clear()
-            self.bytes, self._taken = 0, (index, time_ms)
-        self.index, self._time_ms, self._removed = index, time_ms, removed
+            self.bytes = 0
+            self._taken = (index, time_ms)
+        self.index = index
+        self._time_ms = time_ms
+        self._removed = removed
         if state.erasures.index == index:
             self.changed_index = index
             self._due()
@@ -154,7 +158,8 @@ class Feed(StateObserver):
     def _skip_to(self, index: int) -> None:
         state = self._state
         self.index = self.changed_index = self.skipped_index = index
-        self._time_ms, self._removed = state.log_time_ms, -1
+        self._time_ms = state.log_time_ms
+        self._removed = -1
         self._chunks.append(_Chunk(index, state.log_time_ms, 0, None))
         for queue in {*self._queues, *state.configured}:
             self._read_limits(queue)
@@ -174,10 +179,13 @@ class Feed(StateObserver):
 
     def take(self, through: int | None = None) -> Write:
         """Remove the oldest rows from the buffer, but none of an entry after `through`."""
-        chunks, last = self._chunks, self.index if through is None else through
+        chunks = self._chunks
+        last = self.index if through is None else through
         while chunks and chunks[0].rows is None and chunks[0].through <= last:
             self._taken = chunks.popleft()[:2]
-        after, data, size = self._taken, [], 0
+        after = self._taken
+        data = []
+        size = 0
         while chunks and size < WRITE_BYTES and (rows := chunks[0].rows) is not None:
             if chunks[0].through > last or self._taken[0] >= last:
                 break

@@ -62,7 +62,8 @@ class _Review:
         """Plan another round, after a longer pause, if a peer has not answered."""
         self.due_at = math.inf if self.all_answered else now + self.pause_s
         self.pause_s = min(2 * self.pause_s, GIVE_UP_S)
-        self.after, self.all_answered = -1, True
+        self.after = -1
+        self.all_answered = True
 
 
 @dataclass(eq=False)
@@ -237,7 +238,8 @@ class GapFiller:
             await asyncio.sleep(0)
 
     async def _adopt_statistics(self, after: CellKey) -> bool:
-        storage, hopeful = self._storage, False
+        storage = self._storage
+        hopeful = False
         for peer, keeps_archive in self._peers.known().items():
             if not keeps_archive:
                 continue

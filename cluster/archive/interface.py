@@ -222,7 +222,8 @@ class Archive:
             return last[1]
 
     async def _rebuild(self, summary: Row) -> Workflow | None:
-        builder, after = rebuild.WorkflowBuilder(summary), summary.position
+        builder = rebuild.WorkflowBuilder(summary)
+        after = summary.position
         while builder.parts:
             command = commands.ListSteps(after, after + builder.parts, outline=True)
             rows = (await self.read(command, Found)).rows
@@ -251,7 +252,8 @@ class Archive:
             if size >= max_bytes or (elsewhere and reads == _MAX_PARTS_READ):
                 break
             if found is not None and elsewhere:
-                position, reads = found[0], reads + 1
+                position = found[0]
+                reads = reads + 1
                 rows = (await self.read(commands.ListSteps(position - 1, position), Found)).rows
                 if not rows:
                     self._last_rebuilt = None

@@ -121,7 +121,8 @@ class Templates:
 
         Each stored field of the three records must be tested here, be in the shape, or be a hole.
         """
-        job, attempt = execution.job, execution.tries
+        job = execution.job
+        attempt = execution.tries
         if not (
             isinstance(attempt, Attempt)
             and attempt.outcome is _ATTEMPT_SUCCEEDED
@@ -162,7 +163,8 @@ class Templates:
 
     def _add(self, shape: Shape, settings_bytes: int) -> Template:
         if self.bytes >= MAX_BYTES:
-            self._by_shape, self.bytes = {}, 0
+            self._by_shape = {}
+            self.bytes = 0
         self.bytes += _TEMPLATE_BYTES + 4 * settings_bytes
         template = self._by_shape[shape] = Template(shape)
         return template
@@ -201,8 +203,12 @@ class Packer:
 
         `schedule` is the result of `Recurrence.stored_for_run`, or None.
         """
-        job, attempt, out, parts = execution.job, execution.latest, self._body, template.parts
-        lag, duration = lag_ms(execution, attempt), duration_ms(attempt)
+        job = execution.job
+        attempt = execution.latest
+        out = self._body
+        parts = template.parts
+        lag = lag_ms(execution, attempt)
+        duration = duration_ms(attempt)
         _write_int(out, parts[0], self._position + self._count)
         _write_int(out, parts[1], job.id)
         _write_int(out, parts[2], execution.nominal_ms)
@@ -236,7 +242,8 @@ class Packer:
             group = self._groups.get(template)
             if group is None:
                 group = self._groups[template] = _Group()
-            self._template, self._group = template, group
+            self._template = template
+            self._group = group
         self._group.lags.append(lag)
         self._group.durations.append(duration)
         self._count += 1
@@ -246,7 +253,8 @@ class Packer:
         groups: list[Any] = [
             (template.head, group.lags, group.durations) for template, group in self._groups.items()
         ]
-        body, jobs = self._body.getvalue(), self._jobs.getvalue()
+        body = self._body.getvalue()
+        jobs = self._jobs.getvalue()
         return rows.Pack(
             self._position, self._count, self._finished_ms, self._queue, body, jobs, groups
         )

@@ -14,7 +14,8 @@ from timeball.cluster.search.terms import Matcher, Query
 
 END_MS: Final = 2**62
 """Later than any time."""
-_HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
+_HOUR_MS = 3_600_000
+_DAY_MS = 86_400_000
 RESOLUTIONS: Final = {
     1_000: 2 * _HOUR_MS,
     60_000: 8 * _DAY_MS,

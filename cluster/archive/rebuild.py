@@ -93,7 +93,8 @@ class WorkflowBuilder:
                 self._jobs[step.queue, step.task] = job
             self._graph.append(StepDefinition(step.name, job, step.after, step.when))
             self._states.append(step.state)
-            end, ended_ms = step.end, self.workflow.finished_ms
+            end = step.end
+            ended_ms = self.workflow.finished_ms
             self._ends.append(end.rewound(ended_ms) if end and end.finished_ms > ended_ms else end)
         self.parts -= 1
         if not self.parts:
@@ -102,12 +103,14 @@ class WorkflowBuilder:
     def _end_subgraph(self) -> None:
         if not self._ends:
             return
-        workflow, (number, owner_number, place) = self.workflow, self._begun
+        workflow = self.workflow
+        (number, owner_number, place) = self._begun
         owner = workflow.subgraphs.get(owner_number)
         subgraph = workflow.subgraphs[number] = Subgraph(
             workflow, number, self._graph, owner, place
         )
-        subgraph.states, subgraph.ends = self._states, self._ends
+        subgraph.states = self._states
+        subgraph.ends = self._ends
         if owner is not None:
             owner.added[place] = subgraph
         self._graph, self._states, self._ends = Graph(0), bytearray(), []

@@ -122,7 +122,8 @@ class ArchiveService(Archive):
         if self._tasks and not self._inline:
             with contextlib.suppress(ArchiveUnavailable):
                 await self._wait_for(self.feed.index, STOP_WAIT_S, with_samples=True)
-        tasks, self._tasks = [*self._tasks, *filter(None, [self._filling])], []
+        tasks = [*self._tasks, *filter(None, [self._filling])]
+        self._tasks = []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -149,7 +150,8 @@ class ArchiveService(Archive):
             self._backlog.add(now_ms, read_backlog(self._state, now_ms))
 
     async def _write_forever(self) -> None:
-        storage, pause_s = self.storage, SPACING_S
+        storage = self.storage
+        pause_s = SPACING_S
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -196,7 +198,8 @@ class ArchiveService(Archive):
             everything=bool(write.chunks or self._waiting) or write.through > write.after
         )
         queues = self.feed.take_queue_limits()
-        now_ms, behind = self._expiry_time(), self.feed.bytes >= WRITE_BYTES
+        now_ms = self._expiry_time()
+        behind = self.feed.bytes >= WRITE_BYTES
         write = replace(write, compact=0 if write.erasures else self._state.compaction[0])
         return replace(write, now_ms=now_ms, queues=queues, backlog=backlog, behind=behind)
 
@@ -230,7 +233,8 @@ class ArchiveService(Archive):
         return now_ms
 
     def _storage_changed(self) -> None:
-        storage, summary = self.storage, self.storage.summary
+        storage = self.storage
+        summary = self.storage.summary
         if storage.problem:
             self._fail_readers(storage.problem)
             self._wake.set()
@@ -305,7 +309,8 @@ class ArchiveService(Archive):
                 future.set_result(None)
 
     def _fail_readers(self, problem: str) -> None:
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for future in waiting:
             if not future.done():
                 future.set_exception(ArchiveUnavailable(problem))
@@ -363,7 +368,8 @@ class ArchiveService(Archive):
         return self._clock() - self._degraded_since >= FAILING_S
 
     def status(self) -> Status:
-        storage, summary = self.storage, self.storage.summary
+        storage = self.storage
+        summary = self.storage.summary
         lost_ms = max([gap.through_ms for gap in summary.lost], default=0)
         has_gap = summary.index < self.feed.skipped_index or bool(summary.gaps)
         copying = summary.adopting is not None or (self._is_filling() and not summary.evicted)

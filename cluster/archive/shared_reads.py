@@ -63,7 +63,8 @@ class SharedReads:
 
     async def _load(self, key: Hashable, load: Callable[[], Awaitable[tuple[T, int]]]) -> T:
         self._loading[key] = asyncio.get_running_loop().create_future()
-        version, is_large = self._version(), False
+        version = self._version()
+        is_large = False
         try:
             value, size = await load()
             if is_large := size >= LARGE_BYTES:

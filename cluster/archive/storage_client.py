@@ -61,7 +61,8 @@ class StorageClient:
     @property
     def reached(self) -> int:
         """The entry up to which the archive has stored all rows, and made all erasures."""
-        index, erased = self.summary.index, self.summary.erased
+        index = self.summary.index
+        erased = self.summary.erased
         waiting = self._feed.erasures(erased, index)
         return waiting[0].index - 1 if waiting else index
 
@@ -113,7 +114,8 @@ class StorageClient:
         if damage is not None and damage.block:
             await self._send(commands.Repair(damage.block, is_only_copy=self._is_alone()))
         if self._damage is damage:
-            self._damage, self.is_open = None, True
+            self._damage = None
+            self.is_open = True
 
     async def _send(self, command: commands.Change) -> None:
         self.waiting_since = self._clock()

@@ -77,7 +77,8 @@ class BulkRunner:
         self._debounced = {}
 
     async def _run(self) -> None:
-        actions, clock = self._services.state.bulk_actions, asyncio.get_running_loop().time
+        actions = self._services.state.bulk_actions
+        clock = asyncio.get_running_loop().time
         outdated: dict[int, bool] = {}
         while actions.running:
             for action_id in list(actions.running):
@@ -122,7 +123,8 @@ class BulkRunner:
         matches = await _read(selection, action, STEP_EXECUTIONS)
         step, chosen = self._sort(action, selection, matches)
         executions = [one.execution for one in chosen]
-        dispatcher, is_move = self._services.dispatcher, action.request.kind == bulk.MOVE
+        dispatcher = self._services.dispatcher
+        is_move = action.request.kind == bulk.MOVE
         if is_move:  # or a worker of the old queue could claim a job after it has moved
             executions = dispatcher.withhold(executions)
             if claimed := len(chosen) - len(executions):
@@ -159,7 +161,8 @@ class BulkRunner:
         self, action: BulkAction, selection: Selection, debounced: DebouncedLetters, *, again: bool
     ) -> object:
         """Retry the oldest debounced letters, in a step that leaves the position as it is."""
-        state, now_ms = self._services.state, self._services.now_ms()
+        state = self._services.state
+        now_ms = self._services.now_ms()
         moved = letters_moved(state.counters)
         oldest = await debounced.oldest(selection, now_ms, STEP_PAGES)
         if not oldest:

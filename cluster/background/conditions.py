@@ -73,7 +73,8 @@ class ConditionObserver:
         return found
 
     async def _count(self, checks: int) -> None:
-        before, self.checks = self.checks, self.checks + checks
+        before = self.checks
+        self.checks = self.checks + checks
         if before // _CHECKS_PER_YIELD != self.checks // _CHECKS_PER_YIELD:
             await asyncio.sleep(0)
 
@@ -94,7 +95,8 @@ class ConditionObserver:
         self, job: Job, rules: Sequence[NotificationRule], unhealthy_since: dict[int, int]
     ) -> Iterator[tuple[NotificationRule, NotificationExample]]:
         """A healthy schedule may simply run rarely, so only a rule that names it reports it."""
-        recurrence, now_ms = job.recurrence, self._services.now_ms()
+        recurrence = job.recurrence
+        now_ms = self._services.now_ms()
         assert recurrence is not None
         age_ms = now_ms - (recurrence.succeeded_ms or job.created_ms)
         rules = [one for one in rules if age_ms >= one.definition.condition.for_ms]
@@ -104,7 +106,8 @@ class ConditionObserver:
         status, cause, succeeded_ms = self._services.schedule_health(job)
         if status in UNHEALTHY:
             unhealthy_since[job.id] = self._unhealthy_since.get(job.id, now_ms)
-        age_ms, name = now_ms - (succeeded_ms or job.created_ms), schedule_name(job) or str(job.id)
+        age_ms = now_ms - (succeeded_ms or job.created_ms)
+        name = schedule_name(job) or str(job.id)
         text = self._describe_overdue(job, status, cause, age_ms)
         for rule in rules:
             condition = rule.definition.condition
@@ -113,7 +116,8 @@ class ConditionObserver:
             is_certain |= status in UNHEALTHY and _has_unnamed_subjects(rule)
             is_confirmed = is_certain or unhealthy_ms >= min(condition.for_ms, CONFIRM_MS)
             if status != "paused" and age_ms >= condition.for_ms and is_confirmed:
-                queue, task = job.queue, job.options.task
+                queue = job.queue
+                task = job.options.task
                 yield rule, NotificationExample(
                     name=name, id=str(job.id), queue=queue, task=task, message=text,
                     given_name=rewritten_name(job),
@@ -126,8 +130,11 @@ class ConditionObserver:
 
     async def _queues(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:
         """Jobs may be older than their fault, as when the only worker of a backlog restarts."""
-        now_ms, checked_ms = self._services.now_ms(), self._queues_checked_ms
-        faulty_since, self._faulty_since, self._queues_checked_ms = self._faulty_since, {}, 0
+        now_ms = self._services.now_ms()
+        checked_ms = self._queues_checked_ms
+        faulty_since = self._faulty_since
+        self._faulty_since = {}
+        self._queues_checked_ms = 0
         if not rules or (diagnosis := self._services.diagnosis()) is None:
             return {}
         self._queues_checked_ms = now_ms
@@ -149,7 +156,8 @@ class ConditionObserver:
     def _waiting_notifications(self) -> defaultdict[str, Counter[str]]:
         """Count the due notifications by queue and task."""
         counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        state, now_ms = self._services.state, self._services.now_ms()
+        state = self._services.state
+        now_ms = self._services.now_ms()
         for rule in state.notification_rules.values():
             for sent in (rule.last, rule.test):
                 run = None if sent is None else state.execution(sent.job, sent.nominal_ms)
@@ -159,7 +167,8 @@ class ConditionObserver:
 
     async def _limits(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:
         """A reported limit clears only well below its threshold, so that it does not flap."""
-        state, memory = self._services.state, self._services.state.memory
+        state = self._services.state
+        memory = self._services.state.memory
         used_pct = memory.used * 100 // memory.limit
         warning = memory_warning(memory, filling_memory(state))
         text = warning or f"the state takes {used_pct} % of its memory budget"
@@ -170,7 +179,8 @@ class ConditionObserver:
             *self._problems(),
         ]
         for name, configured in list(state.configured.items()):
-            used, quota = memory.of_queue(name, state.queues.get(name)), configured.settings
+            used = memory.of_queue(name, state.queues.get(name))
+            quota = configured.settings
             if quota.max_pending:
                 usages.append(_usage(f"max_pending of {name}", used.jobs, quota.max_pending))
             if quota.max_bytes:
@@ -188,9 +198,11 @@ class ConditionObserver:
 
     def _disk(self) -> Iterator[tuple[str, int, str]]:
         """Warn early: at `min_free_mib` this node stops leading, and so cannot notify."""
-        services, min_mib = self._services, self._services.settings.process.min_free_mib
+        services = self._services
+        min_mib = self._services.settings.process.min_free_mib
         if services.replica.free_bytes:  # 0 if it has not been measured
-            name, free_mib = services.me.name, services.replica.free_bytes >> 20
+            name = services.me.name
+            free_mib = services.replica.free_bytes >> 20
             text = f"node {name} has {free_mib:,} MiB free; below {min_mib:,} it stops leading"
             yield "the leader's disk", 100 - free_mib * 100 // (DISK_MARGIN * min_mib), text
 

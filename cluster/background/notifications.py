@@ -127,7 +127,8 @@ class Composer:
                     query[field] = values.pop()
         section = _SECTIONS[self._kind]
         if _missed_deadlines(examples):  # those are no dead letters
-            section, query["state"] = "executions", "cancelled"
+            section = "executions"
+            query["state"] = "cancelled"
         url = self._url(f"{section}?{urlencode(query)}" if query else section)
         return self._payload("firing", title, incident, rule.count, examples, url=url)
 
@@ -201,7 +202,8 @@ class Composer:
                 # A step may also receive what an earlier one was given.
                 jobs = [step.job for step in subgraph.graph.steps]
                 if any(has_sensitive(self._services.state, x.queue, x.payload) for x in jobs):
-                    error_type, message = error_type if message else "", WITHHELD
+                    error_type = error_type if message else ""
+                    message = WITHHELD
                 return replace(
                     view,
                     queue=job.queue,
@@ -212,7 +214,8 @@ class Composer:
         return view
 
     def _url(self, section: str, name: str = "") -> str:
-        given, me = self._rule.definition.ui_url, self._services.me
+        given = self._rule.definition.ui_url
+        me = self._services.me
         if me.directory_url and not given:  # its web UI has no lasting address
             return ""
         base = given or me.http_url + UI_PATH
@@ -228,7 +231,8 @@ class Composer:
         cleared: Sequence[str] = (),
         url: str = "",
     ) -> bytes:
-        services, definition = self._services, self._rule.definition
+        services = self._services
+        definition = self._rule.definition
         notification = Notification(
             id=f"{definition.name}.{status}.{services.applied_index}.{services.now_ms()}",
             rule=definition.name,

@@ -122,12 +122,15 @@ def _has_paused(services: Services, rule: NotificationRule, *, backs_off: bool) 
 
 def decide_events(services: Services, rule: NotificationRule) -> Notify | None:
     """Report a rule's new events, or that they have stopped; None if it is not time for either."""
-    definition, old, now_ms = rule.definition, rule.incident, services.now_ms()
+    definition = rule.definition
+    old = rule.incident
+    now_ms = services.now_ms()
     is_quiet = now_ms - rule.event_ms >= QUIET_GROUPS * definition.group_ms
     if rule.count and _has_paused(services, rule, backs_off=not is_quiet):
         old = old or Incident(rule.first_ms, 0, 0)
         new = Incident(old.since_ms, old.total + rule.count, old.messages + 1)
-        payload, counts = Composer(services, rule).events(new), [e.count for e in rule.examples]
+        payload = Composer(services, rule).events(new)
+        counts = [e.count for e in rule.examples]
         return Notify(definition.name, rule.revision, new, payload, rule.count, counts)
     if old is not None and is_quiet and _has_paused(services, rule, backs_off=False):
         # After a single failure, "cleared" would suggest that the job has been repaired.
@@ -139,7 +142,8 @@ def decide_events(services: Services, rule: NotificationRule) -> Notify | None:
 
 def decide_observed(services: Services, rule: NotificationRule, found: Found) -> Notify | None:
     """Report that a rule's subjects have changed; None if they have not, or it is too early."""
-    definition, now_ms = rule.definition, services.now_ms()
+    definition = rule.definition
+    now_ms = services.now_ms()
     old = rule.incident or Incident(now_ms, 0, 0)
     subjects = tuple(sorted(found)[:MAX_SUBJECTS])
     if (len(found), subjects) == (old.total, old.subjects):
@@ -154,7 +158,8 @@ def decide_observed(services: Services, rule: NotificationRule, found: Found) ->
     if not definition.send_cleared and len(found) + len(cleared) == old.total:  # none is new
         fewer = Incident(old.since_ms, len(found), old.messages, subjects)
         return Notify(definition.name, rule.revision, fewer, b"")
-    new, known = Incident(old.since_ms, len(found), old.messages + 1, subjects), set(old.subjects)
+    new = Incident(old.since_ms, len(found), old.messages + 1, subjects)
+    known = set(old.subjects)
     new_first = [found[name] for name in sorted(subjects, key=known.__contains__)]
     payload = composer.subjects(new, new_first, cleared)
     return Notify(definition.name, rule.revision, new, payload)

@@ -63,7 +63,8 @@ class Selection:
         return LetterPage(await self._matching(found), page.next_after)
 
     async def _dead_page(self, after: PagePosition) -> LetterPage:
-        wanted, call = self._wanted, self.call
+        wanted = self._wanted
+        call = self.call
         narrowed = DeadFilter(
             queue=wanted.queue,
             task=wanted.task,
@@ -75,7 +76,8 @@ class Selection:
         )
         complete = call.services.archive.status().has_all_dead_letters
         page = await dead_page(call, narrowed, after or None, PAGE, MAX_ARCHIVED if complete else 0)
-        next_after, history = page.next_after, page.history
+        next_after = page.next_after
+        history = page.history
         was_read = complete and (len(after) == 3 or history is None or history.state != "degraded")
         if next_after is None and history is not None and history.state != "off" and not was_read:
             if not page.letters:
@@ -89,7 +91,8 @@ class Selection:
         )
 
     async def _matching(self, candidates: list[Letter]) -> list[Letter]:
-        time_slice, found = self.call.services.time_slice, []
+        time_slice = self.call.services.time_slice
+        found = []
         for candidate in candidates:
             if self._wanted.content:
                 await time_slice.begin()

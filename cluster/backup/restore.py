@@ -61,7 +61,8 @@ def load_backup(
 
     Raises BadBackup if the file is damaged or truncated, or needs a newer release.
     """
-    decoder, state = BackupDecoder(), StateMachine()
+    decoder = BackupDecoder()
+    state = StateMachine()
     loading = state.loading()
     invalid: Exception | None = None
     try:

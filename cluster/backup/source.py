@@ -39,15 +39,18 @@ class BackupSource:
         if location == "-":
             if sys.stdin.isatty():
                 raise ValueError("standard input is a terminal; redirect it, or name a file")
-            self.name, self._read = "standard input", sys.stdin.buffer.read
+            self.name = "standard input"
+            self._read = sys.stdin.buffer.read
         elif found := find_object(location):
             parts = _parts_of(found)
-            self.name, self._read = found.name, lambda _size: next(parts, b"")
+            self.name = found.name
+            self._read = lambda _size: next(parts, b"")
         else:
             file = resources.enter_context(_open(Path(location)))
             self._read = file.read
             if file.seekable():
-                self._file, self.size = file, Path(location).stat().st_size
+                self._file = file
+                self.size = Path(location).stat().st_size
 
     def prepare_rereading(self, directory: Path) -> None:
         """Copy a stream as it is read, to a file without a name on the disk of `directory`."""

@@ -40,7 +40,8 @@ def prepare_config(config: Path, base_port: int | None) -> None:
 
 def _choose_ports(config: Path, base_port: int | None) -> None:
     wanted = _ports(base_port or HTTP_PORT)
-    http_ports, raft_ports = wanted[: len(NODES)], wanted[len(NODES) :]
+    http_ports = wanted[: len(NODES)]
+    raft_ports = wanted[len(NODES) :]
     if not config.exists():
         _require_free(wanted)
         write_config(config, http_ports=http_ports, raft_ports=raft_ports, names=NODES)
@@ -51,7 +52,8 @@ def _choose_ports(config: Path, base_port: int | None) -> None:
     # Once the members have changed, the log holds their addresses.
     stays = base_port is None or settings.join or ports == http_ports
     ports += [node.raft.port for node in settings.nodes]
-    text, address = config.read_text("utf-8"), re.compile(rf'(?<="{LOOPBACK}:)\d+(?=")')
+    text = config.read_text("utf-8")
+    address = re.compile(rf'(?<="{LOOPBACK}:)\d+(?=")')
     written = set(map(int, address.findall(text)))
     can_move = not settings.join and len(ports) == len(wanted) and written.issuperset(ports)
     if stays:

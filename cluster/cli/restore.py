@@ -304,7 +304,8 @@ def _warn(settings: Settings, state: StateMachine) -> None:
 
 
 def _load(source: BackupSource) -> tuple[BackupInfo, StateMachine]:
-    collecting, hidden = gc.isenabled(), not (source.size and sys.stderr.isatty())
+    collecting = gc.isenabled()
+    hidden = not (source.size and sys.stderr.isatty())
     gc.disable()  # the state only grows here, and collections would traverse it again and again
     try:
         with click.progressbar(

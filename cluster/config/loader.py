@@ -133,7 +133,8 @@ def _node(path: Path, index: int, table: NodeTable, https: bool) -> NodeSettings
     def listen(key: str, text: str | None, advertised: Address) -> Address | None:
         return None if text is None else address(key, text, advertised.port)
 
-    raft, http = address("raft", table.raft), address("http", table.http)
+    raft = address("raft", table.raft)
+    http = address("http", table.http)
     return NodeSettings(
         name=table.name,
         raft=raft,

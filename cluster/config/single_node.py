@@ -34,7 +34,8 @@ _LOOPBACK = "127.0.0.1"
 
 def single_node_settings(environ: Mapping[str, str] = os.environ) -> Settings:
     """Read the variables. Without an admin key the node listens on loopback. Raises ConfigError."""
-    key, port = _admin_key(environ), _port(environ)
+    key = _admin_key(environ)
+    port = _port(environ)
     everywhere = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
     node = NodeSettings(
         NODE,

@@ -149,7 +149,8 @@ def _sign_on_errors(settings: Settings) -> Iterator[tuple[str, str]]:
     if not sso.grants:
         yield "grants", "add an [[auth.sso.grants]] table, or nobody could sign in"
     for index, grant in enumerate(sso.grants):
-        field, patterns = f"grants[{index}]", (*grant.queues, *grant.limits)
+        field = f"grants[{index}]"
+        patterns = (*grant.queues, *grant.limits)
         if not (grant.groups or grant.people):
             yield field, 'give groups or people; people = ["*"] is everyone who signs in'
         if any("*" in name for name in (*grant.groups, *{*grant.people} - {"*"})):

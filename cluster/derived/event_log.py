@@ -254,7 +254,8 @@ class EventReader:
             self._unpacked = self._number, EventBatch.unpack(batch.packed)
         events = self._unpacked[1]
         happening = events[self._place]
-        task, queues = events.task_of(happening[3]), events.step_queues_of(happening[3])
+        task = events.task_of(happening[3])
+        queues = events.step_queues_of(happening[3])
         found = LoggedEvent(batch.entry, self._place, batch.log_time_ms, happening, task, queues)
         self._place += 1
         self._leave_batch_when_read(batch)

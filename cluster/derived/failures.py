@@ -73,9 +73,11 @@ class DerivedViews:
 
     def failed(self, view: str, error: Exception, drop: Callable[[], None] | None = None) -> None:
         """Report a failure, and call `drop`, until it succeeds, to discard what was derived."""
-        failures, now_s = self.failures[view], self._clock()
+        failures = self.failures[view]
+        now_s = self._clock()
         failures.count += 1
-        failures.error_type, failures.at_s = type(error).__name__, now_s
+        failures.error_type = type(error).__name__
+        failures.at_s = now_s
         if now_s - failures.logged_s >= LOG_INTERVAL_S:
             failures.logged_s = now_s
             _log.error("derived view failed and will be rebuilt: %s", view, exc_info=error)

@@ -149,7 +149,8 @@ class EmbeddedNode(Node):
         not catch up with it, and finished jobs do not age by it. A delay that began before a switch
         into the past goes on after the switch back.
         """
-        group, log = self.group, self.group.consensus
+        group = self.group
+        log = self.group.consensus
         group.log_time.suspend()
         while group.commit.pending or log.applied_index < log.commit_index:  # noqa: ASYNC110 (brief)
             await asyncio.sleep(0)
@@ -170,9 +171,12 @@ class EmbeddedNode(Node):
             await asyncio.sleep(0)
 
     def _switched(self, before_ms: int) -> None:
-        now_ms, loop_ms = self.wall_clock_ms(), round(asyncio.get_running_loop().time() * 1_000)
-        state, archive = self.group.state, self.group.archive
-        delayed, self._delayed = self._delayed, {}
+        now_ms = self.wall_clock_ms()
+        loop_ms = round(asyncio.get_running_loop().time() * 1_000)
+        state = self.group.state
+        archive = self.group.archive
+        delayed = self._delayed
+        self._delayed = {}
         for each in self._left(lambda each: before_ms < each.due_ms < MAX_INSTANT_MS):
             if now_ms < before_ms and _is_delayed(each):
                 self._delayed[each] = each.token, loop_ms + each.due_ms - before_ms
@@ -219,7 +223,8 @@ class EmbeddedNode(Node):
         One that is overdue counts only if its queue is active and has a worker, and if it does
         not wait for another run of its schedule.
         """
-        now_ms, services = self.wall_clock_ms(), self.group.services
+        now_ms = self.wall_clock_ms()
+        services = self.group.services
         has_worker = services.dispatcher.workers().has_worker
 
         def counts(execution: Execution) -> bool:

@@ -64,7 +64,8 @@ class RuleChecks:
         await asyncio.sleep(TICK_S - waited_s % TICK_S)
 
     def _skip_s(self) -> float:
-        services, now_ms = self._services, self._services.now_ms()
+        services = self._services
+        now_ms = self._services.now_ms()
         rules = services.state.notification_rules.values()
         observes = any(rule.definition.condition.kind in OBSERVED for rule in rules)
         runs = self._scheduled() if observes else []
@@ -86,7 +87,8 @@ class RuleChecks:
         yield from (job.created_ms + LATE_MS for job in schedules)
         yield from (run.due_ms for run in runs)
         for rule in self._services.state.notification_rules.values():
-            group_ms, for_ms = rule.definition.group_ms, rule.definition.condition.for_ms
+            group_ms = rule.definition.group_ms
+            for_ms = rule.definition.condition.for_ms
             yield rule.event_ms + QUIET_GROUPS * group_ms
             if rule.last is not None:
                 yield from (

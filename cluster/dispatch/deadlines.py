@@ -39,7 +39,8 @@ class DeadlineTimer:
         if (next_ms := self.next_ms()) is not None and next_ms <= now_ms:
             until_ms = min(now_ms, next_ms + _SPAN_MS)
             overdue = chain.from_iterable(bucket for _, bucket in self._index.upto(until_ms))
-            self._in_flight, self._decided_ms = True, now_ms
+            self._in_flight = True
+            self._decided_ms = now_ms
             self._batches.put(list(islice(overdue, self._batch_size)))
 
     def next_ms(self) -> int | None:

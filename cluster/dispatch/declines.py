@@ -85,7 +85,8 @@ class Declines:
     def add(self, execution: Execution, code: str, message: str, until_ms: int, level: int) -> bool:
         """Record the decline of a leased execution. Return False if it must not wait."""
         needs = needs_of(execution, "" if is_freed(execution, level, True) else execution.version)
-        queue, known = execution.job.queue, self.waits.get(execution)
+        queue = execution.job.queue
+        known = self.waits.get(execution)
         codes = frozenset({code} if known is None else {code, *known.cause.codes})
         cause = _Cause(
             queue, needs, execution.job.options.app, execution.job.options.task, codes, message

@@ -192,7 +192,8 @@ class LastResort:
             self._grants.remove(grant)
         for full in self.queues.values():
             if full.has_follow_ups_of(execution):
-                full.advanced_ms, full.is_stalled = now_ms, False
+                full.advanced_ms = now_ms
+                full.is_stalled = False
             for group in groups & full.since_ms.keys():
                 full.advanced_ms = full.since_ms[group] = now_ms
                 full.is_stalled = False
@@ -216,7 +217,8 @@ class LastResort:
                 check = self._check_follow_ups if group.has_follow_ups else self._check
                 check(full, group, execution, now_ms)
             if not waiting:
-                full.advanced_ms, full.is_stalled = now_ms, False
+                full.advanced_ms = now_ms
+                full.is_stalled = False
                 if queue not in self._without_room.gates:
                     del self.queues[queue]
 
@@ -275,13 +277,15 @@ class LastResort:
         return None if step is None else step[0].workflow
 
     def _group_of(self, execution: Execution, *, has_message: bool = False) -> _Group:
-        job, table = self._state.root_of(execution).job, execution.table
+        job = self._state.root_of(execution).job
+        table = execution.table
         is_woken = has_message or (table is not None and table.unread > 0) or has_waited(execution)
         return _Group(job.queue, job.options.task, is_woken)
 
     def _check(self, full: _FullQueue, group: _Group, execution: Execution, now_ms: int) -> None:
         """Let the next execution of a group through, if its interval has passed."""
-        state, holders = self._state, self._holders_of(group)
+        state = self._state
+        holders = self._holders_of(group)
         has_message = full.has_message_for(execution) and execution.job.queue in state.durable.debts
         # The sender of a refused message may be a holder that repeats it, and so seems to work.
         is_waiting = has_message or self._only_wait(group, holders, execution)
@@ -314,7 +318,8 @@ class LastResort:
 
     def _may_drain(self, queue: str) -> bool:
         """Whether a queue has executions besides those that were refused, and their callers."""
-        state, full = self._state, self.queues.get(queue)
+        state = self._state
+        full = self.queues.get(queue)
         refused = {} if full is None else full.refused
         callers = {state.root_of(one) for one in islice(refused, _MAX_EXAMINED)}
         waiting = sum(one.job.queue == queue and one not in refused for one in callers)
@@ -351,8 +356,10 @@ class LastResort:
 
     def _works(self, execution: Execution) -> bool:
         """Whether it runs, is about to run or sleeps."""
-        queue, table = execution.job.queue, execution.table
-        full, gate = self.queues.get(queue), self._without_room.gates.get(queue)
+        queue = execution.job.queue
+        table = execution.table
+        full = self.queues.get(queue)
+        gate = self._without_room.gates.get(queue)
         is_blocked = gate is not None and execution in gate.blocked
         is_refused = full and execution in full.refused and not full.has_message_for(execution)
         if is_blocked or is_refused or execution.state in TERMINAL:

@@ -93,7 +93,8 @@ class ProposalBatcher(Generic[T]):
 
     def _next_batch(self) -> tuple[list[T], int]:
         batch: list[T] = []
-        total, most = 0, self.context.settings.items_per_operation
+        total = 0
+        most = self.context.settings.items_per_operation
         while self._items:
             item = self._items[0]
             if not self.wanted(item):

@@ -79,7 +79,8 @@ class Rosters:
         With a tag, return only the profiles that have it.
         """
         if (by_tag := self._known.get(queue)) is None:
-            current, roster = self._workers.profiles(queue), self.of(queue)
+            current = self._workers.profiles(queue)
+            roster = self.of(queue)
             by_tag = self._known[queue] = {}
             for profile in {*current, *roster.active, *roster.draining}:
                 for key in (None, *profile.tags):
@@ -128,8 +129,10 @@ class Rosters:
     def reload(self) -> None:
         """Read the stored profiles and the draining versions, which have changed."""
         draining = set(self._state.draining_versions)
-        changed, self._draining = draining ^ self._draining, draining
-        self._stored, self._latest = {}, {}
+        changed = draining ^ self._draining
+        self._draining = draining
+        self._stored = {}
+        self._latest = {}
         self._built.clear()
         self._harmless.clear()
         for stored in self._state.worker_profiles:
@@ -161,7 +164,8 @@ class Rosters:
             self._renew(lambda claim: claim.queue == queue)
 
     def _refresh(self, queue: str) -> None:
-        old, new = self._filed_by.pop(queue, self._plain), self.of(queue)
+        old = self._filed_by.pop(queue, self._plain)
+        new = self.of(queue)
         self._harmless.pop(queue, None)
         if new.replaced or new.shared_tasks:
             self._filed_by[queue] = new
@@ -176,16 +180,21 @@ class Rosters:
 
     def to_record(self, entries: Iterable[Presence]) -> RecordProfiles | None:
         """Return the operation that stores a worker's profiles, if any is new and has room."""
-        state, added, dropped = self._state, [], []
+        state = self._state
+        added = []
+        dropped = []
         free = MAX_PROFILE_BYTES - state.worker_profiles.size
         for entry in entries if state.level >= feature_levels.WORKER_PROFILES else ():
-            queue, profile = entry.queue, entry.profile
+            queue = entry.queue
+            profile = entry.profile
             if self._stored.get(queue, ())[-1:] == [profile]:
                 continue
             if not _is_new(roster := self.of(queue), profile):
                 continue
-            new, room = _to_stored(queue, profile), min(free, state.free_bytes(queue))
-            growth, old = profile_bytes(new), _same_key(roster, profile)
+            new = _to_stored(queue, profile)
+            room = min(free, state.free_bytes(queue))
+            growth = profile_bytes(new)
+            old = _same_key(roster, profile)
             if not old and (len(roster.stored) >= MAX_PROFILES_PER_QUEUE or growth > room):
                 absent = [one for one in roster.stored if one not in roster.current]
                 if not (old := sorted(absent, key=roster.active.__contains__)[:1]):
@@ -218,5 +227,6 @@ def _from_stored(stored: WorkerProfile) -> Profile:
 
 
 def _to_stored(queue: str, profile: Profile) -> WorkerProfile:
-    apps, tags = tuple(sorted(profile.apps)), tuple(sorted(profile.tags))
+    apps = tuple(sorted(profile.apps))
+    tags = tuple(sorted(profile.tags))
     return WorkerProfile(queue, apps, tags, tuple(sorted(profile.tasks or ())), profile.code)

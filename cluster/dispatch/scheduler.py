@@ -152,8 +152,11 @@ class Scheduler(SchedulerHooks):
 
     def applied(self, touched: Sequence[Item], queues: Iterable[str] = ()) -> None:
         """Update timers and ready queues for the records and queue settings an entry changed."""
-        now_ms, monotonic_ms = self.now_ms(), self._timers.monotonic_ms()
-        log_time_ms, leases, places = self._state.log_time_ms, self.leases, self._places
+        now_ms = self.now_ms()
+        monotonic_ms = self._timers.monotonic_ms()
+        log_time_ms = self._state.log_time_ms
+        leases = self.leases
+        places = self._places
         scheduled: dict[Execution, None] = {}  # an entry may touch one more than once
         expirer = self.expirer if self.expirer else None  # few jobs expire, so check once
         for record in touched:
@@ -206,7 +209,8 @@ class Scheduler(SchedulerHooks):
     def source(self, log_time_ms: int, room: int) -> Iterator[tuple[Any, int, Any]]:
         """Yield claim operations for the entry being built, with at most `room` executions."""
         if not self._closed:
-            wall_ms, expected = self._wall_clock_ms(), self.early.take()
+            wall_ms = self._wall_clock_ms()
+            expected = self.early.take()
             now_ms = min(max(self._state.log_time_ms, wall_ms), log_time_ms)
             self.claims.deliver_due(now_ms)
             if self._firing_to_ms is None:
@@ -281,7 +285,9 @@ class Scheduler(SchedulerHooks):
 
     def _place(self, executions: Iterable[Execution], now_ms: int) -> None:
         """Put each scheduled execution in the ready queue or the wheel, if it is due soon."""
-        places, wheel, loaded_to_ms = self._places, self._wheel, self._loaded_to_ms
+        places = self._places
+        wheel = self._wheel
+        loaded_to_ms = self._loaded_to_ms
         due: list[Execution] = []
         for execution in executions:
             if execution in places and not self._remove(execution):
@@ -383,7 +389,8 @@ class Scheduler(SchedulerHooks):
         return True
 
     def _refile_step(self) -> None:
-        queue, places = next(iter(self._to_refile)), self._places
+        queue = next(iter(self._to_refile))
+        places = self._places
         items = list(islice(self._to_refile[queue], self._settings.step))
         own = [one for one in items if one.job.queue == queue]
         self.reschedule([one for one in own if one in places and one.state is _SCHEDULED])
@@ -442,7 +449,8 @@ class Scheduler(SchedulerHooks):
 
     def _advance(self) -> None:
         """Do one bounded round of work and set the timer for the next."""
-        now_ms, monotonic_ms = self.now_ms(), self._timers.monotonic_ms()
+        now_ms = self.now_ms()
+        monotonic_ms = self._timers.monotonic_ms()
         step = self._settings.step
         self._enqueue_near_buckets(now_ms)
         self._load(now_ms, monotonic_ms)
@@ -469,7 +477,8 @@ class Scheduler(SchedulerHooks):
         """Queue the buckets within the horizon for loading."""
         if now_ms + self._settings.horizon_ms < self._loaded_to_ms:
             return
-        pending, timetables = self._state.pending, self._state.timetables
+        pending = self._state.pending
+        timetables = self._state.timetables
         width_ms = pending.width_ms
         assert timetables.width_ms == width_ms, "both indexes must have the same bucket width"
         last_ms = pending.start_of(now_ms + self._settings.horizon_ms)
@@ -491,7 +500,8 @@ class Scheduler(SchedulerHooks):
     def _adopt(self, records: Iterable[Item], now_ms: int, monotonic_ms: int) -> None:
         """Start tracking records from an earlier leader or from a newly loaded bucket."""
         scheduled: list[Execution] = []
-        log_time_ms, taken_over = self._state.log_time_ms, 0
+        log_time_ms = self._state.log_time_ms
+        taken_over = 0
         for record in records:
             if type(record) is not Execution:
                 assert isinstance(record, Job)

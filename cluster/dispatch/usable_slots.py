@@ -77,20 +77,23 @@ class SlotCount:
         """Count the slots of the due jobs that could start. Call either this or `awaits`, once."""
         resumptions = self._scheduler.ready.sets_of(self._queue, only_resumptions=True)
         room = self._limiter.room(self._now_ms) + len(resumptions or ())
-        room, slots = min(room, self._limiter.room_for_resumptions()), 0
+        room = min(room, self._limiter.room_for_resumptions())
+        slots = 0
         is_wanted = self._version_takes if self._version else self._fleet_takes
         for jobs, per_slot in self._groups(is_wanted):
             if not room:
                 break
             jobs = min(jobs, room)
-            room, slots = room - jobs, slots + ceil(jobs / per_slot)
+            room = room - jobs
+            slots = slots + ceil(jobs / per_slot)
         if room and not (slots or self._version):
             return int(any(jobs for jobs, _ in self._groups(self._may_find_worker)))
         return slots
 
     def awaits(self, worker: str) -> bool:
         """Return whether a worker can expect a due job, once rate limits and batches allow it."""
-        scheduler, queue = self._scheduler, self._queue
+        scheduler = self._scheduler
+        queue = self._queue
         if not self._limiter.room_for_resumptions():
             return False
         own = [one.profile for one in scheduler.workers.of_worker(worker) if one.queue == queue]
@@ -104,7 +107,8 @@ class SlotCount:
 
     def _version_takes(self, needs: Needs) -> bool:
         """A version that has had no worker in the queue is taken to have every task and tag."""
-        roster, version = self._roster, self._version
+        roster = self._roster
+        version = self._version
         if known := [x for x in (*roster.current, *roster.stored) if version in x.versions]:
             return bool(roster.able(needs, known))
         if _needs_version(needs):
@@ -123,7 +127,8 @@ class SlotCount:
 
     def _may_find_worker(self, needs: Needs) -> bool:
         """Whether to try one worker: of another fleet, or with code that has not run yet."""
-        roster, workers = self._roster, self._scheduler.workers
+        roster = self._roster
+        workers = self._scheduler.workers
         sets = self._scheduler.ready.sets_of(self._queue)
         if sets is None or _needs_version(needs):
             return False
@@ -137,17 +142,17 @@ class SlotCount:
 
     def _groups(self, is_wanted: Callable[[Needs], bool]) -> Iterator[tuple[int, int]]:
         """Yield numbers of jobs that keys and named limits allow, and how many share a slot."""
-        ready, queue = self._scheduler.ready, self._queue
-        sets, lanes = ready.sets_of(queue), ready.lanes.get(queue)
+        ready = self._scheduler.ready
+        queue = self._queue
+        sets = ready.sets_of(queue)
+        lanes = ready.lanes.get(queue)
         keyed = ready.keyed.get(queue, {}) if self._limiter.limits_keys else {}
         is_cut_short = False
         for needs, count in () if sets is None else sets.by_needs():
             if not is_wanted(needs):
                 continue
-            keys, offers = (
-                keyed.get(needs, {}),
-                {} if lanes is None else lanes.offers.get(needs, {}),
-            )
+            keys = keyed.get(needs, {})
+            offers = {} if lanes is None else lanes.offers.get(needs, {})
             yield max(count - sum(keys.values()) - len(offers), 0), 1
             is_cut_short |= len(keys) + len(offers) > self._examinable
             for (key, right), jobs in islice(keys.items(), self._examinable):
@@ -165,7 +170,9 @@ class SlotCount:
 
     def _take_lane(self, lane: Lane) -> int:
         assert lane.head is not None
-        limits, head, jobs = self._state.limits, lane.head, lane.size
+        limits = self._state.limits
+        head = lane.head
+        jobs = lane.size
         for use in head.uses:
             place = (use.limit, use.key)
             if limits.obstacle(use, self._now_ms, self._places[place], self._costs[place]):

@@ -151,7 +151,8 @@ class WorkerRegistry:
         del self._by_age[presence]
         self._store_problems.pop(presence, None)
         self._weight -= _ENTRY_WEIGHT
-        vacated, now_ms = self._vacated_ms, self.monotonic_ms()
+        vacated = self._vacated_ms
+        now_ms = self.monotonic_ms()
         if len(vacated) >= _MAX_VACATED:
             vacated.clear()
         ran_ms = now_ms if presence.until_ms > now_ms else presence.seen_ms
@@ -214,7 +215,8 @@ class WorkerRegistry:
 
     def one_per_profile(self, queue: str, excluded: Container[str] = ()) -> list[Presence]:
         """For each of a queue's profiles, return the current entry with the latest claim."""
-        groups, now_ms = self._groups.get(queue), self.monotonic_ms()
+        groups = self._groups.get(queue)
+        now_ms = self.monotonic_ms()
         found: list[Presence] = []
         if groups is None:
             return found
@@ -232,7 +234,8 @@ class WorkerRegistry:
 
     def of_queue(self, queue: str) -> list[Presence]:
         """Return a queue's current entries."""
-        workers, now_ms = self._by_queue.get(queue), self.monotonic_ms()
+        workers = self._by_queue.get(queue)
+        now_ms = self.monotonic_ms()
         return [] if workers is None else [one for one in workers.values() if one.until_ms > now_ms]
 
     def queues_by_version(self) -> dict[str, set[str]]:

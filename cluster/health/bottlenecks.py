@@ -28,7 +28,8 @@ class CpuTime(NamedTuple):
 
     def shares_since(self, before: CpuTime, seconds: float) -> CpuTime:
         """Return the shares of the time between two readings."""
-        running_s, waiting_s = self.running - before.running, self.waiting - before.waiting
+        running_s = self.running - before.running
+        waiting_s = self.waiting - before.waiting
         return CpuTime(min(1.0, running_s / seconds), min(1.0, waiting_s / seconds))
 
 
@@ -55,7 +56,8 @@ def find_causes(
     core: str, shortage: str | None, mean_sync_ms: float, longest_sync_ms: float
 ) -> list[str]:
     """Return each cause as a clause. The interpreted core is one only if CPU time was short."""
-    causes, factor = [], BUSY_SYNC_FACTOR if shortage else 1
+    causes = []
+    factor = BUSY_SYNC_FACTOR if shortage else 1
     if shortage and core == "interpreted":
         causes.append("the core is interpreted")
     if shortage:

@@ -154,7 +154,8 @@ class Diagnosis:
         """Return None if it runs, has ended, or waits for a time, a message or another job."""
         if execution.state in TERMINAL:
             return None
-        table, found = execution.table, list(self._of_pause_or_tickets(execution))
+        table = execution.table
+        found = list(self._of_pause_or_tickets(execution))
         if table is not None and table.warnings:
             for store, _, failed_ms in self._failing_stores.get(execution.job.queue, ()):
                 if outage_warning(store) in table.warnings:
@@ -171,7 +172,8 @@ class Diagnosis:
         self, execution: Execution, may_see: Callable[[Job], bool] = lambda _: True
     ) -> tuple[Execution, Delay] | None:
         """Return the most serious delay among an execution and those that it waits for."""
-        reached, delays = [execution], dict[Execution, Delay]()
+        reached = [execution]
+        delays = dict[Execution, Delay]()
         for one in reached:  # which grows
             others = []
             if (delay := self.of_execution(one)) is None:
@@ -189,7 +191,9 @@ class Diagnosis:
 
         With `expects_scaler`, the workers that have scaled to zero count too.
         """
-        queue, options, rosters = job.queue, job.options, self._scheduler.rosters
+        queue = job.queue
+        options = job.options
+        rosters = self._scheduler.rosters
         own = options.requires, options.task
         needs = self._scheduler.ready.unpinned_needs(queue, own, options.app)
         if options.workflow is not None or (mismatch := rosters.mismatch(queue, needs)) is None:
@@ -208,13 +212,15 @@ class Diagnosis:
     # Due executions.
 
     def _of_due(self, queue: str, ignored: Counter[str]) -> Iterator[Delay]:
-        ready, now_ms = self._scheduler.ready, self._now_ms
+        ready = self._scheduler.ready
+        now_ms = self._now_ms
         if (depth := ready.depth(queue) - ignored.total()) <= 0:
             return
         if paused := _of_queue_pause(self._state, queue, ready.oldest_due_ms(queue) or 0, now_ms):
             yield paused._replace(jobs=depth)
             return
-        sets, lanes = ready.sets_of(queue), ready.lanes.get(queue)
+        sets = ready.sets_of(queue)
+        lanes = ready.lanes.get(queue)
         by_limit = [] if lanes is None else list(filter(None, lanes.waiting.values()))
         for waiting in by_limit:
             yield from filter(None, map(self._of_lane, self._first(queue, waiting, len(by_limit))))
@@ -243,7 +249,9 @@ class Diagnosis:
                 yield delay._replace(jobs=jobs)
 
     def _of_due_execution(self, execution: Execution) -> Delay | None:
-        queue, ready, due_ms = execution.job.queue, self._scheduler.ready, execution.due_ms
+        queue = execution.job.queue
+        ready = self._scheduler.ready
+        due_ms = execution.due_ms
         if not execution.suspended and self._state.awaited_by(execution):
             return None  # its turn has not come
         if paused := _of_queue_pause(self._state, queue, due_ms, self._now_ms):
@@ -270,7 +278,8 @@ class Diagnosis:
     def _of_full(self, queue: str) -> Iterator[Delay]:
         """A queue can be stalled without due jobs, if writes are refused again and again."""
         blocked = self._scheduler.ready.without_room
-        stalled_ms, due_ms = self._dispatcher.stalled_for_ms(queue), blocked.oldest_due_ms(queue)
+        stalled_ms = self._dispatcher.stalled_for_ms(queue)
+        due_ms = blocked.oldest_due_ms(queue)
         if (stalled_ms or due_ms) and not self._state.is_paused(queue):
             cause = Cause.FULL_QUEUE_STALLED if stalled_ms else Cause.QUEUE_FULL
             waited_ms = stalled_ms or self._now_ms - (due_ms or 0)
@@ -294,7 +303,8 @@ class Diagnosis:
         self, queue: str, key: str, right: KeyRight, due_ms: int, *, is_taken: bool = False
     ) -> Delay | None:
         """Judge a concurrency key. The jobs behind an intended wait share it."""
-        limiter, state = self._scheduler.limits.limiter(queue), self._state
+        limiter = self._scheduler.limits.limiter(queue)
+        state = self._state
         places = self._settings(queue).max_concurrency_per_key
         if limiter is None or not (key and places):
             return None
@@ -328,7 +338,8 @@ class Diagnosis:
         at_limit = self._at_queue_limit(queue, waited_ms)
         if waited_ms < noticeable_ms:
             return at_limit
-        roster, workers = self._scheduler.rosters.in_effect(queue), self._latest_claims(queue)
+        roster = self._scheduler.rosters.in_effect(queue)
+        workers = self._latest_claims(queue)
         if (mismatch := roster.mismatch(needs, workers)) is None:
             return at_limit or self._of_workers(queue, roster.able(needs, workers), waited_ms)
         # A scaler starts no workers for jobs that a limit stops.
@@ -362,7 +373,8 @@ class Diagnosis:
 
     def _of_workers(self, queue: str, able: list[Profile], waited_ms: int) -> Delay:
         """Judge executions that these workers would take. One with a free slot keeps claiming."""
-        now_ms, counts = self._scheduler.workers.monotonic_ms(), self._state.queues[queue]
+        now_ms = self._scheduler.workers.monotonic_ms()
+        counts = self._state.queues[queue]
         claims_ms = self._latest_claims(queue)
         times_ms = [claims_ms[profile] for profile in able]
         silent_ms = min([waited_ms, *(now_ms - x for x in times_ms if x is not None)])
@@ -395,7 +407,8 @@ class Diagnosis:
         """The time of the newest lease, by queue and profile. None: its worker is gone or quiet."""
         found: dict[str, dict[Profile | None, int]] = {}
         for execution in self._state.leased.values():
-            queue, attempt = execution.job.queue, execution.latest
+            queue = execution.job.queue
+            attempt = execution.latest
             holder = self._scheduler.workers.entry(attempt.worker, queue)
             profile = None
             if holder is not None and holder.worker not in self._state.instructions:
@@ -428,7 +441,8 @@ class Diagnosis:
 
     def _of_pause_or_tickets(self, execution: Execution) -> Iterator[Delay]:
         """A ticket is the place in line of a running task that acquires a named limit."""
-        table, now_ms = execution.table, self._now_ms
+        table = execution.table
+        now_ms = self._now_ms
         if table is not None and table.pause is not None:
             yield Delay(Cause.JOB_PAUSED, now_ms - table.pause.since_ms, str(execution.job.id))
         for ticket in self._scheduler.limits.gates.tickets.get(execution, {}).values():
@@ -438,7 +452,8 @@ class Diagnosis:
     @cached_property
     def _failing_stores(self) -> dict[str, list[tuple[str, str, int]]]:
         """By queue, each worker's store, its error, and for how long it has failed."""
-        workers, found = self._scheduler.workers, dict[str, list[tuple[str, str, int]]]()
+        workers = self._scheduler.workers
+        found = dict[str, list[tuple[str, str, int]]]()
         for store, errors in workers.failing_stores().items():
             for entry, error in errors.items():
                 failed_ms = workers.monotonic_ms() - entry.store_failed_ms

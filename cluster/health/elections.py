@@ -25,7 +25,8 @@ class ElectionMonitor:
 
     def problems(self) -> Iterator[Found]:
         """Report recent elections that no handover has caused."""
-        now_s, count = self._clock(), self._member.stats.unplanned_elections
+        now_s = self._clock()
+        count = self._member.stats.unplanned_elections
         self._times_s += [now_s] * (count - self._counted)
         self._counted = count
         if len(self._times_s) == MIN_ELECTIONS and now_s - self._times_s[0] < 60 * WINDOW_MINUTES:

@@ -91,14 +91,16 @@ class ExpiryMonitor:
         """Yield this node's certificates. TLS judges them by the system's clock."""
         for which, at_s in self.certificates().items():
             kind, whose, remedy = _CERTIFICATES[which]
-            at_ms, now_ms = int(at_s * 1_000), int(time.time() * 1_000)
+            at_ms = int(at_s * 1_000)
+            now_ms = int(time.time() * 1_000)
             text = f"{whose} certificate {_expires(at_ms, now_ms)}: {remedy}"
             severity = _severity(at_ms - now_ms, WARNING_MS, CRITICAL_MS)
             yield Expiry(kind, self._node, at_ms, severity, f"node {self._node}", text)
 
     def problems(self) -> list[Found]:
         """Return the certificates as node problems. These regular calls also drive the log."""
-        own, now_ms = [*self.of_node()], self._now_ms()
+        own = [*self.of_node()]
+        now_ms = self._now_ms()
         if abs(now_ms - self._checked_ms) >= _LOG_CHECK_MS:
             self._checked_ms = now_ms
             # Only the leader's state is certain to be current.
@@ -148,7 +150,8 @@ def _is_needed(key: ApiKey, use: KeyUse, now_ms: int) -> bool:
 
 def _of_key(key: ApiKey, now_ms: int) -> Expiry:
     """A short-lived key may be replaced routinely, so the first half of its life is only `info`."""
-    left_ms, life_ms = key.expires_ms - now_ms, key.lifetime_ms
+    left_ms = key.expires_ms - now_ms
+    life_ms = key.lifetime_ms
     severity = _severity(left_ms, min(WARNING_MS, life_ms // 2), min(CRITICAL_MS, life_ms // 8))
     title = f"API key {key.name} {'expires soon' if left_ms > 0 else 'has expired'}"
     text = (

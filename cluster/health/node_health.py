@@ -184,7 +184,8 @@ class HealthMonitor:
         for probe in self._probes.values():
             if probe.error is not None:
                 raise probe.error
-        peers, old = self._replica.peers(), self._probes
+        peers = self._replica.peers()
+        old = self._probes
         self._reports = {
             peer.name: _decode(peer.report) if peer.report else self._reports[peer.name]
             for peer in peers
@@ -205,8 +206,10 @@ class HealthMonitor:
         self._promotable = [member for member in new if not self.promotion_obstacle(member.name)]
 
     def _announce(self) -> None:
-        own, now_s = self._live_reports()[self._name], asyncio.get_running_loop().time()
-        problems, compacted = tuple(self._own_problems()), self.own_compacted_index()
+        own = self._live_reports()[self._name]
+        now_s = asyncio.get_running_loop().time()
+        problems = tuple(self._own_problems())
+        compacted = self.own_compacted_index()
         report = Report(
             problems=problems,
             reached=own.reached,
@@ -215,15 +218,18 @@ class HealthMonitor:
             awaited=self.awaited_tasks.own(),
         )
         if report != self._announced or now_s >= self._repeat_at_s:
-            self._announced, self._repeat_at_s = report, now_s + REPEAT_S
+            self._announced = report
+            self._repeat_at_s = now_s + REPEAT_S
             self._replica.announce(msgspec.msgpack.encode(report))
 
     async def _hand_over(self) -> None:
         """If this node leads, yield to a voter to which more nodes can forward."""
-        replica, now_s = self._replica, asyncio.get_running_loop().time()
+        replica = self._replica
+        now_s = asyncio.get_running_loop().time()
         if replica.role != "leader" or now_s < self._hand_over_at_s:
             return
-        failures, reports = self._failures(self._name), self._live_reports().values()
+        failures = self._failures(self._name)
+        reports = self._live_reports().values()
         # While other nodes reach this one, the fault may be with those that do not.
         suspects = {} if self.is_isolated(self._name) else failures
         counts = {

@@ -55,11 +55,13 @@ class OverloadMonitor:
         self._core = core
         self._clock = clock
         self._read = read
-        self._last, self._last_s = read(), clock()
+        self._last = read()
+        self._last_s = clock()
         self.syncs_s: deque[float] = deque(maxlen=10_000)
         """The durations of this period's journal syncs. The node appends them."""
         self._periods: deque[_Period] = deque(maxlen=PERIODS)
-        self._text, self._shown_until_s = "", self._last_s
+        self._text = ""
+        self._shown_until_s = self._last_s
 
     def problems(self) -> Iterator[Found]:
         """Report that the node has recently fallen behind."""
@@ -75,10 +77,13 @@ class OverloadMonitor:
             yield "overload", "warning", self._text
 
     def _end_period(self, now_s: float) -> _Period:
-        before, after, syncs_s = self._last, self._read(), self.syncs_s or [0.0]
+        before = self._last
+        after = self._read()
+        syncs_s = self.syncs_s or [0.0]
         cpu = after.cpu.shares_since(before.cpu, now_s - self._last_s)
         period = _Period("", cpu, 1000 * fmean(syncs_s), 1000 * max(syncs_s))
-        self._last, self._last_s = after, now_s
+        self._last = after
+        self._last_s = now_s
         self.syncs_s.clear()
         return period._replace(symptom=self._symptom(before, after, period))
 

@@ -62,19 +62,23 @@ class AddressProbe:
         while True:
             try:
                 self.reached = await self._is_target()
-                self.is_foreign, misses = not self.reached, 0
+                self.is_foreign = not self.reached
+                misses = 0
                 foreign = f"{self.target.url}: another node or program responds there"
                 self.failure = foreign if self.is_foreign else None
             except Unavailable as error:
                 if (misses := misses + 1) >= MAX_MISSES:
-                    self.reached, self.failure = False, error.detail
+                    self.reached = False
+                    self.failure = error.detail
             await asyncio.sleep(INTERVAL_S if self.reached and not misses else RETRY_S)
 
     async def _is_target(self) -> bool:
         url, incarnation = self.target
-        path, expected = "/healthz", b"ok\n"
+        path = "/healthz"
+        expected = b"ok\n"
         if incarnation is not None:
-            path, expected = INSTANCE_PATH, instance_text(incarnation)
+            path = INSTANCE_PATH
+            expected = instance_text(incarnation)
         response = await self._ask(url, Request("GET", path))
         if response.status >= HTTPStatus.TOO_MANY_REQUESTS:
             raise Unavailable(f"{url}: the response has status {response.status}")

@@ -102,7 +102,8 @@ class Roster(Observer):
 
     def config_warning(self) -> str | None:
         """Say how this node's configuration differs from the stored members; None if it agrees."""
-        members, me = self._replica.members, self._me
+        members = self._replica.members
+        me = self._me
         if not members.index or me.name not in members:
             return None
         stored = {node.name: node for node in self.nodes}
@@ -126,7 +127,8 @@ class Roster(Observer):
                 status = self._settings.path.stat()
                 version = (status.st_ino, status.st_ctime_ns, status.st_size)
                 if version != self._file_version:
-                    self._file_version, self._file_is_valid = version, True
+                    self._file_version = version
+                    self._file_is_valid = True
                     self._in_file = load_settings(self._settings.path).nodes
             except (OSError, ConfigError) as error:
                 _log.debug("comparing the members with the file as it was last read: %s", error)
@@ -201,7 +203,8 @@ class JoinMarker:
     """
 
     def __init__(self, settings: Settings, name: str) -> None:
-        config, data = settings.path.absolute(), settings.data_dir(name).absolute()
+        config = settings.path.absolute()
+        data = settings.data_dir(name).absolute()
         self._paths = (Path(f"{config}.{name}.join"), Path(f"{data}.join"))
 
     def found(self) -> list[Path]:

@@ -81,10 +81,8 @@ class ScheduleJudge:
         status, cause = self._judge(job, recurrence, succeeded_ms)
         last = _last_outcome(job, recurrence) if len(recurrence.live) > MAX_BUFFERED // 2 else None
         if last is not None and last.reason == BUFFER_FULL and not recurrence.paused_ms:
-            status, cause = (
-                status if status in UNHEALTHY else "late",
-                f"{_BUFFER_FULL}. {cause}".strip(". "),
-            )
+            status = status if status in UNHEALTHY else "late"
+            cause = f"{_BUFFER_FULL}. {cause}".strip(". ")
         return Health(status, cause, succeeded_ms)
 
     def _judge(

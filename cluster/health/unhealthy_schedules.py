@@ -49,9 +49,11 @@ class Survey:
 
     def add(self, job: Job, health: Health) -> None:
         """Count the next schedule."""
-        self.after, self.checked = listing_key(job), self.checked + 1
+        self.after = listing_key(job)
+        self.checked = self.checked + 1
         if health.status in UNHEALTHY:
-            workflow, cause = job.options.workflow, health.cause
+            workflow = job.options.workflow
+            cause = health.cause
             queues = (job.queue, *(workflow.queues if workflow else ()))
             causes = self.groups.setdefault((queues, health.status), {})
             if cause not in causes and len(causes) >= MAX_CAUSES:

@@ -54,7 +54,8 @@ def filling_memory(state: StateReader) -> WaitingRuns | None:
 
 def filling_queues(state: StateReader) -> Iterator[WaitingRuns]:
     """Yield the same for each queue that is near its quota, or its share of a cluster's limit."""
-    memory, by_queue = state.memory, dict[str, list[WaitingRuns]]()
+    memory = state.memory
+    by_queue = dict[str, list[WaitingRuns]]()
     for group in _groups(state):
         by_queue.setdefault(group.queue, []).append(group)
     for queue, groups in by_queue.items():

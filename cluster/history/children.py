@@ -47,7 +47,8 @@ def _has_handled(parent: Execution | None, child: Execution) -> bool | None:
     """Return None if the parent has died without handling it, so that its own parent decides."""
     assert child.table is not None
     assert child.table.parent is not None
-    name, table = child.table.parent.checkpoint, None if parent is None else parent.table
+    name = child.table.parent.checkpoint
+    table = None if parent is None else parent.table
     stored = None if table is None else table.checkpoints.get(name)
     if (
         parent is None
@@ -83,11 +84,13 @@ async def _find(
 
 async def unfinished_children(call: ScopedCall, executions: Iterable[Execution]) -> list[int]:
     """Return the job ids of the visible descendants that go on although these have ended."""
-    state, found = call.services.state, []
+    state = call.services.state
+    found = []
     ended = [one for one in executions if one.state in TERMINAL]
     while ended:
         calls = [one for each in ended if each.table for one in each.table.checkpoints.values()]
-        ended, gone = [], []
+        ended = []
+        gone = []
         for stored in calls:
             if stored.child is None:
                 continue

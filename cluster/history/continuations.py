@@ -51,7 +51,8 @@ async def continued_table(
 
     Raises Conflict, PermissionDenied or Unavailable.
     """
-    old, call.warnings = ended.table or ExecutionTable(), ()
+    old = ended.table or ExecutionTable()
+    call.warnings = ()
     record = old.stored()  # a dead letter may change while the archive is read
     record = replace(record, checkpoints=[waiting_instead(old, x) for x in record.checkpoints])
     table = ExecutionTable.from_record(record)
@@ -62,7 +63,8 @@ async def continued_table(
     if count := rewind.repeated_messages(ended):
         call.warnings += (repeat_warning(_id_of(ended), count),)
     failures = () if ended.state is ExecutionState.SUCCEEDED else record.recent_failures
-    dropped, retried = set(cut), set(failures)
+    dropped = set(cut)
+    retried = set(failures)
     if erased := [
         x.name for x in record.checkpoints if x.error == ERASED and x.name not in dropped
     ]:
@@ -101,7 +103,8 @@ async def continued_table(
 
 def _resumes(call: ScopedCall, parent: Execution, wait: Checkpoint, child: Execution) -> bool:
     """The new job cannot lend its concurrency key to a child that it does not own."""
-    state, table = call.services.state, child.table
+    state = call.services.state
+    table = child.table
     if state.level < RESUMED_OVERDUE or table is None or table.key_lender is not None:
         return False
     is_with_parent = parent.missed_deadline and (_was_waiting(wait) or overdue.was_stopped(wait))
@@ -146,7 +149,8 @@ def _reopen(
     resumed: set[str],
 ) -> set[str]:
     """Keep the end of each sleep, and each child that can still give a result. Return the rest."""
-    state, dropped = call.services.state, set()
+    state = call.services.state
+    dropped = set()
     for one in waits:
         pending = replace(one, status=_PENDING, finished_ms=0, error=None)
         child = children.get(one.name)
@@ -164,7 +168,8 @@ def _reopen(
 
 async def _children(call: ScopedCall, waits: list[Checkpoint]) -> dict[str, Execution]:
     """Find the children of these calls in memory and in the archive, by the name of the call."""
-    state, found = call.services.state, {}
+    state = call.services.state
+    found = {}
     names = {
         (one.awaited.job, one.awaited.nominal_ms): one.name
         for one in waits
@@ -205,7 +210,9 @@ def _kept_items(streams: Streams, dropped: set[str]) -> Streams:
     streams.discard(lambda source: source.removeprefix(OWN_PREFIX) in dropped)
     for stream in streams.by_name.values():
         stream.cut(stream.kept)
-    streams.last_append, streams.shared, streams.is_full = (0, 0), (), streams.stays_full
+    streams.last_append = (0, 0)
+    streams.shared = ()
+    streams.is_full = streams.stays_full
     return streams
 
 

@@ -70,8 +70,11 @@ async def record_of(
 
     A record that exceeds `PART_BYTES` may be staged, so it must be the last of its operation.
     """
-    services, job, ended = call.services, dead.job, None
-    record, table = b"", dead.table
+    services = call.services
+    job = dead.job
+    ended = None
+    record = b""
+    table = dead.table
     if archived is not None:
         if job.recurrence is not None and services.state.job(job.id) is None:
             ended = await required(services.archive.job(job.id)) or job
@@ -106,7 +109,8 @@ async def may_replay_run(call: ScopedCall, dead: Execution) -> bool:
     A replayed run starts in a later entry, and below feature level 10, retention may remove its
     dead steps until then. A retry of its workflow has no such gap.
     """
-    state, workflow_id = call.services.state, workflow_id_of(dead)
+    state = call.services.state
+    workflow_id = workflow_id_of(dead)
     if not workflow_id:
         return True
     execution_id = encode_execution_id(str(dead.job.id), dead.nominal_ms)
@@ -134,7 +138,8 @@ async def may_replay_run(call: ScopedCall, dead: Execution) -> bool:
 
 def _is_near_retention(state: StateMachine, related: list[Related]) -> bool:
     """Whether the dead letters in memory, with these, exceed half of one of their limits."""
-    settings, memory = state.settings, state.memory
+    settings = state.settings
+    memory = state.memory
     archived = [one.record for one in related if one.record]
     size = sum(map(len, archived))
     return (
@@ -211,7 +216,8 @@ def _failed_children(call: ScopedCall, table: ExecutionTable | None) -> list[tup
         return []
     children = []
     for name in table.recent_failures:
-        child, error = table.checkpoints[name].child, table.checkpoints[name].error
+        child = table.checkpoints[name].child
+        error = table.checkpoints[name].error
         is_overdue = _resumes_overdue(call) and overdue.was_stopped(table.checkpoints[name])
         is_new = error is not None and error.error_type in _NOT_RESUMED and not is_overdue
         if child is not None and not call.may_see_relative(table, child[0]):
@@ -234,7 +240,8 @@ def _cancelled_children(call: ScopedCall, execution: Execution) -> list[tuple[in
 
 async def find_related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Related]:
     """Find the durable ones of these children or steps, and in turn their failed children."""
-    state, size = call.services.state, 0
+    state = call.services.state
+    size = 0
     related: list[Related] = []
     while named:
         jobs = [(one, state.job(one[0])) for one in named]
@@ -308,7 +315,8 @@ async def _with_ended_calls(
 
     The state machine does this for the children that are still in memory.
     """
-    record, services = archived.record, call.services
+    record = archived.record
+    services = call.services
     stored = archived.execution.table
     if stored is None or not stored.children:
         return record, stored

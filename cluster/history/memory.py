@@ -42,7 +42,8 @@ async def in_chunks(
 
     The iterable must tolerate changes of the state, and the executions may have changed.
     """
-    time_slice, rest = call.services.time_slice, iter(executions)
+    time_slice = call.services.time_slice
+    rest = iter(executions)
     await time_slice.begin()
     while chunk := list(islice(rest, _CHUNK)):
         yield chunk
@@ -70,7 +71,8 @@ async def search_old_letters(
     call: ScopedCall, wanted: Filter, after: PagePosition | None, limit: int
 ) -> Found:
     """Search the dead letters that have outlived the archive. Raises ArchiveUnavailable."""
-    services, archive = call.services, call.services.archive
+    services = call.services
+    archive = call.services.archive
     if wanted.states and ExecutionState.DEAD not in wanted.states:
         return [], None
     now_ms, oldest_ms = services.now_ms(), archive.status().oldest_ms or END_MS
@@ -146,7 +148,9 @@ async def _indexed_jobs(call: ScopedCall, wanted: Filter) -> set[int] | None:
     labels = [wanted.tag, wanted.idempotency_key]
     terms = [Term(values=(one.lower(),)) for one in labels if one is not None]
     query: Query = tuple((*one, *terms) for one in wanted.content or [()])
-    index, time_slice, spent = call.services.pending_index, call.services.time_slice, 0
+    index = call.services.pending_index
+    time_slice = call.services.time_slice
+    spent = 0
     if index is None or not query[0]:
         return None
     await time_slice.begin()
@@ -190,7 +194,8 @@ async def _first_matches(
     limit: int,
 ) -> Found:
     """Test executions that come in the order of the list, until the page or the work is done."""
-    time_slice, matches = call.services.time_slice, ContentTest(call, wanted)
+    time_slice = call.services.time_slice
+    matches = ContentTest(call, wanted)
     found: list[Execution] = []
     last: PagePosition | None = None
     await time_slice.begin()
@@ -263,7 +268,8 @@ async def _newest(
 ) -> Found:
     """Return the `limit` admitted executions with the highest keys below `after`."""
     highest: list[tuple[PagePosition, int, Execution]] = []
-    time_slice, matches = call.services.time_slice, ContentTest(call, wanted)
+    time_slice = call.services.time_slice
+    matches = ContentTest(call, wanted)
     async for chunk in in_chunks(call, candidates):
         for execution in filter(admits, chunk):
             position = key(execution)

@@ -31,10 +31,12 @@ class PastRuns(NamedTuple):
 
 def past_runs(job: Job, nominals: Sequence[int]) -> PastRuns:
     """Look up sorted nominal times of the current schedule in a recurring job's history."""
-    recurrence, found = job.recurrence, PastRuns(set(), set())
+    recurrence = job.recurrence
+    found = PastRuns(set(), set())
     assert recurrence is not None
     assert isinstance(job.executions, Runs)
-    timetable, history = recurrence.timetable, recurrence.history
+    timetable = recurrence.timetable
+    history = recurrence.history
     in_memory = sorted(set(job.executions) - recurrence.asked.keys())
     for group, first_ms, last_ms in _overlapping(history):
         fired = [entry for entry in group if entry.kind == OutcomeKind.FIRED]
@@ -45,7 +47,8 @@ def past_runs(job: Job, nominals: Sequence[int]) -> PastRuns:
         ends = {end_ms for entry in fired for end_ms in (entry.first_ms, entry.last_ms)}
         is_immediate = timetable.immediately and first_ms <= job.created_ms
         if is_immediate and _has_at_most(timetable, first_ms, first_ms, 0):  # no rule names it
-            known, ends = known - 1, ends - {first_ms}
+            known = known - 1
+            ends = ends - {first_ms}
         is_accounted_for = _has_at_most(timetable, first_ms, last_ms, known) and not any(
             _has_at_most(timetable, end_ms, end_ms, 0) for end_ms in ends
         )

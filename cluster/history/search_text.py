@@ -96,7 +96,10 @@ class ParsedSearch(NamedTuple):
 
 def parse_search(given: dict[str, str]) -> ParsedSearch:
     """Parse `PARAMETERS`. Raises InvalidRequest."""
-    query, parameters, terms, loose = QueryString(given), QueryString(given), [], []
+    query = QueryString(given)
+    parameters = QueryString(given)
+    terms = []
+    loose = []
     any_of: list[Term] = []
     for token in _tokens("q", query.text(Q)):
         if token.field in _FILTERS:
@@ -142,7 +145,8 @@ def suggest(text: str) -> str | None:
 
 
 def _as_term(pair: re.Match[str]) -> str:
-    name, value = pair["name"], pair["value"]
+    name = pair["name"]
+    value = pair["value"]
     if name is None or (pair["sign"] == ":" and name in _FIELDS.split("|")):
         return pair[0]
     is_state = name == "state" and value in get_args(SearchState)
@@ -183,7 +187,8 @@ def _words(text: str) -> tuple[str, ...]:
 
 
 def _argument_term(token: _Token) -> Term:
-    values, path = _spellings(token.value), token.name.lower()
+    values = _spellings(token.value)
+    path = token.name.lower()
     return Term(values=values, typed=token.value, place="argument", path=path)
 
 

@@ -50,7 +50,8 @@ class CachedHead:
     def read(self, data: bytes) -> Request | None:
         """Return the request if `data` is exactly one request with this head, else None."""
         body_at = len(data) - self._length
-        value_at, after_at = len(self._before), body_at - len(self._after)
+        value_at = len(self._before)
+        after_at = body_at - len(self._after)
         if after_at < value_at or not data.startswith(self._before):
             return None
         headers = self._headers
@@ -82,7 +83,8 @@ class HeadCache:
     def add(self, data: bytes, request: Request) -> None:
         """Cache the head of `data`, which was parsed as `request`, if that is safe."""
         body_at = data.find(_HEAD_END) + len(_HEAD_END)
-        raw, headers = data[:body_at], request.headers
+        raw = data[:body_at]
+        headers = request.headers
         if body_at > MAX_CACHED_BYTES or data[body_at:] != request.body:
             return
         # No header may be repeated or folded over two lines.

@@ -218,7 +218,8 @@ class RequestParser:
         request.body = bytes(self._body)
         self._body = b""
         self._request = None  # or an idle connection would keep the request in memory
-        self._target, self._fields = b"", []
+        self._target = b""
+        self._fields = []
         self.closed = not self._keep_alive
         self.parsed.append(ParsedRequest(request, None, self._keep_alive))
 

@@ -105,7 +105,8 @@ class RetentionTimer:
 
     async def _do_what_is_due(self) -> int:
         """Return when to look again."""
-        state, now_ms = self._state, self._now_ms()
+        state = self._state
+        now_ms = self._now_ms()
         if state.level < feature_levels.COMPACTION:
             return now_ms + 60_000
         limits = [queue.settings.archive_keep_ms for queue in state.configured.values()]
@@ -143,10 +144,12 @@ class Compactor:
             self._timer.cancel()
 
     def _step(self) -> None:
-        index, member = self._state.compaction[0], self._member
+        index = self._state.compaction[0]
+        member = self._member
         pause_s = RETRY_S if member.stats.snapshot_error else STEP_S
         if all([member.compact(index), self._archive(index)]):
             _log.info("data that was deleted up to log index %d has left this node's disk", index)
-            self.index, self._timer = index, None
+            self.index = index
+            self._timer = None
         else:
             self._timer = asyncio.get_running_loop().call_later(pause_s, self._step)

@@ -112,7 +112,8 @@ class FeatureLevelUpgrader:
         return self._state.level == FIRST_LEVEL and not self._state.counters.created
 
     def _serve_unless_raising(self) -> None:
-        state, serve = self._state, self._serve
+        state = self._state
+        serve = self._serve
         if serve is None or self._proposed is not None:
             return
         may_wait = self._is_new() and asyncio.get_running_loop().time() < self._wait_until_s

@@ -38,7 +38,9 @@ class _Outages:
         if not self._warned and now_s >= self._next_warning_s:
             earlier = f" ({self._unlogged} short outages were not logged)" if self._unlogged else ""
             _log.warning("%s%s", message, earlier)
-            self._warned, self._unlogged, self._next_warning_s = True, 0, now_s + QUIET_S
+            self._warned = True
+            self._unlogged = 0
+            self._next_warning_s = now_s + QUIET_S
 
     def present(self, now_s: float, message: str) -> bool:
         """Return whether the end of an outage was logged."""
@@ -49,7 +51,9 @@ class _Outages:
             self._unlogged += 1
         if not self._seen:
             self._next_warning_s = now_s
-        self._seen, self._lost_s, self._warned = True, None, False
+        self._seen = True
+        self._lost_s = None
+        self._warned = False
         return warned
 
 
@@ -73,15 +77,18 @@ class ConnectivityMonitor:
 
     def check(self) -> None:
         """Log what has changed since the last check."""
-        now_s, peers = self._clock(), self._replica.peers()
+        now_s = self._clock()
+        peers = self._replica.peers()
         self._peers = {one.name: self._peers.get(one.name) or _Outages(now_s) for one in peers}
         for peer in peers:
             if peer.connected:
                 self._peers[peer.name].present(now_s, f"peer {peer.name} is reachable again")
             else:
                 self._peers[peer.name].lost(now_s, f"peer {peer.name} is unreachable")
-        members, absent = self._replica.members, {one.name for one in peers if not one.connected}
-        nodes, reachable = len(members.voters), len({*members.voters} - absent)
+        members = self._replica.members
+        absent = {one.name for one in peers if not one.connected}
+        nodes = len(members.voters)
+        reachable = len({*members.voters} - absent)
         if reachable >= members.quorum:
             self._quorum.present(now_s, "quorum restored")
         else:

@@ -111,7 +111,8 @@ class BatchHistogram(Collector):
         yield f"{self._name}_sum{{{labels}}} {self._sum_ms / 1000}\n"
 
     def _flush(self) -> None:
-        values_ms, self._buffer = sorted(self._buffer), []
+        values_ms = sorted(self._buffer)
+        self._buffer = []
         self._sum_ms += sum(values_ms)
         counted = 0
         for bucket, bound_ms in enumerate(self._bounds_ms):

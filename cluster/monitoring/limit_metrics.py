@@ -23,9 +23,12 @@ def limit_families(
     """Yield the gauges. `dispatcher` is None on a node that does not serve."""
     limits = state.limits
     waiting = {} if dispatcher is None else dispatcher.waiting_by_limit()
-    leased, blocked, stopped = Counter[str](), Counter[str](), Counter[str]()
+    leased = Counter[str]()
+    blocked = Counter[str]()
+    stopped = Counter[str]()
     for place, name in enumerate(sorted(limits.definitions)):
-        label, known = name if place < LABELLED_LIMITS else OTHER_LIMITS, limits.definitions[name]
+        label = name if place < LABELLED_LIMITS else OTHER_LIMITS
+        known = limits.definitions[name]
         leased[label] += limits.leased_of(name)
         blocked[label] += waiting.get(name, 0)
         stopped[label] += known.override.paused or known.held_until_ms > now_ms

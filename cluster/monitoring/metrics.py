@@ -159,7 +159,9 @@ class Metrics:
 
     async def _render(self, services: Services) -> bytes:
         dispatcher = services.dispatcher if services.serving() else None
-        state, guard, parts = services.state, self._views.guard, list[bytes]()
+        state = services.state
+        guard = self._views.guard
+        parts = list[bytes]()
         with guard(METRICS):
             queues = QueueMetrics(state, dispatcher, services.wall_clock_ms())
             await queues.read()

@@ -84,7 +84,8 @@ class LoopLagMonitor(_Monitor):
 
     def _on_timer(self, loop: Loop) -> None:
         now_s = loop.time()
-        late_s, second = now_s - self._due_s, int(now_s)
+        late_s = now_s - self._due_s
+        second = int(now_s)
         if late_s >= STALL_S:
             self._calm_from_s = now_s + CALM_AFTER_S
         for observe_ms in self.observe_ms:
@@ -120,7 +121,8 @@ class ClockStepMonitor(_Monitor):
 
     def _check(self, loop: Loop) -> None:
         ahead_ms = self._measure(loop)
-        step_ms, self._ahead_ms = ahead_ms - self._ahead_ms, ahead_ms
+        step_ms = ahead_ms - self._ahead_ms
+        self._ahead_ms = ahead_ms
         if abs(step_ms) >= STEP_MS:
             self._stepped(step_ms)
         self._timer = loop.call_later(CLOCK_PERIOD_S, partial(self._check, loop))

@@ -28,7 +28,9 @@ if TYPE_CHECKING:  # slow to import, and needed only with TLS
 
 def member_metrics(services: Services) -> Iterator[Metric]:
     """This node's role, and its view of the other members."""
-    replica, roster, peers = services.replica, services.roster, services.replica.peers()
+    replica = services.replica
+    roster = services.roster
+    peers = services.replica.peers()
     standings = {peer.name: peer.standing for peer in peers} | {roster.name: replica.standing}
     without_vote = [
         name
@@ -61,7 +63,8 @@ def member_metrics(services: Services) -> Iterator[Metric]:
 
 def log_metrics(member: Member, commit: GroupCommit) -> Iterator[Metric]:
     """The log: elections, proposals, indexes and reads."""
-    stats, lag = member.stats, member.known_commit_index - member.applied_index
+    stats = member.stats
+    lag = member.known_commit_index - member.applied_index
     yield gauge(
         "reads_waiting", "Reads waiting for a log index to be applied", member.waiting_reads
     )
@@ -87,7 +90,8 @@ def log_metrics(member: Member, commit: GroupCommit) -> Iterator[Metric]:
 
 def storage_metrics(member: Member) -> Iterator[Metric]:
     """The journal, the snapshots and their disk."""
-    stats, room = member.stats, member.room
+    stats = member.stats
+    room = member.room
     yield gauge(
         "raft_snapshot_index", "Log index of the latest snapshot", stats.last_snapshot_index
     )
@@ -314,7 +318,9 @@ def tls_metrics(tls: NodeTls) -> Iterator[Metric]:
 
 def archive_metrics(archive: ArchiveService) -> Iterator[Metric]:
     """What the node knows of its archive, without asking the archive's process."""
-    status, storage, feed = archive.status(), archive.storage, archive.feed
+    status = archive.status()
+    storage = archive.storage
+    feed = archive.feed
     degraded = status.state == "degraded"
     gaps = len(storage.summary.gaps) + (storage.summary.evicted is not None)
     yield gauge("archive_degraded", "1 while the archive is slow, full or failing.", degraded)

@@ -90,7 +90,8 @@ class QueueMetrics(Collector):
             await asyncio.sleep(0)
 
     def _read_queue(self, counts: QueueCounts, label: str) -> None:
-        name, depths = counts.name, self._depths
+        name = counts.name
+        depths = self._depths
         configured = self._state.configured.get(name)
         paused = configured is not None and configured.settings.state == PAUSED
         depths["scheduled_executions"][label] += counts.scheduled

@@ -65,13 +65,15 @@ class ScheduleMetrics(Collector):
             if dispatcher is None:
                 self.clear()
                 return
-            judge, survey = ScheduleJudge(state, dispatcher, now_ms), self._running
+            judge = ScheduleJudge(state, dispatcher, now_ms)
+            survey = self._running
             for _ in range(JUDGED_PER_SCRAPE // _SLICE):
                 jobs = state.recurring.after(survey.after, _SLICE)
                 for job in jobs:
                     survey.add(job, judge.health_of(job))
                 if len(jobs) < _SLICE:
-                    self._running, self._shown = _Survey(), survey
+                    self._running = _Survey()
+                    self._shown = survey
                     return
                 await asyncio.sleep(0)
 

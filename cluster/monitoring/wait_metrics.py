@@ -20,13 +20,15 @@ async def wait_families(services: Services) -> list[Metric]:
     """Judge every queue."""
     if (diagnosis := services.diagnosis()) is None:
         return []
-    stuck, backlog = defaultdict[tuple[str, str], float](float), defaultdict[str, float](float)
+    stuck = defaultdict[tuple[str, str], float](float)
+    backlog = defaultdict[str, float](float)
     yielded_at = 0
     for place, name in enumerate([*services.state.queue_names, *diagnosis.queues_without_jobs()]):
         label = name if place < LABELLED_QUEUES else OTHER_QUEUES
         backlog.setdefault(label, 0)
         for delay in diagnosis.of_queue(name):
-            key, age_s = (label, delay.cause.label), delay.waited_ms / 1000
+            key = (label, delay.cause.label)
+            age_s = delay.waited_ms / 1000
             if delay.is_stuck:
                 stuck[key] = max(stuck[key], age_s)
             elif delay.is_backlog:

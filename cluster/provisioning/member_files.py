@@ -48,7 +48,8 @@ def prepare_files(
 
     Raises ConfigError, CertificateError, OSError, or click.UsageError for unusable addresses.
     """
-    before, members = load_settings(path), _addresses(membership.members)
+    before = load_settings(path)
+    members = _addresses(membership.members)
     # After an interrupted move of the only node, the file has none of the cluster's addresses.
     resumed = [planned] == membership.members and [one.name for one in before.nodes] == [*members]
     _check_same_cluster(before, membership, by_address=not resumed)
@@ -66,13 +67,15 @@ def prepare_files(
         detail = f"{error.detail}; then restart the running node, and repeat this command"
         raise ConfigError(path, error.field, detail) from error
     if planned is not None and after.tls is not None:
-        extra, renew = [parse_host(host) for host in hosts], planned.name in membership.removed
+        extra = [parse_host(host) for host in hosts]
+        renew = planned.name in membership.removed
         _provide_certificate(after, planned.name, ca_key, extra, renew=renew and is_new)
 
 
 def update_config(path: Path, membership: Membership, node: str | None = None) -> str:
     """Write the members into the configuration file. Return how to start `node`, if given."""
-    old_text, members = _read(path), _addresses(membership.members)
+    old_text = _read(path)
+    members = _addresses(membership.members)
     text, after = with_members(old_text, load_settings(path), membership.cluster_id, members)
     if text != old_text:
         pem.replace_files([(path, text.encode(), pem.PRIVATE_MODE)])
@@ -141,7 +144,8 @@ def _provide_certificate(
     settings: Settings, node: str, ca_key: Path | None, hosts: Sequence[str], *, renew: bool
 ) -> None:
     """Issue the node's certificate, unless it has one that is valid for its addresses."""
-    files, own = settings.tls_files(node), settings.node(node)
+    files = settings.tls_files(node)
+    own = settings.node(node)
     key_file = ca_key or default_ca_key(files.ca_file)
     kept = current_hosts(files.cert_file)
     wanted = {host_name(host) for host in hosts}
@@ -186,7 +190,8 @@ def _shared_hosts(settings: Settings, node: str) -> list[str]:
 
 
 def _start_steps(settings: Settings, node: str, text: str) -> str:
-    own, directory = settings.node(node), settings.path.parent
+    own = settings.node(node)
+    directory = settings.path.parent
     if own.raft.is_loopback:
         return f"  timeball server --config {quote(str(settings.path))} --node {node}"
     files = list(dict.fromkeys(_needed_files(settings, node)))

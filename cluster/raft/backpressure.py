@@ -71,7 +71,8 @@ class DrainRate:
                 self.slots_per_s += (rate - self.slots_per_s) * (_RATE_SMOOTHING if known else 1)
                 self._measured_at = now
         if now > self._applied_at:
-            self._applied_at, self._drained = now, 0
+            self._applied_at = now
+            self._drained = 0
         self._backlogged = backlogged
 
     def interrupt(self) -> None:

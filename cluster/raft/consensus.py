@@ -199,11 +199,14 @@ class Consensus:
             join=self._join,
         )
         self._engine.fsync_observers = self.observe_fsync
-        self._engine.on_aside, self._engine.before_snapshot = self.on_aside, self.before_snapshot
-        self._engine.level, self._engine.state_capacity = self._level, self._state_capacity
+        self._engine.on_aside = self.on_aside
+        self._engine.before_snapshot = self.before_snapshot
+        self._engine.level = self._level
+        self._engine.state_capacity = self._state_capacity
         self._engine.may_apply = self.may_apply
         self._engine.history_caught_up = self._history_caught_up
-        self._engine.cluster_level, self._engine.may_promote = self._cluster_level, self.may_promote
+        self._engine.cluster_level = self._cluster_level
+        self._engine.may_promote = self.may_promote
         self._engine.membership.announce(self._report)
         try:
             self._engine.member_tracker.refresh()
@@ -382,20 +385,23 @@ class Consensus:
         return [name for name in self.members.names if name != self._name]
 
     def peers(self) -> list[PeerStatus]:
-        engine, now = self._running, self._clock()
+        engine = self._running
+        now = self._clock()
         statuses = []
         for peer in self._peer_names():
             match_index = age = share = level = waiting_for = None
             member = engine.members.get(peer)
             if engine.leadership is not None and member is not None:
                 progress = engine.leadership.progress(peer)
-                match_index, age = progress.match, now - progress.last_response
+                match_index = progress.match
+                age = now - progress.last_response
                 share = progress.snapshot_share
                 level = progress.level if engine.connected(peer) else None
                 if not member.votes:
                     waiting_for = engine.changes.promotion_obstacle(engine.leadership, member)
             standing, incarnation = engine.membership.of(peer)
-            connected, skew = engine.connected(peer), engine.clocks.skew_ms(peer)
+            connected = engine.connected(peer)
+            skew = engine.clocks.skew_ms(peer)
             status = PeerStatus(peer, connected, match_index, age, standing, incarnation, share)
             status = replace(status, level=level, clock_skew_ms=skew, waiting_for=waiting_for)
             if (said := engine.membership.introduction(peer)) is not None:

@@ -361,7 +361,8 @@ class GroupCommit(Observer):
 
     def _gather(self) -> list[Proposal]:
         """Collect the next entry's operations: work in progress, new work, then sources."""
-        slots, free_bytes = self._sizer.slots, self._settings.max_entry_bytes
+        slots = self._sizer.slots
+        free_bytes = self._settings.max_entry_bytes
         in_progress_slots, new_slots, new_bytes = self._reserve(slots, free_bytes)
         extra = self._sizer.extra_slots
         slots += extra
@@ -390,7 +391,8 @@ class GroupCommit(Observer):
         A queue's oldest proposal is written even if it exceeds the queue's share. The following
         entry then keeps to the shares, and the one after that lets the other queue exceed its own.
         """
-        new_share, in_progress_share = int(slots * _NEW_SHARE), int(slots * _IN_PROGRESS_SHARE)
+        new_share = int(slots * _NEW_SHARE)
+        in_progress_share = int(slots * _IN_PROGRESS_SHARE)
         bytes_share = int(free_bytes * _NEW_SHARE)
         whole = not self._share_exceeded
         in_progress_first = not (self._in_progress_exceeded_share and self._new_work.proposals)

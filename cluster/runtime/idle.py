@@ -44,7 +44,9 @@ class IdlePacer:
         """
         is_busy = progress is None or progress != self._progress
         if is_busy or now_s >= self._rest_until_s:
-            self.is_idle, self._progress, self._rest_until_s = not is_busy, progress, now_s + REST_S
+            self.is_idle = not is_busy
+            self._progress = progress
+            self._rest_until_s = now_s + REST_S
             while self._waiting:
                 asyncio.get_running_loop().call_soon(self._waiting.pop().run)
 

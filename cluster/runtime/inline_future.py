@@ -96,14 +96,16 @@ class InlineFuture(Generic[T]):
         If kept, it would form a reference cycle with its traceback, which would also grow with each
         future that shares the error.
         """
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         assert error is not None
         return error.with_traceback(None)
 
     def _settle(self) -> None:
         assert not self._done, "a future is settled only once"
         self._done = True
-        watcher, self._watcher = self._watcher, None
+        watcher = self._watcher
+        self._watcher = None
         if watcher is not None:
             watcher.settled()
 

@@ -115,9 +115,11 @@ def _cgroup_limits(root: Path) -> Iterator[int]:
     for line in _lines(root / "proc/self/cgroup"):
         _, controllers, path = line.split(":", 2)
         if not controllers:
-            mount, names = "sys/fs/cgroup", ["memory.max", "memory.high"]
+            mount = "sys/fs/cgroup"
+            names = ["memory.max", "memory.high"]
         elif "memory" in controllers.split(","):
-            mount, names = "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
+            mount = "sys/fs/cgroup/memory"
+            names = ["memory.limit_in_bytes"]
         else:
             continue
         group = PurePosixPath(path.lstrip("/"))

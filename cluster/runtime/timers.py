@@ -125,7 +125,8 @@ class AlignedTimers:
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Handle:
         """Schedule a call for when `monotonic_ms` has advanced by `delay_ms`."""
-        at_ms, call = self.monotonic_ms() + delay_ms, _Call(callback)
+        at_ms = self.monotonic_ms() + delay_ms
+        call = _Call(callback)
         if at_ms in self._calls:
             self._calls[at_ms].append(call)
         else:
@@ -140,7 +141,8 @@ class AlignedTimers:
         self._alarm.close()
 
     def _fire(self) -> None:
-        now_ms, due_times = self.monotonic_ms(), self._due_times
+        now_ms = self.monotonic_ms()
+        due_times = self._due_times
         self._firing = True
         try:
             while due_times and due_times[0] <= now_ms:

@@ -41,7 +41,8 @@ def planned_due_ms(recurrence: Recurrence) -> int:
 
 def later_runs(recurrence: Recurrence, now_ms: int) -> LaterRuns | None:
     """Return the runs that the planner has yet to create, if any. Raises `TimetableError`."""
-    timetable, after_ms = recurrence.timetable, recurrence.planned_ms
+    timetable = recurrence.timetable
+    after_ms = recurrence.planned_ms
     limit = max(timetable.max_runs - recurrence.made, 0) if timetable.max_runs else None
     if limit == 0 or not (recurrence.moves or recurrence.resume_ms):
         return None
@@ -56,7 +57,8 @@ def later_runs(recurrence: Recurrence, now_ms: int) -> LaterRuns | None:
 
 
 def _without_durations(recurrence: Recurrence, present_ms: int) -> Timetable:
-    timetable, rule = recurrence.timetable, recurrence.timetable.rules[0]
+    timetable = recurrence.timetable
+    rule = recurrence.timetable.rules[0]
     assert isinstance(rule, Every)
     ended_ms = max(recurrence.planned_ms, present_ms if recurrence.awaits_end else 0)
     first_ms = max(ended_ms + rule.interval_ms, recurrence.resume_ms, timetable.begins_ms)

@@ -146,7 +146,8 @@ def _explain_zone(name: str, at_s: int, before_s: int) -> Iterator[str]:
 
 def _explain_calendar(rule: Interval, at_ms: int) -> Iterator[str]:
     """Yield notes on how a short month or a clock change affects a fire."""
-    tz, at_s = zone(rule.time_zone), at_ms // 1000
+    tz = zone(rule.time_zone)
+    at_s = at_ms // 1000
     period = tz.period(at_s)
     wall = next(calendar_intervals.steps_after(rule, at_ms - 1)).wall_ms // 1000
     day = calendar_intervals.anchor_date(rule).day
@@ -165,7 +166,8 @@ def _comes_again(tz: Zone, period: OffsetPeriod, wall_s: int) -> bool:
 
 def _explain_cron(rule: Cron, at_s: int) -> Iterator[str]:
     """Yield notes on how a clock change affects a fire."""
-    expression, tz = parse(rule.expression), zone(rule.time_zone)
+    expression = parse(rule.expression)
+    tz = zone(rule.time_zone)
     period = tz.period(at_s)
     if at_s == period.start_s and fire_times.fires_after_gap(expression, period):
         gap = period.start_s + period.before_s, period.start_s + period.offset_s
@@ -185,7 +187,8 @@ def _explain_cron(rule: Cron, at_s: int) -> Iterator[str]:
 
 
 def _explain_gap(walls_s: Iterable[int], period: OffsetPeriod) -> str:
-    wall, end = period.start_s + period.before_s, period.start_s + period.offset_s
+    wall = period.start_s + period.before_s
+    end = period.start_s + period.offset_s
     skipped = [_clock(at) for at in islice(walls_s, GAP_TIMES_SHOWN + 1)]
     if len(skipped) > GAP_TIMES_SHOWN:
         skipped[GAP_TIMES_SHOWN] = "others"

@@ -63,7 +63,8 @@ class Forecast:
     """The runs that come due in `now_ms` < t <= `end_ms`. `add` each job, then `finish`."""
 
     def __init__(self, now_ms: int, end_ms: int) -> None:
-        self._now_ms, self._end_ms = now_ms, end_ms
+        self._now_ms = now_ms
+        self._end_ms = end_ms
         self.start_ms = now_ms - now_ms % MINUTE_MS
         self.per_minute = [0] * (self._minute_of(end_ms) + 1)
         """The runs of each minute from `start_ms` on."""
@@ -123,10 +124,13 @@ class Forecast:
     def _series_of(self, later: LaterRuns, offset_ms: int) -> Generator[int, None, _Series]:
         timetable, after_ms, limit = later
         after_ms, to_ms = bounds(timetable, after_ms, self._end_ms - offset_ms)
-        rules, exclusions, phase_ms = timetable.rules, timetable.exclusions, 0
+        rules = timetable.rules
+        exclusions = timetable.exclusions
+        phase_ms = 0
         if (every := _fixed_interval(timetable)) is not None:
             # An exclusion covers whole seconds, so with one the times must stay in their seconds.
-            step_ms, anchor_ms = every.interval_ms, every.anchor_ms
+            step_ms = every.interval_ms
+            anchor_ms = every.anchor_ms
             phase_ms = anchor_ms % (gcd(step_ms, 1_000) if exclusions else step_ms)
             rules = (Every(step_ms, anchor_ms % step_ms - phase_ms),)
             after_ms = max(after_ms, anchor_ms - 1)
@@ -145,7 +149,8 @@ class Forecast:
         return _Series(times, low, high if limit is None else min(high, low + limit), shift_ms)
 
     def _list(self, timetable: Timetable, after_ms: int) -> Generator[int, None, _Times]:
-        values, grain_ms = array("q"), MINUTE_MS
+        values = array("q")
+        grain_ms = MINUTE_MS
         while after_ms < self._end_ms:
             found, after_ms = walk_far(timetable, after_ms, self._end_ms, _STEP)
             values.extend(found)
@@ -158,7 +163,8 @@ class Forecast:
     def finish(self) -> Iterator[int]:
         """Add up the series, and find the busiest minute and its tasks."""
         for series, tasks in self._series.items():
-            jobs, place = tasks.total(), series.low
+            jobs = tasks.total()
+            place = series.low
             while place < series.high:
                 minute = self._minute_of(series.times.values[place] + series.shift_ms)
                 following = series.place_of(self.start_ms + (minute + 1) * MINUTE_MS)

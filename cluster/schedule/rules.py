@@ -81,7 +81,8 @@ def count_between(rule: Every | Cron | At, after_ms: int, to_ms: int) -> int:
     if to_ms <= after_ms:
         return 0
     if isinstance(rule, Cron):
-        expression, tz = parse(rule.expression), zone(rule.time_zone)
+        expression = parse(rule.expression)
+        tz = zone(rule.time_zone)
         return fire_times.count(expression, tz, _second_after(after_ms), to_ms // 1000 + 1)
     if isinstance(rule, Interval) and rule.time_zone:
         return calendar_intervals.count_between(rule, after_ms, to_ms)

@@ -194,7 +194,9 @@ def _times(timetable: Timetable, after_ms: int, to_ms: int, cost: _WalkCost) -> 
     Stops early, at an excluded time, if the work limit is reached after at least one result.
     """
     exclusions = _Exclusions(timetable.exclusions)
-    covered, until_ms, found = False, after_ms, False
+    covered = False
+    until_ms = after_ms
+    found = False
     read_on = 0
     latest_ms = after_ms
     first_covered_ms: int | None = None
@@ -211,7 +213,8 @@ def _times(timetable: Timetable, after_ms: int, to_ms: int, cost: _WalkCost) -> 
             if not covered:
                 yield at_ms
                 first_covered_ms = None
-                read_on, found = 0, True
+                read_on = 0
+                found = True
                 continue
             if first_covered_ms is None:
                 first_covered_ms = at_ms

@@ -102,13 +102,15 @@ class Zone:
     def _period(self, instant_s: int) -> OffsetPeriod:
         year = datetime.datetime.fromtimestamp(instant_s, datetime.UTC).year
         changes = self._of_year(year - 1) + self._of_year(year) + self._of_year(year + 1)
-        start, end = _year_start(year - 1), _year_start(year + 2)
+        start = _year_start(year - 1)
+        end = _year_start(year + 2)
         before = offset = self.offset(instant_s)
         for at, was, _ in changes:
             if at > instant_s:
                 end = at
                 break
-            start, before = at, was
+            start = at
+            before = was
         return OffsetPeriod(start, end, offset, before)
 
     def _of_year(self, year: int) -> list[tuple[int, int, int]]:
@@ -123,7 +125,8 @@ class Zone:
 
     def _find_changes(self, start: int, end: int) -> list[tuple[int, int, int]]:
         changes = []
-        at, offset = start - 1, self.offset(start - 1)
+        at = start - 1
+        offset = self.offset(start - 1)
         while at < end - 1:
             step = min(at + _SAMPLE_S, end - 1)
             then = self.offset(step)
@@ -136,7 +139,8 @@ class Zone:
                     else:
                         high = middle
                 changes.append((high, offset, then))
-            at, offset = step, then
+            at = step
+            offset = then
         return changes
 
 

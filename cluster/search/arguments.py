@@ -123,7 +123,8 @@ def _arguments(payload: Any, reveals: bool) -> Any:
 
 def _by_name(call: dict[str, Any]) -> dict[Any, Any]:
     """Return the positional arguments of a Django call by the `names` that it has recorded."""
-    values, names = call["args"], call.get("names", [])
+    values = call["args"]
+    names = call.get("names", [])
     with suppress(*_UNDECODABLE):  # those of a large payload are still encoded
         values = _decode_list(values) if type(values) is msgspec.Raw else values
         names = _decode(names) if type(names) is msgspec.Raw else names
@@ -172,7 +173,8 @@ def marked(declared: SensitiveNames, queue: str, packed: bytes) -> bytes:
         return packed
     called = payload["task"]
     if type(ending := payload.get("ending")) is dict:  # a reaction has the ended task's arguments
-        called, queue = str(ending.get("task")), str(ending.get("queue"))
+        called = str(ending.get("task"))
+        queue = str(ending.get("queue"))
     changed = with_declared_mark(declared, queue, called, payload)
     return packed if changed is payload else _encode(changed)
 

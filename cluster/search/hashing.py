@@ -63,14 +63,16 @@ def entries_of(payloads: Sequence[bytes], labels: Iterable[str], errors: Iterabl
         columns = _descend(columns, texts)
     room = SPARE_VALUES + VALUES_PER_EXECUTION * len(payloads)
     hashes: list[int] = []
-    names, skipped = bytearray(), bytearray()
+    names = bytearray()
+    skipped = bytearray()
     for name, values in sorted(texts.items(), key=lambda item: len(item[1])):
         if len(hashes) + len(values) > room:
             skipped.append(name)
         else:
             hashes += map(crc32, values)
             names += bytes([name]) * len(values)
-    packed, words = bytearray(ENTRY_BYTES * len(hashes)), struct.pack(f"<{len(hashes)}I", *hashes)
+    packed = bytearray(ENTRY_BYTES * len(hashes))
+    words = struct.pack(f"<{len(hashes)}I", *hashes)
     for place in range(4):
         packed[place::ENTRY_BYTES] = words[place::4]
     packed[4::ENTRY_BYTES] = names

@@ -39,7 +39,8 @@ _WIDTH: Final = 8
 def content_of(state: StateMachine, execution: Execution) -> Content:
     """Return what terms can find in an execution that is in memory."""
     job = execution.job
-    options, step = options_of(execution), state.workflows.steps_by_job.get(job.id)
+    options = options_of(execution)
+    step = state.workflows.steps_by_job.get(job.id)
     schedule = "" if job.recurrence is None else job.recurrence.name
     queue = queue_of(execution)
     names = names_of(queue, options.task, schedule, 0 if step is None else step[0].workflow.id)
@@ -95,7 +96,8 @@ class PendingIndex(StateObserver):
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:
         """Note the indexed jobs that may have changed."""
-        through, changed = self._through, self._changed
+        through = self._through
+        changed = self._changed
         if not through:
             return
         before = len(changed)
@@ -132,7 +134,8 @@ class PendingIndex(StateObserver):
             elif self._gap is not None:
                 yield self._fill(*self._gap)
             elif (newest := self._newest()) > self._through:
-                self._gap, self._through = (self._through, newest + 1), newest
+                self._gap = (self._through, newest + 1)
+                self._through = newest
             else:
                 return
 
@@ -154,7 +157,8 @@ class PendingIndex(StateObserver):
 
     def _add(self, jobs: Iterable[Job]) -> int:
         """Make one group of the leading jobs, and return its cost."""
-        state, start = self._state, len(self._jobs)
+        state = self._state
+        start = len(self._jobs)
         payloads: dict[bytes, None] = {}
         labels: set[str] = set()
         errors: list[str] = []
@@ -198,7 +202,8 @@ class PendingIndex(StateObserver):
             return None
         places = hashing.offsets(entries, needle, _WIDTH, 4)
         groups = {struct.unpack_from("<I", entries, at)[0] for at in places}.union(*skipped)
-        starts, found = self._starts, set[int]()
+        starts = self._starts
+        found = set[int]()
         for group in groups:
             found.update(self._jobs[starts[group] : starts[group + 1]])
         return found

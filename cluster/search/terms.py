@@ -109,7 +109,8 @@ class Matcher:
 
         Each has a job id, and a record in MessagePack that contains its `Content`.
         """
-        joined, ends = b"".join(records).lower(), list(accumulate(map(len, records)))
+        joined = b"".join(records).lower()
+        ends = list(accumulate(map(len, records)))
         found: set[int] = set()
         for terms in self._query:
             places = set(range(len(records)))
@@ -154,7 +155,8 @@ class Matcher:
             return True
         if not term.values or term.place not in ("anywhere", "argument"):
             return False
-        needles, payload = self._needles[term], content.payload.lower()
+        needles = self._needles[term]
+        payload = content.payload.lower()
         if needles is not None and not any(needle in payload for needle in needles):
             return False
         return self._is_in_arguments(term, content, in_doubt)

@@ -290,7 +290,8 @@ class RaftGroup(StateObserver):
     def _build_archive(
         self, location: Location | None, clock: Callable[[], float], now_ms: Callable[[], int]
     ) -> ArchiveService | None:
-        own, replica = self._settings.archive, self.consensus
+        own = self._settings.archive
+        replica = self.consensus
         if location is None or not own.enabled:
             return None
         min_free_bytes = self._settings.process.min_free_mib * 1024 * 1024
@@ -309,7 +310,8 @@ class RaftGroup(StateObserver):
         )
         archive.feed.max_bytes = min(archive.feed.max_bytes, self._memory.archive_feed)
         if raft is not None:
-            raft.before_snapshot, raft.may_apply = archive.before_snapshot, archive.may_apply
+            raft.before_snapshot = archive.before_snapshot
+            raft.may_apply = archive.may_apply
         return archive
 
     def _has_history(self) -> bool:
@@ -494,10 +496,12 @@ class RaftGroup(StateObserver):
 
     def _rebuild(self) -> None:
         """Discard the leader's work, and derive it from the state as a new leader would."""
-        term, loop = self.consensus.leading_term, asyncio.get_running_loop()
+        term = self.consensus.leading_term
+        loop = asyncio.get_running_loop()
         if term is not None and not self._rebuilding:
             at_s = max(loop.time(), self._rebuild_after_s)
-            self._rebuilding, self._rebuild_after_s = True, at_s + REBUILD_PAUSE_S
+            self._rebuilding = True
+            self._rebuild_after_s = at_s + REBUILD_PAUSE_S
             loop.call_at(at_s, self._activate_again)
         self._stop_serving()
 

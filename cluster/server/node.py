@@ -201,7 +201,8 @@ class Node:
         self._add_metrics()
 
     def _add_metrics(self) -> None:
-        group, add = self.group, self.metrics.add
+        group = self.group
+        add = self.metrics.add
         self.metrics.watch(group.services)
         add(node_metrics.member_metrics, group.services)
         add(node_metrics.log_metrics, group.consensus, group.commit)

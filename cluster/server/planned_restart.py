@@ -83,7 +83,8 @@ class PlannedRestart:
 
     async def prepare(self) -> None:
         """End the claims, and wait until no running job would suffer from a restart."""
-        dispatcher, began_ms = self._dispatcher, self._now_ms()
+        dispatcher = self._dispatcher
+        began_ms = self._now_ms()
         dispatcher.end_claims()
         await self.extend_leases()
         await self._wait_while(
@@ -98,14 +99,17 @@ class PlannedRestart:
 
     async def extend_leases(self) -> None:
         """Wait until the workers have the extension or seem to be gone."""
-        dispatcher, extension, now_ms = self._dispatcher, self._extension, self._now_ms()
+        dispatcher = self._dispatcher
+        extension = self._extension
+        now_ms = self._now_ms()
         until_ms = now_ms + EXTENSION_MS
         if not dispatcher.has_lease_ending_before(until_ms) or not self._save(until_ms, None):
             return
         _log.info("extending the leases of running jobs, for a restart")
         if extension.until_ms <= now_ms:  # else the tokens of an earlier one still count
             extension.tokens = set()
-        extension.until_ms, extension.is_offered = until_ms, True
+        extension.until_ms = until_ms
+        extension.is_offered = True
         await self._wait_while(
             lambda: dispatcher.has_lease_ending_before(until_ms), now_ms + HEARTBEAT_WAIT_MS
         )

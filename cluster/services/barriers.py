@@ -23,7 +23,9 @@ class Barriers:
         """Call this first in each request, with the state's barrier."""
         is_known = leading_term is not None and leading_term == self._term
         if not is_known or len(self._by_prefix) > _MAX_PREFIXES:
-            self._term, self._for_all, self._by_prefix = leading_term, barrier, {}
+            self._term = leading_term
+            self._for_all = barrier
+            self._by_prefix = {}
 
     def record(self, prefixes: Iterable[bytes], barrier: int) -> None:
         """Note that a barrier has been raised for these values."""

@@ -22,7 +22,8 @@ MAX_WAITING = 4_096
 _RECENT_CANCELLATIONS = 10_000
 _WHOLE = -1
 """Takes the place of the nominal time in the key of a workflow."""
-_ITEMS, _REPLY = "items", "reply"
+_ITEMS = "items"
+_REPLY = "reply"
 _GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
 
 

@@ -24,7 +24,8 @@ class InEffect(NamedTuple):
 
 def in_effect(state: StateMachine, subject: Subject) -> InEffect:
     """Look up a subject of any kind."""
-    (kind, name, queue), known = subject, state.declarations
+    (kind, name, queue) = subject
+    known = state.declarations
     if kind == "schedule" and (job := known.get(name)) and job.queue == queue:
         return InEffect(app_of_module(job.module), job.fingerprint, job.superseded)
     if kind == "task" and (task := known.tasks.named(name).get(queue)):
@@ -55,7 +56,8 @@ def may_use_subject(call: ScopedCall, subject: Subject) -> bool:
 
 def versions_in_charge(call: ScopedCall) -> list[str]:
     """Return each app's latest version that is neither draining nor replaced by another's."""
-    state, found = call.services.state, []
+    state = call.services.state
+    found = []
     known = state.declarations.versions
     for app, order in known.order.items():
         variants = [

@@ -52,7 +52,8 @@ async def find_leftovers(services: Services) -> ByVersion:
     """Scan the unfinished jobs, unless the active code accepts all that the draining code does."""
     if (scheduler := services.dispatcher.scheduler) is None:
         return {}
-    state, clock = services.state, scheduler.workers.monotonic_ms
+    state = services.state
+    clock = scheduler.workers.monotonic_ms
     rosters = {queue: x for queue, x in scheduler.ready.rosters.items() if x.replaced}
     if any(one not in _scans or _scans[one][0] <= clock() for one in rosters.values()):
         scanned = await _scan(services, scheduler.ready, rosters)
@@ -106,7 +107,9 @@ async def _scan(
 
 async def _future_steps(services: Services, queues: set[str]) -> AsyncIterator[NewJob]:
     """Yield the steps that have no job yet, of the workflows that use one of the queues."""
-    state, time_slice, after = services.state, services.time_slice, ""
+    state = services.state
+    time_slice = services.time_slice
+    after = ""
     while jobs := state.recurring.after(after, _PAGE):
         after = listing_key(jobs[-1])
         for job in jobs:

@@ -35,16 +35,23 @@ _HIDDEN = LimitWait("", "", "", None, "It waits for a limit that the caller was 
 
 def limit_view(services: Services, name: str, key: str | None, waiting: int | None) -> LimitView:
     """Render a limit, or one of its keys."""
-    limits, now_ms = services.state.limits, services.now_ms()
+    limits = services.state.limits
+    now_ms = services.now_ms()
     known = limits.definitions.get(name) or LimitDefinition(name)
-    override, allowance, used = known.override, known.allowance, None
+    override = known.override
+    allowance = known.allowance
+    used = None
     has_base = key is not None or known.declared is not None
-    paused, held_until_ms, running = override.paused, known.held_until_ms, limits.leased_of(name)
+    paused = override.paused
+    held_until_ms = known.held_until_ms
+    running = limits.leased_of(name)
     if key is not None:
         usage = limits.usage(name, key, now_ms)
         override = limits.overrides.get(name, {}).get(key, NO_OVERRIDE)
         allowance = usage.allowance or allowance
-        paused, held_until_ms, running = usage.paused, usage.held_until_ms, usage.leased
+        paused = usage.paused
+        held_until_ms = usage.held_until_ms
+        running = usage.leased
         used = None if allowance.rate_limit is None else usage.used
     return LimitView(
         name=name,
@@ -70,7 +77,8 @@ def overridden_settings(override: Override) -> tuple[str, ...]:
 
 def unreached_keys(services: Services, name: str, change: Override) -> tuple[str, ...]:
     """Return a warning if keys have their own value for a setting that a whole limit has got."""
-    sets_places, sets_rate = change.max_concurrency != -1, change.rate_limit is not None
+    sets_places = change.max_concurrency != -1
+    sets_rate = change.rate_limit is not None
     keys = [
         key
         for key, own in services.state.limits.overrides.get(name, {}).items()

@@ -263,7 +263,8 @@ class Services:
 
     def is_known_queue(self, queue: str) -> bool:
         """Whether a queue is configured or holds any job."""
-        state, listed = self.state, self.settings.queues or ()
+        state = self.state
+        listed = self.settings.queues or ()
         return queue in state.queues or queue in state.configured or queue in listed
 
     def require_known_queue(self, queue: str | None) -> None:

@@ -34,7 +34,8 @@ def settings_of(services: Services, name: str) -> tuple[QueueSettings, int]:
 
 async def queue_views(call: ScopedCall, names: list[str]) -> list[QueueDetails]:
     """Render queues with their current settings."""
-    diagnosis, views = call.services.diagnosis(), []
+    diagnosis = call.services.diagnosis()
+    views = []
     for name in names:
         if diagnosis is not None and diagnosis.examined > MAX_EXAMINED:
             await call.services.time_slice.wait_for_time()
@@ -50,7 +51,8 @@ def queue_view(
     diagnosis: Diagnosis | None = None,
 ) -> QueueDetails:
     """Render a queue with the given settings."""
-    services, dispatcher = call.services, call.services.dispatcher
+    services = call.services
+    dispatcher = call.services.dispatcher
     diagnosis = diagnosis or services.diagnosis()
     delays = [] if diagnosis is None else diagnosis.of_queue(name)
     reasons = tuple(reason_view(call, delay) for delay in delays[:_REASONS_SHOWN])

@@ -11,7 +11,8 @@ from timeball.cluster.services.leftovers import ByVersion
 from timeball.cluster.services.node import Services
 from timeball.cluster.wire.ids import encode_execution_id
 
-_WORKERS_SHOWN, _RUNS_SHOWN = 100, 10
+_WORKERS_SHOWN = 100
+_RUNS_SHOWN = 10
 
 
 def versions_of(
@@ -23,9 +24,11 @@ def versions_of(
     names_workers: bool = True,
 ) -> list[VersionView]:
     """Render the versions as far as they concern the allowed queues. Raises NotServing."""
-    state, registry = services.state, services.dispatcher.workers()
+    state = services.state
+    registry = services.dispatcher.workers()
     served = registry.queues_by_version()
-    views, leftovers = [], leftovers or {}
+    views = []
+    leftovers = leftovers or {}
     for name in sorted({*served, *leftovers, *state.durable.pinned, *in_charge}):
         with_workers = set(filter(may_use, served.get(name, ())))
         pinned = state.durable.pinned.get(name, {})

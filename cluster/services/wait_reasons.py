@@ -49,7 +49,8 @@ def reason_of_execution(call: ScopedCall, execution: Execution) -> WaitReason | 
     diagnosis = call.services.diagnosis()
     if diagnosis is None or (found := diagnosis.trace(execution, call.may_see)) is None:
         return None
-    worst, view = found[0], reason_view(call, found[1])
+    worst = found[0]
+    view = reason_view(call, found[1])
     if worst is execution:
         return view
     other = encode_execution_id(str(worst.job.id), worst.nominal_ms)

@@ -403,7 +403,8 @@ class StateReader:
         for job in self._store.jobs.oldest_first(after[0]):
             if job.id >= before_job:
                 break
-            executions, recurrence = job.executions, job.recurrence
+            executions = job.executions
+            recurrence = job.recurrence
             if recurrence is not None:
                 first_ms = after[1] + 1 if job.id == after[0] else 0
                 times = sorted([ms for ms in recurrence.live if ms >= first_ms])

@@ -112,7 +112,8 @@ class Authority(NamedTuple):
         """Issue a node's certificate, and return the files that `[tls]` names for it."""
         certificate, key = self.issue(settings.name, settings.node(name), hosts, days)
         paths = settings.tls_files(name)
-        public, private = pem.certificates_pem([certificate]), pem.key_pem(key)
+        public = pem.certificates_pem([certificate])
+        private = pem.key_pem(key)
         if paths.cert_file == paths.key_file:
             return [(paths.key_file, public + private, pem.PRIVATE_MODE)]
         return [
@@ -151,7 +152,8 @@ def default_ca_key(ca_file: Path) -> Path:
 
 def certificate_files(settings: Settings, hosts: Iterable[str] = ()) -> list[File]:
     """Generate a new CA and a certificate for every node. Nothing is written."""
-    authority, extra = Authority.create(), list(hosts)
+    authority = Authority.create()
+    extra = list(hosts)
     ca_file = settings.tls_files(settings.nodes[0].name).ca_file
     files = [
         (ca_file, pem.certificates_pem([authority.certificate]), pem.PUBLIC_MODE),

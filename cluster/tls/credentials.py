@@ -52,8 +52,10 @@ class Credentials(NamedTuple):
 
 def load_credentials(settings: Settings, name: str) -> Credentials:
     """Load and check the files of the node `name`. Raises CertificateError."""
-    files, node = settings.tls_files(name), settings.node(name)
-    cas, chain = pem.read_certificates(files.ca_file), pem.read_certificates(files.cert_file)
+    files = settings.tls_files(name)
+    node = settings.node(name)
+    cas = pem.read_certificates(files.ca_file)
+    chain = pem.read_certificates(files.cert_file)
     if pem.read_key(files.key_file).public_key() != chain[0].public_key():
         raise CertificateError(
             f"{files.key_file} is not the key of the first certificate in {files.cert_file}"
@@ -85,7 +87,8 @@ def load_credentials(settings: Settings, name: str) -> Credentials:
 
 
 def _check_dates(certificate: x509.Certificate, files: TlsFiles) -> None:
-    start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    start = certificate.not_valid_before_utc
+    end = certificate.not_valid_after_utc
     if datetime.now(UTC) > end:
         raise CertificateError(
             f"{files.cert_file} expired on {end:%Y-%m-%d %H:%M} UTC; renew it, for example with "
@@ -123,7 +126,8 @@ def _raft_context(protocol: int, trusted: bytes, files: TlsFiles) -> ssl.SSLCont
 
 
 def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None) -> None:
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     ends = (
         client.wrap_bio(to_client, to_server, server_hostname=host and host.partition("%")[0]),
         server.wrap_bio(to_server, to_client, server_side=True),

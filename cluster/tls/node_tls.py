@@ -119,7 +119,9 @@ class NodeTls:
             return
         if self._read_files() != content:
             return  # still being written: the contexts may mix two versions
-        self._credentials, self._loaded, self.reload_error = credentials, content, None
+        self._credentials = credentials
+        self._loaded = content
+        self.reload_error = None
         _log.info(
             "node %s: reloaded the TLS files; the certificate expires on %s",
             self._name,

@@ -56,7 +56,8 @@ def encode_execution_id(job_id: str, nominal_ms: int) -> str:
 def decode_execution_id(text: str) -> tuple[int, int]:
     """Parse an execution id as (job, nominal time). Raises ValueError if it is malformed."""
     dash = text.find("-")
-    job, nominal_ms = _number(text, 0, dash), _number(text, dash + 1, len(text))
+    job = _number(text, 0, dash)
+    nominal_ms = _number(text, dash + 1, len(text))
     if job < 0 or nominal_ms < 0:
         raise ValueError(f"not an execution id: {messages.clip(text, _SHOWN)!r}")
     return job, nominal_ms

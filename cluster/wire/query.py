@@ -94,7 +94,8 @@ class QueryString(dict[str, str]):
 
     def number(self, parameter: Parameter) -> int:
         """Parse an integer within its declared bounds; if absent, give its default or 0."""
-        text, bounds = self.get(parameter.name), get_args(parameter.kind)[1]
+        text = self.get(parameter.name)
+        bounds = get_args(parameter.kind)[1]
         if text is None:
             return parameter.default or 0
         is_number = text.isascii() and text.isdigit() and len(text) <= 19
@@ -107,7 +108,8 @@ class QueryString(dict[str, str]):
 
     def text(self, parameter: Parameter) -> str | None:
         """Parse a parameter that `text_filter` declared."""
-        text, limits = self.get(parameter.name), get_args(parameter.kind)[1]
+        text = self.get(parameter.name)
+        limits = get_args(parameter.kind)[1]
         if text is not None and len(text) > limits.max_length:
             raise InvalidRequest.at(parameter.name, f"longer than {limits.max_length} characters")
         if text == "" and limits.min_length:
@@ -158,7 +160,8 @@ class QueryString(dict[str, str]):
 
     def time_range(self, what: str) -> Span:
         """Parse the range between `{what}_after` and `{what}_before`."""
-        after, before = self.timestamp(f"{what}_after"), self.timestamp(f"{what}_before")
+        after = self.timestamp(f"{what}_after")
+        before = self.timestamp(f"{what}_before")
         return Span(
             ALWAYS.from_ms if after is None else after,
             ALWAYS.before_ms if before is None else before,

@@ -151,7 +151,8 @@ class Connection(asyncio.Protocol):
             if not buffer:
                 buffer += data
             return
-        ended, self._ended = self._ended, None
+        ended = self._ended
+        self._ended = None
         if ended is None or len(received) > self._end:
             self._ended = ended
             self.close()  # unsolicited response
@@ -164,7 +165,8 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """Either side closed the connection."""
         self._transport = None
-        ended, self._ended = self._ended, None
+        ended = self._ended
+        self._ended = None
         if ended is not None:
             ended(None)
 
@@ -299,7 +301,8 @@ class LeaderConnection:
         if answer is not None:
             status, body = answer
             if status not in UNAVAILABLE or _OVERLOADED in body:
-                then, self._then = self._then, None
+                then = self._then
+                self._then = None
                 assert then is not None
                 then(status, body)
                 return

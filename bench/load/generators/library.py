@@ -55,7 +55,8 @@ async def stamp(payload: str) -> None:
 
 
 async def _stamp_all(payload: list[str]) -> None:
-    now_ns, jobs = time.time_ns(), current_execution().batch
+    now_ns = time.time_ns()
+    jobs = current_execution().batch
     _started.extend([(now_ns, one, job.delivery) for one, job in zip(payload, jobs, strict=True)])
 
 
@@ -141,7 +142,8 @@ class LibrarySubmitter(Submissions):
         self._answered(numbers, bytes(outcomes), sent_ns)
 
     async def _create(self, numbers: range, dues_ms: list[int]) -> list[JobCreated]:
-        queue, batch = self._plan.queue, self._task.options.get("batch")
+        queue = self._plan.queue
+        batch = self._task.options.get("batch")
         if self._plan.jobs_per_post == 1:
             scheduled = self._task.with_options(schedule=At(dues_ms[0]))
             if self._plan.limit_keys:

@@ -88,7 +88,8 @@ class Jobs:
         parts = sample.replace(b"%", b"%%").replace(digits.encode(), b"%010d")
         self._template = parts.replace(DUE_SAMPLE_MS.to_bytes(8, "big"), b"%b")
         """With places for the number, the due time and the numbers of the keys."""
-        self._keyed, self._limit_keys = plan.keyed, plan.limit_keys
+        self._keyed = plan.keyed
+        self._limit_keys = plan.limit_keys
         self._calls: list[bytes] = []
         """For a fleet, a template for each task."""
         for task in plan.fleet.task_names if plan.fleet else ():
@@ -137,11 +138,14 @@ class Submitter(Submissions):
     def _submit(self, batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
         request_id = f"{self._name}-{batch}"
         if self._plan.jobs_per_post == 1:
-            path, body = b"/v1/jobs", self._jobs.one(batch, dues_ms[0])
+            path = b"/v1/jobs"
+            body = self._jobs.one(batch, dues_ms[0])
             extra = b"Timeball-Request-Id: %b\r\n" % request_id.encode()
         else:
             jobs = msgspec.Raw(self._jobs.several(numbers, dues_ms))
-            path, body, extra = b"/v1/jobs/batch", _encoder.encode(_Jobs(jobs, request_id)), MINIMAL
+            path = b"/v1/jobs/batch"
+            body = _encoder.encode(_Jobs(jobs, request_id))
+            extra = MINIMAL
         self._send(self._free.pop(), numbers, (path, body, extra), sent_ns)
 
     def _send(

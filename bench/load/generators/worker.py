@@ -140,7 +140,8 @@ class LoadWorker:
             self._call_later(self._plan.gather_ms / 1000, self._report)
 
     def _record_deliveries(self) -> None:
-        executions, self._arrived = self._arrived, []
+        executions = self._arrived
+        self._arrived = []
         numbers = [int(execution.payload[:NUMBER_DIGITS]) for execution in executions]
         self.log.delivered(numbers, executions)
         self._numbers += numbers

@@ -149,7 +149,8 @@ def send(cli: CliContext, /, or_start: str | None, **options: Any) -> None:
             lambda sent: f"{'already sent' if sent.duplicate else 'sent'} to {sent.execution_id}",
         )
         return
-    job, message_id = _job_to_start(or_start, message), message["message_id"]
+    job = _job_to_start(or_start, message)
+    message_id = message["message_id"]
     cli.run(
         lambda client: client.send_or_start(
             job, message["name"], message["value"], message_id=message_id
@@ -187,7 +188,8 @@ def ask(cli: CliContext, /, wait_ms: int | None, **options: Any) -> None:
     """
     from timeball.client.tasks.replies import ReplyTimeout, RequestFailed
 
-    message, limit_ms = _message(**options), 60_000 if wait_ms is None else wait_ms
+    message = _message(**options)
+    limit_ms = 60_000 if wait_ms is None else wait_ms
 
     async def request(client: Client) -> RequestView:
         sent = await client.send_request(**message)

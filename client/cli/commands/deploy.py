@@ -141,7 +141,8 @@ def _without_worker_log() -> Iterator[None]:
 
 
 def _render_report(report: _Report) -> str:
-    changes, findings = report.declarations, report.jobs.findings
+    changes = report.declarations
+    findings = report.jobs.findings
     parts = [declarations.results_table(changes) if changes else "No declaration would change."]
     parts += map(_render_finding, findings[:_MAX_FINDINGS])
     if hidden := findings[_MAX_FINDINGS:]:

@@ -76,7 +76,9 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
     found: list[FoundExecution] = []
 
     async def read_pages(client: Client) -> SearchPage:
-        ends_s, after, warned = time.monotonic() + max_ms / 1_000, cursor, False
+        ends_s = time.monotonic() + max_ms / 1_000
+        after = cursor
+        warned = False
         while True:
             room = min(limit - len(found), MAX_BATCH)
             page = await client.search_page(cursor=after, limit=room, **filters)

@@ -94,7 +94,8 @@ def add(
     before = cli.call(Client.members)
     known = _find(before, name)
     if known is not None:
-        raft, http = raft or known.raft, http or known.http
+        raft = raft or known.raft
+        http = http or known.http
     if raft is None or http is None:
         raise click.UsageError("give the new node's addresses with --raft and --http")
     if known is not None and (known.raft, known.http) != (raft, http):

@@ -87,7 +87,8 @@ def put(cli: CliContext, /, name: str, kind: Any, filters: dict[str, Any], **opt
     \b
         timeball notify put failures --on job-died --mail ops@example.com
     """
-    kind, for_ms = kind.replace("-", "_"), options.pop("for_ms")
+    kind = kind.replace("-", "_")
+    for_ms = options.pop("for_ms")
     condition = messages.NotificationCondition(kind, for_ms=for_ms, **filters)
     rule = {key: options.pop(key) for key in ("group_ms", "include_output", "ui_url")}
     rule["send_cleared"] = not options.pop("no_cleared")
@@ -134,9 +135,11 @@ def list_rules(cli: CliContext, /, **read_options: Any) -> None:
 
 
 def _table(rules: list[messages.NotificationRuleView]) -> str:
-    rows, notes = [], []
+    rows = []
+    notes = []
     for rule in rules:
-        last, job = rule.last_notification, rule.job
+        last = rule.last_notification
+        job = rule.job
         receiver = ", ".join(job.args["to"]) if job.task == MAIL_TASK else job.task or job.queue
         state = f"firing ({rule.count:,})" if rule.state == "firing" else rule.state
         rows.append((rule.name, state, receiver, last and f"{last.state} {last.created_at}"))

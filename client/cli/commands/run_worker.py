@@ -259,7 +259,8 @@ def start_worker(
             "specify modules with tasks or --allow-commands, or exactly one of --exec COMMAND and"
             " --http URL"
         )
-    given, slots = only_given(options), by_name("--concurrency", concurrency)
+    given = only_given(options)
+    slots = by_name("--concurrency", concurrency)
     shared: dict[str, Any] = {"lease_ms": lease_ms, "name": name, "tags": tags}
     tasks: list[Source] = [*modules]
     if allow_commands:

@@ -54,7 +54,8 @@ def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str
                "b": {"queue": "q", "after": ["a"]}}}
     """
     new = _read_workflow(file)
-    label, key = new.name if name is None else name, idempotency_key or new.idempotency_key
+    label = new.name if name is None else name
+    key = idempotency_key or new.idempotency_key
     cli.run(
         lambda client: client.create_workflow(new.steps, name=label, idempotency_key=key), _status
     )

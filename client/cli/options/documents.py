@@ -37,10 +37,12 @@ def read_text(
 
 def read_json(given: str, option: str, kind: Any = Any, *, unique_keys: bool = False) -> Any:
     """Decode the value of an option as a `kind`. A failure is a usage error of `option`."""
-    source, text = "", given
+    source = ""
+    text = given
     if given == "-" or given.startswith("@"):
         name = given.removeprefix("@")
-        source, text = f"{name}: ", read_text(name, option)
+        source = f"{name}: "
+        text = read_text(name, option)
     data = text.encode(errors="surrogateescape")
     try:
         document = msgspec.json.decode(data)

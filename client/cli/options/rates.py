@@ -61,7 +61,8 @@ _RATE_OPTIONS = (
 
 
 def _rate_keyword(given: dict[str, Any]) -> dict[str, RateLimit | None]:
-    rate, burst = given.get("rate", _NO_RATE), given.get("burst")
+    rate = given.get("rate", _NO_RATE)
+    burst = given.get("burst")
     if rate is not _NO_RATE:
         return {"rate_limit": replace(rate, burst=burst)}
     if burst is not None:

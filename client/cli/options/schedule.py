@@ -123,7 +123,8 @@ def _schedule(given: dict[str, Any]) -> Schedule | None:
     when: dict[str, Any] = {
         name: given.pop(name) for name in ("at", "after_ms", "every", "cron") if name in given
     }
-    anchor, zone = given.pop("anchor", None), given.pop("time_zone", None)
+    anchor = given.pop("anchor", None)
+    zone = given.pop("time_zone", None)
     if "after_ms" in when and len(when) > 1:
         raise click.UsageError(f"{_names(when, 'and')} are mutually exclusive")
     if interval := _interval_options(given, when, zone):

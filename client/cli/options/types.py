@@ -58,7 +58,9 @@ class Parsed(click.ParamType[T]):
     """
 
     def __init__(self, name: str, parse: Callable[[str], T], *, takes_int: bool = False) -> None:
-        self.name, self.parse, self._takes_int = name, parse, takes_int
+        self.name = name
+        self.parse = parse
+        self._takes_int = takes_int
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:
         if self._takes_int and isinstance(value, int):
@@ -155,7 +157,8 @@ def _local_midnight_ms(text: str) -> int:
 
 def require_order(since: str | int | None, until: str | int | None) -> None:
     """Reject a reversed range, which would look as if nothing had happened in it."""
-    since_ms, until_ms = _epoch_ms(since), _epoch_ms(until)
+    since_ms = _epoch_ms(since)
+    until_ms = _epoch_ms(until)
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
         raise click.UsageError("--since must be earlier than --until, as in --since 2d --until 1d")
 

@@ -121,7 +121,8 @@ class _Reader:
 
     def __init__(self, source: str, system: bool | None) -> None:
         self.crontab = Crontab([], [], [], [])
-        self._source, self._system = source, system
+        self._source = source
+        self._system = system
         self._env: dict[str, str] = {}
         self._line = self._time_zone_line = self._jitter_ms = 0
         self._time_zone = ""
@@ -149,7 +150,8 @@ class _Reader:
 
     def _set(self, name: str, value: str) -> None:
         if name == "CRON_TZ":
-            self._time_zone, self._time_zone_line = value, self._line
+            self._time_zone = value
+            self._time_zone_line = self._line
         elif name == "RANDOM_DELAY":
             if not re.fullmatch("[0-9]{1,4}", value):
                 raise ValueError(f"RANDOM_DELAY: expected a number of minutes, got {value!r}")

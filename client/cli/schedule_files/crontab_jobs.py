@@ -96,7 +96,8 @@ def _number(
     name: str, entries: Sequence[CrontabEntry], previous: Sequence[messages.ScheduleView]
 ) -> dict[int, str]:
     """Name the lines that have the same command. Each keeps the most similar earlier job."""
-    free, names = list(previous), {}
+    free = list(previous)
+    names = {}
     for likeness in (2, 1, 0):
         for entry in entries:
             if entry.line not in names:

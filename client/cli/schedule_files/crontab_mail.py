@@ -45,7 +45,8 @@ class MailRules:
     """The rules of one import. `envs` has the variables of each of its jobs."""
 
     def __init__(self, owner: str, queue: str, via: str, envs: list[dict[str, str]]) -> None:
-        self._owner, self._queue = owner, queue
+        self._owner = owner
+        self._queue = queue
         self.jobs = {
             name: messages.NotificationJob(messages.MAIL_TASK, _arguments(env), via)
             for env in envs

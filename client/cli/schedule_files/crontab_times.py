@@ -70,7 +70,8 @@ def translate(expression: str, seed: str) -> Times:
         if not nth:
             reason = f"runs only if day {day.text} is such a weekday, which Timeball cannot express"
             return Times(None, [f"{expression!r} {reason}, so this line is not carried over"], True)
-        day.text, weekday.text = "*", nth
+        day.text = "*"
+        weekday.text = nth
         warnings[:] = [text for text in warnings if not text.startswith(f"{_DAY.name}: */")]
     return Times(" ".join(field.text for field in fields), warnings)
 
@@ -85,7 +86,9 @@ class _FieldReader:
     """One field: `text` is for the cluster; `values` is None if only the cluster can read it."""
 
     def __init__(self, field: _Field, given: str, seed: str, warnings: list[str]) -> None:
-        self._field, self._seed, self._warnings = field, seed, warnings
+        self._field = field
+        self._seed = seed
+        self._warnings = warnings
         self.values: set[int] | None = set()
         items = []
         for item in given.split(","):
@@ -114,7 +117,8 @@ class _FieldReader:
 
     def _rewrite(self, item: str) -> tuple[str, list[int]]:
         """Return an item for the cluster, and its values. Raises ValueError."""
-        field, found = self._field, _ITEM.fullmatch(item)
+        field = self._field
+        found = _ITEM.fullmatch(item)
         if found is None or (step := int(found[5] or 1)) == 0:
             raise ValueError(item)
         if found[1] is not None:

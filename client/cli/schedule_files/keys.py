@@ -11,7 +11,8 @@ from functools import cached_property
 
 from timeball.client import messages
 
-_BASIC, _LITERAL = r'"(?:[^"\\\n]|\\.)*"', r"'[^'\n]*'"
+_BASIC = r'"(?:[^"\\\n]|\\.)*"'
+_LITERAL = r"'[^'\n]*'"
 _PART = re.compile(rf"[\w-]+|{_BASIC}|{_LITERAL}")
 _DOTTED = rf"(?:{_PART.pattern})(?:[ \t]*\.[ \t]*(?:{_PART.pattern}))*"
 _STATEMENT = re.compile(rf"[ \t]*(?:\[\[?[ \t]*({_DOTTED})[ \t]*\]\]?|({_DOTTED})[ \t]*=)")
@@ -81,7 +82,9 @@ class KeyLines:
     def _lines(self) -> dict[tuple[str, ...], int]:
         lines: dict[tuple[str, ...], int] = {}
         table: tuple[str, ...] = ()
-        text, position, line = self._text, 0, 1
+        text = self._text
+        position = 0
+        line = 1
         while position < len(text):
             start = position
             if statement := _STATEMENT.match(text, position):

@@ -43,12 +43,14 @@ class ScheduleFile(NamedTuple):
 
 class _InvalidKey(Exception):
     def __init__(self, key: str, detail: str) -> None:
-        self.key, self.detail = key, detail
+        self.key = key
+        self.detail = detail
 
 
 def read_schedule_file(source: str, text: str) -> ScheduleFile:
     """Parse the text of the file named `source`. Raises `InvalidFile` with all its problems."""
-    document, lines = _parse_toml(source, text), KeyLines(text)
+    document = _parse_toml(source, text)
+    lines = KeyLines(text)
     try:
         _check_keys(document, keys.TOP_LEVEL, "")
         owner = _owner(document)
@@ -71,7 +73,8 @@ def read_schedule_file(source: str, text: str) -> ScheduleFile:
     def locate(name: str, field: str) -> str:
         return place(name, keys.key_of(field))
 
-    declarations, problems = [], []
+    declarations = []
+    problems = []
     for name, table in schedules.items():
         try:
             job = _job(name, _table(table, ""), defaults, owner)
@@ -99,7 +102,8 @@ def _parse_toml(source: str, text: str) -> Table:
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        position, lines = _POSITION.search(str(error)), text.rstrip("\n").split("\n")
+        position = _POSITION.search(str(error))
+        lines = text.rstrip("\n").split("\n")
         number = min(int(position[1]), len(lines)) if position and position[1] else len(lines)
         line = lines[number - 1].strip(" \t")
         detail = _POSITION.sub("", str(error))
@@ -213,7 +217,8 @@ def _workflow(table: Table, own: Table) -> Table:
     for key in (*keys.WHAT, "stdin"):
         if key in own:
             raise _InvalidKey(key, f"`steps` and `{key}` exclude each other")
-    defaults, steps = _step_defaults(table), {}
+    defaults = _step_defaults(table)
+    steps = {}
     for name, step in _table(own["steps"], "steps").items():
         try:
             steps[name] = _step(_table(step, ""), defaults)

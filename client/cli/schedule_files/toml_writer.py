@@ -31,7 +31,8 @@ def write_schedule_file(owner: str, schedules: Iterable[messages.ScheduleView]) 
     lines = [f"owner = {_value(owner)}{remark}"]
     for schedule in schedules:
         assert schedule.name is not None
-        job, header = schedule.job, f"schedules.{_key(schedule.name)}"
+        job = schedule.job
+        header = f"schedules.{_key(schedule.name)}"
         own_tag = messages.OWNER_TAG + schedule.owner if schedule.owner else None
         tags = tuple(tag for tag in job.tags if tag != own_tag)
         table = _schedule(job.schedule) | _work(msgspec.structs.replace(job, tags=tags))

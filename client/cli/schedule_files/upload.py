@@ -143,7 +143,9 @@ class Upload:
             if self.changes[declared.name].action in ("create", "change")
         ]
         removals = sum(change.action == "remove" for change in self.changes.values())
-        total, done, failure = len(writes) + removals, 0, ""
+        total = len(writes) + removals
+        done = 0
+        failure = ""
         try:
             for batch in _batches(writes):
                 versions = {each.name: self.changes[each.name].version for each in batch}
@@ -215,7 +217,8 @@ def _batches(declarations: Sequence[FileJob]) -> Iterator[list[FileJob]]:
             raise InvalidFile([f"{declared.locate('')}: {error}"]) from None
         if len(batch) == _BATCH_JOBS or size + len(packed) > _BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(declared)
         size += len(packed)
     if batch:

@@ -64,7 +64,8 @@ class _Live:
         self._read_s = 0.0
 
     async def run(self) -> None:
-        clock, quit_requested = asyncio.get_running_loop().time, asyncio.Event()
+        clock = asyncio.get_running_loop().time
+        quit_requested = asyncio.Event()
         self._overview, self._read_s = await read_overview(self._client), clock()
         reading = asyncio.create_task(self._read_forever())
         try:
@@ -114,7 +115,8 @@ class _Terminal:
     @contextmanager
     def taken(self) -> Iterator[_Terminal]:
         """Take the terminal over, and give it back at the end and during Ctrl-Z."""
-        loop, keys = asyncio.get_running_loop(), os.name == "posix" and sys.stdin.isatty()
+        loop = asyncio.get_running_loop()
+        keys = os.name == "posix" and sys.stdin.isatty()
         if keys:
             import termios
 

@@ -40,7 +40,8 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
 async def read_overview(client: Client) -> Overview:
     """Raises `TimeballError` only if no node describes the cluster."""
-    cluster, errors = await client.cluster(), {}
+    cluster = await client.cluster()
+    errors = {}
     now_ms = client.surroundings.wall_clock_ms()
     end_ms = now_ms - now_ms % STEP_MS  # an unfinished bucket would look like a drop
 

@@ -27,7 +27,8 @@ class Line(NamedTuple):
 
 def render(overview: Overview, width: int, height: int | None, notice: str = "") -> list[Line]:
     """Return at most `height` lines of at most `width` columns. `notice` goes below the title."""
-    view, time = overview.cluster, datetime.fromtimestamp(overview.time_ms / 1_000).astimezone()
+    view = overview.cluster
+    time = datetime.fromtimestamp(overview.time_ms / 1_000).astimezone()
     up = f"{sum(node.connected for node in view.nodes)}/{len(view.nodes)} nodes"
     title = f"{time:%H:%M:%S}  {view.cluster}  leader {view.leader or 'none'}  {up}"
     head = [Line(title, bold=True), *([Line(notice, "red", True)] if notice else [])]
@@ -64,7 +65,8 @@ def _attention(overview: Overview) -> list[Line]:
     lines = [Line(f"! Cannot read {k}: {v}", "yellow") for k, v in overview.errors.items()]
     if overview.attention is None:
         return [Line(f"! {text}", "red") for text in health.problems(overview.cluster)] + lines
-    findings, total = overview.attention.findings, overview.attention.total
+    findings = overview.attention.findings
+    total = overview.attention.total
     if total > len(findings):
         lines.append(Line(f"! {total - len(findings):,} less urgent findings are left out"))
     return [

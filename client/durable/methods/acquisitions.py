@@ -65,7 +65,8 @@ class AcquireCall(DurableCall):
         self, name: str, uses: tuple[LimitUse, ...], wrap: Callable[[AcquireCall], object]
     ) -> None:
         super().__init__(name)
-        self.uses, self._wrap = uses, wrap
+        self.uses = uses
+        self._wrap = wrap
 
     def poll(self) -> Fields:
         return {"limits": self.uses}
@@ -93,7 +94,9 @@ class Acquisitions:
         table: CheckpointTable,
         waits: Waits,
     ) -> None:
-        self._run, self._context, self._table = run, context, table
+        self._run = run
+        self._context = context
+        self._table = table
         self._share = partial(_Share, context, decision, table, waits)
         stored = table.delivered
         steps = (x for x in reversed(stored) if not is_internal(x) or x.startswith(CANCELLED))
@@ -198,13 +201,17 @@ class _Share:
         waits: Waits,
         call: AcquireCall,
     ) -> None:
-        self._context, self._decision, self._table, self._waits = context, decision, table, waits
+        self._context = context
+        self._decision = decision
+        self._table = table
+        self._waits = waits
         self._call = call
         self._is_settled = False
 
     def settle(self, limits: Sequence[AnyLimit], blocking: bool) -> Coroutine[Any, Any, None]:
         """Check the arguments at once, and return the coroutine that settles."""
-        name, costs = self._call.given_name, {}
+        name = self._call.given_name
+        costs = {}
         for limit, real in zip(limits, uses_of(self._context, limits), strict=True):
             keys = [use.key for use in self._call.uses if use.name == real.name]
             keys = [key for key in keys if key == real.key or not _has_key(limit)]

@@ -313,7 +313,8 @@ class CallRunner:
         if self._decision.is_made:
             await self._decision.slow_down(blocking)
         self._decision.raise_if_stopped(blocking)
-        table, interruptions = self._table, self._interruptions
+        table = self._table
+        interruptions = self._interruptions
         task = None if blocking else asyncio.current_task()
         self._enter(calls, task)
         is_cancelled = False
@@ -441,12 +442,15 @@ class CallRunner:
         self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None, may_stay: bool
     ) -> None:
         """Create the checkpoints that are missing, and wait until one is no longer pending."""
-        call, blocking, table = calls[0], task is None, self._table
+        call = calls[0]
+        blocking = task is None
+        table = self._table
         if renewal := self.acquisitions.renewal_of(call.paid_by):
             await self._settle([renewal], task, may_stay=False)
             if not table.is_settled(renewal.name):  # a time limit has expired
                 return
-        branch, called_s = task or current_branch(True), self._writer.clock()
+        branch = task or current_branch(True)
+        called_s = self._writer.clock()
         may_stay = may_stay and not blocking and call.name not in table.stored
         self.raised.note_call(branch)
         self._waits.add_in_flight(1)
@@ -515,7 +519,8 @@ class CallRunner:
         """
         if not self.errors.can_resume or isinstance(call, DeadlineCall):
             return False
-        table, handover = self._table, self._writer.handover_of(self._context.token)
+        table = self._table
+        handover = self._writer.handover_of(self._context.token)
         is_asked = call.kind == "value" and table.stored and (table.is_short or handover)
         if not (is_asked or handover == "paused"):
             return False

@@ -17,7 +17,8 @@ from timeball.client.tasks.definition import result_type_of
 from timeball.client.tasks.results import SyncTaskJob, TaskJob
 from timeball.client.values.hashes import hash_of
 
-_CHECK_MS, _RELAY_CHECKS = 100, 100
+_CHECK_MS = 100
+_RELAY_CHECKS = 100
 
 
 class JobWait(DurableCall):

@@ -16,7 +16,8 @@ from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages.internal_records import CHANGE
 from timeball.client.transport.scopes import current_loop
 
-_CHECK_S, _MAX_CHECKS = 0.05, 100
+_CHECK_S = 0.05
+_MAX_CHECKS = 100
 
 
 async def stop_if_unreached(

@@ -41,7 +41,8 @@ from timeball.client.messages import Checkpoint, digest_of
 from timeball.client.messages.internal_records import DEADLINE, ENQUEUED, FAILED, PATCH, TRIED
 from timeball.client.transport.scopes import current_loop
 
-_CHECK_S, _CATCH_UP_S = 0.005, 5.0
+_CHECK_S = 0.005
+_CATCH_UP_S = 5.0
 
 _REACHED: ContextVar[tuple[object, int]] = ContextVar("timeball_reached", default=(None, -1))
 """The call of the handler, and the highest place in the table that this branch has replayed."""
@@ -139,7 +140,8 @@ class Patches:
         with self._lock:
             self._names.number(DurableCall(name), current_branch(), lambda _: True)
         number += 1
-        is_new, reason = (name, number) in self._new, self._stored_reasons.get((name, number), "")
+        is_new = (name, number) in self._new
+        reason = self._stored_reasons.get((name, number), "")
         if not is_new and number > self._old.get(name, 0):
             is_new = not (self._has_thread_passed() if is_thread else self._has_passed())
             if not is_new:  # one fact serves all the passes that a replay finds
@@ -188,7 +190,8 @@ class Patches:
     def _has_passed(self) -> bool:
         """A call that precedes what this branch has replayed is one that a deploy has removed."""
         reached = self._reached if _is_only_branch() else self._reached_in_branch()
-        delivered, enqueues = self._table.delivered.values(), self._context.started_work
+        delivered = self._table.delivered.values()
+        enqueues = self._context.started_work
         with self._lock:
             if (unmade := self._unmade) is None:
                 unmade = self._unmade = [
@@ -204,7 +207,8 @@ class Patches:
 
     def _are_limits_of_others(self, unmade: list[tuple[int, str]], reached: int) -> bool:
         """Whether this branch has just entered a limit, and only those of other branches follow."""
-        previous, made = _PREVIOUS.get(), self._table.made
+        previous = _PREVIOUS.get()
+        made = self._table.made
         if not previous.startswith(DEADLINE) or self._places.get(previous) != reached:
             return False
         later = (self._at(at) for at, x in unmade if at > reached and x not in made)
@@ -219,7 +223,8 @@ class Patches:
 
         Of several that ask, the one that got here first in the earlier run decides first.
         """
-        thread, reached = threading.current_thread(), self._reached_in_branch()
+        thread = threading.current_thread()
+        reached = self._reached_in_branch()
         self._asking[thread] = self._at(reached).end_ms if reached >= 0 else 0
         until_s = time.monotonic() + _CATCH_UP_S
         try:

@@ -87,10 +87,17 @@ class ReceiveOrder:
         differences: Differences,
         is_alone: Callable[[], bool],
     ) -> None:
-        self._context, self._decision, self._made = context, decision, table.made
-        self._stored, self._is_alone, self._token = table.stored, is_alone, object()
-        self._differences, self._streams = differences, table.streams
-        self._table, self._index, self._questions = table, table.positions, Questions(table)
+        self._context = context
+        self._decision = decision
+        self._made = table.made
+        self._stored = table.stored
+        self._is_alone = is_alone
+        self._token = object()
+        self._differences = differences
+        self._streams = table.streams
+        self._table = table
+        self._index = table.positions
+        self._questions = Questions(table)
         self._with_lost_step: set[str] = set()
         """The stored receives whose question has lost a step."""
         self._left: set[str] = set()
@@ -112,7 +119,9 @@ class ReceiveOrder:
 
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
-        self._latest, self._first_names, self._taken = {}, {}, {}
+        self._latest = {}
+        self._first_names = {}
+        self._taken = {}
         self._questions.forget()
 
     # --- recording ---------------------------------------------------------------------------
@@ -121,8 +130,11 @@ class ReceiveOrder:
         """Give a receive its place."""
         if not takes_message(call):
             return
-        name, branch, changes = call.scoped_name, running_branch(), self._context.started_work
-        earlier, line = self._latest.get(name), self._decision.user_line()
+        name = call.scoped_name
+        branch = running_branch()
+        changes = self._context.started_work
+        earlier = self._latest.get(name)
+        line = self._decision.user_line()
         place = Place(
             mark_of(self._previous()),
             self._is_alone(),
@@ -175,7 +187,8 @@ class ReceiveOrder:
 
     def check_stored(self, call: DurableCall) -> None:
         """Report a stored receive that now follows other calls."""
-        index, stored = self._index.get(call.name), self._stored.get(call.name)
+        index = self._index.get(call.name)
+        stored = self._stored.get(call.name)
         if index is None or stored is None or stored.kind != "receive" or is_internal(call.name):
             return
         if not (takes_message(call) and self._differences.is_checked):
@@ -221,7 +234,8 @@ class ReceiveOrder:
             self._doubt(call.name, how)
         if change.lost:
             self._with_lost_step.add(call.name)
-        changes, at = self._context.started_work, self._index
+        changes = self._context.started_work
+        at = self._index
         if (
             changes is not None
             and at[call.name] < at.get(changes.matched_record, -1) < at[last]
@@ -233,7 +247,8 @@ class ReceiveOrder:
 
     def _check_return(self, call: DurableCall) -> None:
         """Refuse a loop that had seemed to end at a timeout, but has gone on with another item."""
-        record, index = _left_record(call.scoped_name), self._index[call.name]
+        record = _left_record(call.scoped_name)
+        index = self._index[call.name]
         has_left = record in self._left or self._index.get(record, -1) > index
         if not has_left or self._has_no_answer(call.name):
             return
@@ -282,7 +297,8 @@ class ReceiveOrder:
             return []
         taken = self._taken.copy().items()
         self._taken = {name: x for name, x in taken if self._last[name].name not in self._made}
-        branch, is_alone = running_branch(), self._is_alone()
+        branch = running_branch()
+        is_alone = self._is_alone()
         if isinstance(branch, asyncio.Task) and branch.cancelling():  # before it has caught up
             return []
         return [
@@ -297,13 +313,15 @@ class ReceiveOrder:
 
     def _has_log_of(self, name: str) -> bool:
         """Whether all changes before the last receive of a name are known. `Snooze` drops them."""
-        place, index = self._last[name].place, self._index[self._last[name].name]
+        place = self._last[name].place
+        index = self._index[self._last[name].name]
         logs = (x for x, at in self._index.items() if at < index and x.startswith(ENQUEUED))
         return place.is_logged and (not place.has_changes or any(logs))
 
     def _report(self, names: list[str], effect: str, new_call: str = "") -> None:
         for name in names:
-            taken, last = self._latest[name], self._last[name].name
+            taken = self._latest[name]
+            last = self._last[name].name
             where = "" if self._decision.user_line() else taken.line
             what = _describe(taken.name, f"now leads to {effect} before the stored {last!r}")
             what = f"{where}: {what}" if where else what
@@ -319,7 +337,8 @@ class ReceiveOrder:
 
     def _judge_for(self, receive: str, effect: str, new_call: str) -> Callable[[str, str], None]:
         """Choose what happens to a replay that acts on a receive, and skips later ones."""
-        differences, sequel = self._differences, sequel_of(self._table, receive)
+        differences = self._differences
+        sequel = sequel_of(self._table, receive)
         if not (sequel.has_effects or sequel.has_other_line):
             return differences.tolerate
         if new_call and is_for_another_item(self._table, receive, new_call):

@@ -56,7 +56,8 @@ class Questions:
     """Compares the questions of one call of a handler with the stored ones."""
 
     def __init__(self, table: CheckpointTable) -> None:
-        self._table, self._lock = table, threading.Lock()
+        self._table = table
+        self._lock = threading.Lock()
         self._ahead = table.delivered_calls[::-1]
         self._passed: list[str] = []
         """The stored calls that a later receive has found unmade."""
@@ -85,8 +86,10 @@ class Questions:
         `previous` is the call that it now follows, and `last` the last stored receive of its name.
         `is_alone` says that no other branch is running.
         """
-        stored, positions = self._table.delivered, self._table.positions
-        position, was = positions[call.name], place_of(stored[call.name])
+        stored = self._table.delivered
+        positions = self._table.positions
+        position = positions[call.name]
+        was = place_of(stored[call.name])
         start, first_seen = self._starts.get(call.scoped_name, (-1, 0))
         is_alone = is_alone and (was.is_alone or not was.previous)
         shares_line = was.shares_line or place_of(call).shares_line
@@ -146,7 +149,8 @@ def sequel_of(table: CheckpointTable, receive: str) -> Sequel:
     """Describe the stored calls that a replay skips if it goes no further than this receive."""
     if (own := table.delivered.get(receive)) is None:  # it had been withdrawn
         return Sequel(has_effects=True)
-    found, has_effects = Sequel(), False
+    found = Sequel()
+    has_effects = False
     for each in list(table.delivered.values())[table.positions[receive] + 1 :]:
         if is_internal(each.name):
             has_effects |= each.name.startswith(ENQUEUED)

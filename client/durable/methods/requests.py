@@ -88,7 +88,8 @@ class RequestCall(ReceiveCall):
     def _respond(
         self, message_id: str, value: Any, annotation: Any, error: BaseException | str | None
     ) -> Any:
-        context, name = self._context, self._first_name or self.name
+        context = self._context
+        name = self._first_name or self.name
         if self._has_replied:
             context.warn("the task has replied twice to one request; the first reply counts")
         self._has_replied = True
@@ -147,7 +148,8 @@ class ReplyCall(DurableCall):
         self, name: str, message_id: str, value: Any, annotation: Any, error: ReplyError | None
     ) -> None:
         super().__init__(name)
-        self._value, self._annotation = value, annotation
+        self._value = value
+        self._annotation = annotation
         self._fields = {"reply_to": message_id, "error": error}
 
     def poll(self) -> Fields:
@@ -184,7 +186,8 @@ class _ClientCall(DurableCall):
         self, name: str, work: Callable[[bool], Awaitable[Fields]], identity: tuple[Any, ...] = ()
     ) -> None:
         super().__init__(name)
-        self._work, self._identity = work, identity
+        self._work = work
+        self._identity = identity
 
     def find_inputs(self) -> Sequence[Any]:
         return self._identity
@@ -240,7 +243,8 @@ async def ask(
     message: dict[str, Any],
 ) -> Any:
     """Make the calls of `run.ask`. `message` has the keywords of `Client.send_request`."""
-    kind, given = value_type(reply_type), getattr(job, "id", job)
+    kind = value_type(reply_type)
+    given = getattr(job, "id", job)
     _ReplyWait(name, [], wait_ms)  # refuses a bad duration before anything is sent
 
     async def make(method: str, *args: Any) -> Any:

@@ -78,7 +78,8 @@ class HandlerTimer:
         if self.handle is None or self.handle.cancelled():
             return
         self.handle.cancel()
-        anyio, scope = sys.modules.get("anyio"), getattr(self.callback, "__self__", None)
+        anyio = sys.modules.get("anyio")
+        scope = getattr(self.callback, "__self__", None)
         if anyio is not None and isinstance(scope, anyio.CancelScope):  # it checks the clock
             self._fire(partial(setattr, scope, "deadline", self.task.get_loop().time()))
         else:
@@ -110,7 +111,8 @@ def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
     if is_observed(loop):
         return
     contain_exits(loop)
-    at, later = loop.call_at, loop.call_later
+    at = loop.call_at
+    later = loop.call_later
 
     def call_at(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
         if (task := _task_to_record(loop, callback)) is None:

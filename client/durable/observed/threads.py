@@ -63,7 +63,8 @@ class Threads:
         context = self._context
         if (own := HANDLER_THREADS.get(context)) is None:
             return False
-        started, branches = threads_of(context), {own, *list(self._callers), *scoped}
+        started = threads_of(context)
+        branches = {own, *list(self._callers), *scoped}
         # A pool that is older than the handler may be running further branches, or other jobs.
         pools = {_pool_of(thread) for thread in waiting} - {""}
         shared = [x for x in threading.enumerate() if _pool_of(x) in pools] if pools else []

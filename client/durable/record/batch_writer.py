@@ -118,7 +118,8 @@ class CheckpointWriter:
                 size = self._batch_size
                 if len(self._unsettled) >= _MANY_WRITES:  # it includes those just answered
                     size = min(size, (len(self._unsettled) + 1) // 2)
-                batch, self._queued = self._queued[:size], self._queued[size:]
+                batch = self._queued[:size]
+                self._queued = self._queued[size:]
                 if not self._queued:
                     self._sendable.clear()
                 for part in (parts := Parts(batch)):
@@ -148,7 +149,8 @@ class CheckpointWriter:
 
     async def _send(self, batch: Sequence[_Write], parts: Parts[_Write]) -> None:
         """Send a batch once. Halve a rejected batch to find the bad item."""
-        items, now_ms = [write.item for write in batch], self._loop.time() * 1_000
+        items = [write.item for write in batch]
+        now_ms = self._loop.time() * 1_000
         if omits_hashes := self._hashes.is_omitted(now_ms):
             items = [replace(item, call_hash=0) for item in items]
         try:
@@ -171,7 +173,8 @@ class CheckpointWriter:
             self._settle(batch, results)
 
     def _settle(self, batch: Sequence[_Write], results: list[CheckpointResult]) -> None:
-        refused, why = [], ""
+        refused = []
+        why = ""
         for write, result in zip(batch, results, strict=True):
             if result.cancel_requested:
                 self._cancel(write.item.token, result.cleans_up, result.overdue)

@@ -159,7 +159,9 @@ class ValueCall(DurableCall):
                 f"checkpoint {name!r} needs a function, got {type(function).__name__}; write "
                 f"checkpoint({name!r}, function, *args) instead of calling the function"
             )
-        self._function, self._args, self._kwargs = function, args, kwargs
+        self._function = function
+        self._args = args
+        self._kwargs = kwargs
         self.binding = Binding(function, args, kwargs)
         find_type = whole_return_type if kwargs.get("stream") is True else return_type
         self._type = _checked(find_type, function, f"checkpoint {name!r}")
@@ -365,7 +367,8 @@ class ChildCall(DurableCall):
 
     def _with_parents_pin(self, job: NewJob) -> NewJob:
         """Keep a task of a pinned parent's app on its version, unless it has `pinned=False`."""
-        task, app = self._call.task, self.pinned_to.partition("@")[0]
+        task = self._call.task
+        app = self.pinned_to.partition("@")[0]
         if task is None or task.app is None or task.app.name != app or "pin" in task.options:
             return job
         return msgspec.structs.replace(job, pin=app)
@@ -509,10 +512,12 @@ class CallCoroutine(Coroutine[Any, Any, Any]):
 
     def take_wait(self) -> DurableCall | None:
         """Return the call for `first` to make; None unless it is a wait that has not started."""
-        call, self._call = self._call, None
+        call = self._call
+        self._call = None
         if call is None or call.kind == "value" or self._coroutine is not None:
             return None
-        self._start, self._dropped = _taken, lambda: None
+        self._start = _taken
+        self._dropped = lambda: None
         return call
 
     def _started(self) -> Coroutine[Any, Any, Any]:

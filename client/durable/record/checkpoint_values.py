@@ -140,7 +140,8 @@ def warn_if_sensitive(
 
     A replay needs the value itself, so it cannot be masked as an error message is.
     """
-    masker, key = masker_of(context), (context.delivery.task, kind)
+    masker = masker_of(context)
+    key = (context.delivery.task, kind)
     if masker is None or key in _warned:
         return
     if kind == "call":

@@ -103,7 +103,8 @@ class Decision:
 
     def withdraw(self) -> None:
         """Take back the suspension, because something that must precede it is not stored."""
-        self._suspension, self._snoozes = None, []
+        self._suspension = None
+        self._snoozes = []
 
     def end(self) -> None:
         """Record that the handler has ended."""
@@ -112,7 +113,8 @@ class Decision:
 
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
-        self._suspension, self._snoozes = self.suspension, []
+        self._suspension = self.suspension
+        self._snoozes = []
         self._caught.clear()
 
     def free_checkpoints(self) -> None:

@@ -67,8 +67,11 @@ class Differences:
         """Whether a difference was tolerated. Its consequences then need no warnings."""
         self.with_other_arguments: set[str] = set()
         """The calls that the task has named, and that got a value stored for other arguments."""
-        self._context, self._table, self._decision = context, table, decision
-        self._made, self._unfinished = table.made, unfinished
+        self._context = context
+        self._table = table
+        self._decision = decision
+        self._made = table.made
+        self._unfinished = unfinished
         digests = [each.value for name, each in table.stored.items() if name.startswith(CODE)]
         self._record: str = digests[-1] if digests else ""
         digest, _, latest = self._record.partition(" ")

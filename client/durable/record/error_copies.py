@@ -105,7 +105,8 @@ class Copier:
     def _plain(self, value: Any) -> list[Any] | None:
         with suppress(ValueError):
             stored = encode_value(ANY, value)
-            size, text = len(msgspec.msgpack.encode(stored)), repr(value)
+            size = len(msgspec.msgpack.encode(stored))
+            text = repr(value)
             if size <= min(_MAX_PART_BYTES, max(_MAX_BYTES - self._bytes, 100)):
                 self._bytes += size
                 return ["plain", stored] if self._masked(text) == text else None
@@ -118,7 +119,9 @@ class Copier:
         return self._object(response, self._attributes(state, depth + 1), is_request=False)
 
     def _object(self, value: Any, attributes: dict[str, Any], is_request: bool) -> list[Any]:
-        shown, text, truth = f"<{type(value).__name__}>", None, None
+        shown = f"<{type(value).__name__}>"
+        text = None
+        truth = None
         with suppress(Exception):  # the methods of another library
             if not (is_request or isinstance(value, Mapping)):
                 shown = self._masked(repr(value))[:_MAX_SHOWN]
@@ -203,7 +206,9 @@ class StandIn:
 
     def __init__(self, part: list[Any], place: str, fail: Fail) -> None:
         _, name, attributes, self._others, self._shown, self._text, self._truth = part
-        self._class, self._place, self._fail = _find(*name), place, fail
+        self._class = _find(*name)
+        self._place = place
+        self._fail = fail
         vars(self).update(_rebuilt_attributes(attributes, place, fail))
         if isinstance(text := vars(self).get("text"), str) and "headers" in attributes:
             vars(self)["json"] = functools.partial(json.loads, text)

@@ -41,7 +41,8 @@ from timeball.client.values.task_aliases import under_all_names
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
 _MAX_NAMED = 5
-_PROMPT_EXACT, _EXACT_PER_VALUE = 16, 100
+_PROMPT_EXACT = 16
+_EXACT_PER_VALUE = 100
 _STORE_IT = (
     "If an argument is random, or comes from a clock or a database, get it from a checkpoint: "
     "otherwise the task goes on with another value than this step has used"
@@ -102,7 +103,8 @@ class UsedNames:
         elif use.unfinished is not None and call.may_repeat(use.unfinished):
             if not has_stored_end(use.unfinished.name):
                 raise _repeated(use.unfinished)
-            call.repeats, use.unfinished = use.unfinished.repeats or use.unfinished.name, None
+            call.repeats = use.unfinished.repeats or use.unfinished.name
+            use.unfinished = None
         elif use.unfinished_count == use.count:
             call.follows_failed = use.unfinished
         use.branch, use.tick = branch, next(TICKS)
@@ -168,7 +170,8 @@ class CodeChanges:
         earlier = table.get(call.name)
         if earlier is None and self._has_tried:
             earlier = table.get(tried_marker(call.name))
-        differs, is_exact = _differs(call, earlier), None
+        differs = _differs(call, earlier)
+        is_exact = None
         if earlier is not None and differs:
             forms = under_all_names(inputs) if call.kind == "call" else [inputs]
             verdicts = (self._compare_forms(call, form, earlier) for form in forms)
@@ -258,7 +261,8 @@ class CodeChanges:
             self._told_apart.add(given)
         if given in self._told_apart or not (exact := call.exact_hash(inputs)):
             return
-        known, table = self._exact.get(call.name), self._table.stored
+        known = self._exact.get(call.name)
+        table = self._table.stored
         is_used = call.name in table or (self._has_tried and tried_marker(call.name) in table)
         if is_used and known not in (None, exact) and not is_exact:
             self._inexact.setdefault(given, call)
@@ -267,13 +271,15 @@ class CodeChanges:
 
     def _note_canonical(self, call: DurableCall, inputs: Sequence[Any]) -> None:
         if hashes := canonical_hashes(inputs, partial(_hashes, call)):
-            key, value = f"${call.name}", [call.call_hash, *hashes]
+            key = f"${call.name}"
+            value = [call.call_hash, *hashes]
             if self._exact.get(key) != value:
                 self._exact[key] = self._unstored_exact[key] = value
 
     def queue_facts(self) -> None:
         """Queue the exact hashes that are not stored."""
-        hashes, self._unstored_exact = self._unstored_exact, {}
+        hashes = self._unstored_exact
+        self._unstored_exact = {}
         if hashes:
             name = f"{EXACT}{self._context.token}-{digest_of(next(iter(hashes)))}"
             self._table.add_value_fact(name, hashes)
@@ -287,7 +293,8 @@ class CodeChanges:
 
     def _report(self, call: DurableCall, what: str, consequence: str) -> None:
         """Judge a call whose hash differs from the stored one."""
-        given, table = call.scoped_name, self._table.stored
+        given = call.scoped_name
+        table = self._table.stored
         is_repeated = call.name != given or f"{given}#2" in table or _repeats_marker(given) in table
         if is_repeated or (call.series and (call.series != given or f"{given} 2" in table)):
             self._report_shift(call)

@@ -27,7 +27,8 @@ def settable(kind: type) -> type:
 def restore_diagnostics(error: Exception) -> None:
     """Pass the stored `diag` to psycopg 3, whose property hides that attribute."""
     if _is_of("psycopg", type(error)) and "diag" in vars(error):
-        psycopg, stored = sys.modules["psycopg"], vars(vars(error).pop("diag"))
+        psycopg = sys.modules["psycopg"]
+        stored = vars(vars(error).pop("diag"))
         texts = {field: stored.get(field.name.lower()) for field in psycopg.pq.DiagnosticField}
         info = {field: text.encode() for field, text in texts.items() if isinstance(text, str)}
         psycopg.Error.__init__(error, *error.args, info=info)

@@ -237,7 +237,8 @@ class Reactions:
 
 def encode_error(error: Exception, context: ExecutionContext) -> dict[str, Any]:
     """Return the value to store. It has a "state" only if the error can be rebuilt."""
-    report, masker = failed(error, context), masker_of(context)
+    report = failed(error, context)
+    masker = masker_of(context)
     record: dict[str, Any] = {RAISED_KEY: report.error_type, "message": report.message}
     module = type(error).__module__
     record |= script_field(module)
@@ -259,7 +260,8 @@ def _whole_state(error: Exception, masker: Masker | None) -> Any:
     state = encode_value(
         value_type(Any), [stored_module(kind), kind.__qualname__, args, vars(error)]
     )
-    encoded, text = msgspec.msgpack.encode(state), _describe(error)
+    encoded = msgspec.msgpack.encode(state)
+    text = _describe(error)
     if len(encoded) > _MAX_STATE_BYTES or (masker is not None and masker.mask(text) != text):
         return None
     copy = _rebuild(msgspec.msgpack.decode(encoded), [], script=kind.__module__)

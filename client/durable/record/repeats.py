@@ -58,7 +58,9 @@ class Repeats:
             self.stand_ins.append(item)
         if len(self.stand_ins) <= self._unmatched:
             return []
-        items, self.stand_ins, self._has_departed = self.stand_ins, [], True
+        items = self.stand_ins
+        self.stand_ins = []
+        self._has_departed = True
         return self._added(items)
 
     def dropped_branches(self) -> set[object]:
@@ -67,7 +69,8 @@ class Repeats:
 
     def last_items(self) -> list[bytes]:
         """At the end of a replay: live writes that match only some stored items are new."""
-        doubtful, self._doubtful = self._doubtful, {}
+        doubtful = self._doubtful
+        self._doubtful = {}
         if self._unmatched <= len(self.stand_ins):
             return []
         return self._added([item for items in doubtful.values() for item in items])

@@ -201,7 +201,8 @@ class StreamWriter:
     def release_all(self) -> None:
         """Add the items that are held back, because the replay goes on despite its difference."""
         with self._lock:
-            held, self._held = self._held, {}
+            held = self._held
+            self._held = {}
             for write in chain.from_iterable(held.values()):
                 self._add_own(*write)
 
@@ -316,7 +317,8 @@ class StreamWriter:
             for source in self._unkept:
                 self._discard(source)
             self.keep()
-            self._begun, self._begun_before = 0, {}
+            self._begun = 0
+            self._begun_before = {}
             for streams in self._own.values():
                 for repeats in streams.values():
                     repeats.rewind()
@@ -362,7 +364,9 @@ class StreamWriter:
     def _send(self) -> None:
         if self._sent > self._acknowledged or self._error is not None or not self._unsent:
             return
-        unsent, self._sequence, size = self._unsent, self._sequence + 1, 0
+        unsent = self._unsent
+        self._sequence = self._sequence + 1
+        size = 0
         batch = StreamAppend(self._sequence)
         while unsent and size < _BATCH_BYTES and len(batch.items) < messages.MAX_BATCH:
             change = unsent[0]

@@ -336,7 +336,8 @@ class CheckpointTable:
 
         `is_of_step` says that a checkpoint has raised, so the retry only resumes the task there.
         """
-        enqueues, is_snooze = self._context.started_work, isinstance(outcome, Snooze)
+        enqueues = self._context.started_work
+        is_snooze = isinstance(outcome, Snooze)
         has_failed = isinstance(outcome, Exception) and self._decision.suspension is None
         starts_over = is_snooze or (has_failed and not is_of_step and self._decision.error is None)
         reads = enqueues.started_reads if enqueues and starts_over else None
@@ -357,7 +358,8 @@ class CheckpointTable:
 
     async def store_facts(self, blocking: bool) -> bool:
         """Write all that is queued, in order. Return False if the cluster has no room."""
-        names, loop = list(self._due), None if blocking else asyncio.get_running_loop()
+        names = list(self._due)
+        loop = None if blocking else asyncio.get_running_loop()
         # Not a lock: those that wait go on together, so that their writes share a batch.
         while (is_due := any(name in self._due for name in names)) and loop in self._storing:
             await self._storing[loop].wait()
@@ -390,5 +392,7 @@ def copied(stored: Checkpoint) -> Checkpoint:
 
 def _own_call(name: str, kind: CheckpointKind, call_hash: int) -> DurableCall:
     call = DurableCall(name)
-    call.name, call.kind, call.call_hash = name, kind, call_hash
+    call.name = name
+    call.kind = kind
+    call.call_hash = call_hash
     return call

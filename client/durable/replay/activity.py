@@ -72,7 +72,8 @@ class BranchActivity:
 
     def are_threads_working(self, besides: Iterable[threading.Thread] = ()) -> bool:
         """Whether a thread that is not in a durable wait can make progress."""
-        parked, blocked = self._parked.copy().values(), self._threads.blocked.copy()
+        parked = self._parked.copy().values()
+        blocked = self._threads.blocked.copy()
         waiting = {
             threading.current_thread(),
             *besides,

@@ -102,7 +102,8 @@ class AgentRuns:
         if not is_observed(branch.get_loop()):
             own_tasks = 3 if in_helper_task else 1  # a second helper waits for the first to begin
             return is_main_behind or len(asyncio.all_tasks()) <= own_tasks
-        waiting, live = _waiting_for(branch), _live_in(around, branch)
+        waiting = _waiting_for(branch)
+        live = _live_in(around, branch)
         is_only = all(x in waiting or is_waiting_for(branch, x) for x in live)
         return waiting[-1] not in live and (is_main_behind or is_only)
 
@@ -168,7 +169,8 @@ class AgentRuns:
         """Whether a receive was stored without any branch like that of this run beside it."""
         if (stored := self._table.stored.get(receive)) is None:  # it has lost a `first`
             return False
-        is_here, place = isinstance(run.branch, asyncio.Task) and not run.work, place_of(stored)
+        is_here = isinstance(run.branch, asyncio.Task) and not run.work
+        place = place_of(stored)
         if not place.previous:  # earlier releases have looked only at asyncio tasks
             return is_here and receive in self._facts and self._facts[receive][1] is not None
         # The threads that an async handler starts outside a pool are not recorded.
@@ -229,7 +231,8 @@ class AgentRuns:
         branch = running_branch()
         works = [x for x in unfinished_work(self._context) if _is_in(x.scope, prefix)]
         if isinstance(branch, PoolWork) and works == [branch]:  # as from `asyncio.to_thread`
-            branch, works = branch.submitter, []
+            branch = branch.submitter
+            works = []
             if not isinstance(branch, asyncio.Task):
                 return False
         waiting = _waiting_for(branch)
@@ -237,7 +240,8 @@ class AgentRuns:
         return entered in waiting and not works and live <= set(waiting)
 
     def _is_newer(self, run: str, receive: str) -> bool:
-        prompt, names = f"{run}/prompt", list(self._table.stored)
+        prompt = f"{run}/prompt"
+        names = list(self._table.stored)
         return prompt in takewhile(lambda name: name != receive, reversed(names))
 
 

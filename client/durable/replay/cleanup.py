@@ -64,7 +64,8 @@ class CleanupPoint:
         self._context = context
         self._table = table
         self._allowed: set[str] = set()
-        self._clock, self._called_s = clock, clock()
+        self._clock = clock
+        self._called_s = clock()
         earlier = takewhile(CLEANUP_CHECKPOINT.__ne__, list(table.stored) if self.is_due else ())
         self.unmade = {name for name in earlier if not is_internal(name)}
         """The calls from before the cancellation that this run has yet to make."""

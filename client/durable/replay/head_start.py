@@ -23,8 +23,11 @@ class HeadStart:
     """Measures one lease's time outside calls. `waits` are names of checkpoints, of any kind."""
 
     def __init__(self, writer: RunWriter, table: CheckpointTable) -> None:
-        self._writer, self._table = writer, table
-        self._outside_s, self._since_s, self._calls = 0.0, table.began_s, 0
+        self._writer = writer
+        self._table = table
+        self._outside_s = 0.0
+        self._since_s = table.began_s
+        self._calls = 0
 
     def add_call(self, change: int) -> None:
         """Count a call that begins (1) or ends (-1) work that a replay skips."""
@@ -59,5 +62,6 @@ class HeadStart:
         return _MARGIN_S * (math.ceil(min(replay_s, _MAX_S) / _MARGIN_S) + 1)
 
     def _first_deadline(self, waits: Iterable[str]) -> tuple[float, str]:
-        ends_s, now_s = self._table.deadlines_s, self._writer.clock()
+        ends_s = self._table.deadlines_s
+        now_s = self._writer.clock()
         return min(((ends_s[x] - now_s, x) for x in waits if x in ends_s), default=(math.inf, ""))

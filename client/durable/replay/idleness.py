@@ -64,7 +64,8 @@ class Idleness:
         """Held for a request, and never waited for."""
         self._behind_request: set[asyncio.Future[None]] = set()
         """The async calls that wait for that request to end."""
-        self._interval_s, self._due_s = _FIRST_S, 0.0
+        self._interval_s = _FIRST_S
+        self._due_s = 0.0
         self._timer: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -84,7 +85,8 @@ class Idleness:
             for name in names:
                 self._names.pop(name, None)
                 self.ended.discard(name)
-            timer, is_unused = self._timer, not (self._names or self.is_idle)
+            timer = self._timer
+            is_unused = not (self._names or self.is_idle)
             if is_unused and timer and not asyncio.isfuture(timer) and current_loop() is self._loop:
                 timer.cancel()  # it would keep the values of a run that has suspended
                 self._timer = None
@@ -100,7 +102,8 @@ class Idleness:
             if not self._names:  # the last wait was cancelled, and the task has gone on
                 activity = "active"
             elif self.is_idle or not (self.has_worked or self._is_busy()):
-                activity, self.is_idle = "idle", True
+                activity = "idle"
+                self.is_idle = True
                 self._context.notes[IDLE_UNTIL_NOTE] = math.inf
             self._interval_s = min(2 * self._interval_s, _MAX_S)
             self.has_worked = False
@@ -175,7 +178,8 @@ class Idleness:
         self.has_worked = False
 
     def _check_soon(self, loop: asyncio.AbstractEventLoop) -> None:
-        decision, self._timer = self._decision, None
+        decision = self._decision
+        self._timer = None
         is_over = decision.has_ended or decision.is_made or self._context.must_stop
         if (self._names or self.is_idle) and not is_over:
             # `create_task` would make it one of the handler's branches.

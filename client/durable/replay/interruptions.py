@@ -196,7 +196,8 @@ class Interruptions:
         if not self.has_unqueued:
             return
         due: dict[str, list[DurableCall]] = {}
-        cancellations, self._new_cancellations = self._new_cancellations, []
+        cancellations = self._new_cancellations
+        self._new_cancellations = []
         for each in cancellations:
             if has_open_errors and not branches.is_ordered(each.task, each.tick, branch):
                 self._new_cancellations.append(each)

@@ -24,7 +24,8 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.messages import MAX_CHECKPOINTS, Checkpoint
 from timeball.client.messages.internal_records import ORDER, is_internal
 
-_BEGIN, _LIST = ORDER, f"{ORDER}-"
+_BEGIN = ORDER
+_LIST = f"{ORDER}-"
 _PAIRS_PER_VALUE = 500
 _MERGED_PAIRS = 50
 """In a large table, a list that is shorter than this is replaced by the next one."""
@@ -52,7 +53,8 @@ class RecordedOrder:
 
     def begin(self, unfinished: Iterable[str]) -> None:
         """Start the record, because these calls overlap."""
-        table, self.has_begun = self._table, True
+        table = self._table
+        self.has_begun = True
         self.earlier = set(filter(table.is_settled, list(table.stored)))
         names = dict.fromkeys([*table.stored, *unfinished])
         self._add_fact(_BEGIN, [name for name in names if name not in self.earlier])
@@ -69,11 +71,15 @@ class RecordedOrder:
         """Queue what is not stored yet. Call this before the task's next effect."""
         if not self._unstored:
             return
-        pairs, self._unstored, replaced = self._unstored, [], ""
-        stored, self.is_as_delivered = self._table.stored, True
+        pairs = self._unstored
+        self._unstored = []
+        replaced = ""
+        stored = self._table.stored
+        self.is_as_delivered = True
         latest = stored.get(self._latest) if len(stored) > MAX_CHECKPOINTS // 10 else None
         if latest is not None and len(latest.value) < _MERGED_PAIRS:
-            pairs, replaced = [*latest.value, *pairs], latest.name
+            pairs = [*latest.value, *pairs]
+            replaced = latest.name
         for start in range(0, len(pairs), _PAIRS_PER_VALUE):
             self._latest = next(name for name in self._names if name not in stored)
             self._add_fact(self._latest, pairs[start : start + _PAIRS_PER_VALUE], replaced)
@@ -84,7 +90,9 @@ class RecordedOrder:
         self._table.add_value_fact(name, value, drop=[replaced or name])
 
     def _read(self, table: Mapping[str, Checkpoint]) -> None:
-        chain, unfinished, is_earlier = _Chain(), set(table[_BEGIN].value), True
+        chain = _Chain()
+        unfinished = set(table[_BEGIN].value)
+        is_earlier = True
         for name, stored in list(table.items()):
             is_earlier = is_earlier and name != _BEGIN
             if name.startswith(_LIST):
@@ -114,7 +122,8 @@ class _Chain:
     """A circular linked list of names, in which "" is both ends."""
 
     def __init__(self) -> None:
-        self._next, self._previous = {"": ""}, {"": ""}
+        self._next = {"": ""}
+        self._previous = {"": ""}
 
     @property
     def last(self) -> str:
@@ -125,13 +134,17 @@ class _Chain:
             self.remove(name)
             after = after if after in self._next else self.last
             following = self._next[after]
-            self._next[after], self._next[name] = name, following
-            self._previous[following], self._previous[name] = name, after
+            self._next[after] = name
+            self._next[name] = following
+            self._previous[following] = name
+            self._previous[name] = after
 
     def remove(self, name: str) -> None:
         if name in self._next:
-            before, following = self._previous.pop(name), self._next.pop(name)
-            self._next[before], self._previous[following] = following, before
+            before = self._previous.pop(name)
+            following = self._next.pop(name)
+            self._next[before] = following
+            self._previous[following] = before
 
     def names(self) -> Iterable[str]:
         name = ""

@@ -85,7 +85,8 @@ class Scopes:
         if valid == path and len(path) <= MAX_NAME and not is_internal(path):
             return path
         digest = hashlib.sha256(path.encode(errors="surrogatepass")).hexdigest()[:_DIGEST_CHARS]
-        start, end = valid[:_KEPT_CHARS].lstrip("$"), valid[_KEPT_CHARS:][-_KEPT_CHARS:]
+        start = valid[:_KEPT_CHARS].lstrip("$")
+        end = valid[_KEPT_CHARS:][-_KEPT_CHARS:]
         return f"{start}~{digest}~{end}"
 
     def divide(
@@ -124,7 +125,8 @@ class Scopes:
         """
         adopted: dict[object, Scope] = {}
         for origin in filter(None, map(ORIGINS.get, tasks)):
-            scope, parent = origin.scope, origin.parent()
+            scope = origin.scope
+            parent = origin.parent()
             if parent is not None and scope in passive and scope in self._open:
                 own = adopted.get(parent) or entered.get(parent) or _started_in(parent)
                 if scope not in _outwards(own):

@@ -153,7 +153,8 @@ class Sequencer:
     def wait(self, name: str, task: Task) -> asyncio.Future[None]:
         """Let an outcome wait for its release."""
         woken: asyncio.Future[None] = task.get_loop().create_future()
-        self.waiting[name], self._task = WaitingOutcome(name, task, woken, self._end_ms(name)), task
+        self.waiting[name] = WaitingOutcome(name, task, woken, self._end_ms(name))
+        self._task = task
         if name not in self._ahead:
             self._unsorted[name] = None
         if self._step is None:
@@ -232,7 +233,8 @@ class Sequencer:
             self._alarm = None
 
     def _stop_waiting(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._alarm, self._waits_for_record = None, False
+        self._alarm = None
+        self._waits_for_record = False
         self.resume()
         self._on_stop(loop)
 
@@ -258,7 +260,8 @@ class Sequencer:
 
     def _check(self, earlier: object, quiet: int, checks: int) -> None:
         assert self._task is not None
-        loop, activity = self._loop(), branches.activity(self._task)
+        loop = self._loop()
+        activity = branches.activity(self._task)
         quiet = quiet + 1 if activity == earlier else 1
         if self.waiting and quiet < _QUIET_CHECKS and checks < _MAX_CHECKS:
             self._step = loop.call_soon(self._check, activity, quiet, checks + 1)

@@ -87,8 +87,12 @@ class TimeLimits:
         waits: Waits,
         create: Callable[[Sequence[DurableCall], bool], Awaitable[None]],
     ) -> None:
-        self.table, self.decision, self.clock = table, decision, writer.clock
-        self.context, self.interruptions, self.waits = context, interruptions, waits
+        self.table = table
+        self.decision = decision
+        self.clock = writer.clock
+        self.context = context
+        self.interruptions = interruptions
+        self.waits = waits
         self.clock_lag_s = writer.clock_lag_s
         self.made = table.made
         self.on_entry: Callable[[DurableCall, bool], None] = lambda *_: None
@@ -168,7 +172,8 @@ class TimeLimits:
         self, calls: Sequence[DurableCall], timers: Sequence[HandlerTimer]
     ) -> ReceiveCall | None:
         """Return a new receive that only seems late: its message came before all deadlines."""
-        stored, arrivals = self.table.stored, self.table.arrivals_ms
+        stored = self.table.stored
+        arrivals = self.table.arrivals_ms
         interruptions = self.interruptions
         if any(call.name in stored or call.name in interruptions.cancelled for call in calls):
             return None
@@ -212,10 +217,12 @@ class TimeLimit:
     """The context manager of one block."""
 
     def __init__(self, owner: TimeLimits, name: str, duration: Duration | datetime) -> None:
-        self.owner, self.name = owner, name
+        self.owner = owner
+        self.name = name
         self.call = DeadlineCall(name, duration)
         self.is_open = self.has_cut_short = False
-        self._stored, self._interruptions = owner.table.stored, owner.interruptions
+        self._stored = owner.table.stored
+        self._interruptions = owner.interruptions
         self._key = ""
         self._began_s = self._ends_s = 0.0
         self._has_expired = False
@@ -244,7 +251,8 @@ class TimeLimit:
         self._close(error)
 
     async def _open(self, blocking: bool) -> None:
-        owner, call = self.owner, self.call
+        owner = self.owner
+        call = self.call
         if call.name:
             raise RuntimeError(f"the time limit {self.name!r} was entered before; make a new one")
         self._key = await owner.enter(call, blocking)
@@ -382,7 +390,8 @@ class TimeLimit:
     # --- expiring by a cancellation ----------------------------------------------------------
 
     def _start_timer(self) -> None:
-        task, loop = asyncio.current_task(), asyncio.get_running_loop()
+        task = asyncio.current_task()
+        loop = asyncio.get_running_loop()
         assert task is not None
         left_s = self._ends_s - self.owner.clock()
         latest_s = loop.time() + max(left_s, _CATCH_UP_S)
@@ -413,7 +422,8 @@ class TimeLimit:
         self._alarm = loop.call_later(delay_s, self._check, timer)
 
     def _has_caught_up(self, timer: HandlerTimer) -> bool:
-        interruptions, sequencer = self._interruptions, self.owner.waits.sequencer
+        interruptions = self._interruptions
+        sequencer = self.owner.waits.sequencer
         is_behind = self._is_behind(timer) and not self._has_had_time()
         if sequencer.has_place(expiry_of(timer)):
             return not is_behind and sequencer.is_next(expiry_of(timer))
@@ -434,7 +444,8 @@ class TimeLimit:
         They get as long as in the earlier run, and `MAX_REPLAY_WAIT_S` more. A message is lost
         if its receive is not made, so that gets all of `_CATCH_UP_S`.
         """
-        sequencer, entered_ms = self.owner.waits.sequencer, self._stored[self.call.name].created_ms
+        sequencer = self.owner.waits.sequencer
+        entered_ms = self._stored[self.call.name].created_ms
         if sequencer.waiting or not (sequencer.order.has_begun and entered_ms):
             return False
         left = [self._stored.get(x) for x in self._to_replay or () if x not in self.owner.made]

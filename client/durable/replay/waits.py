@@ -55,7 +55,8 @@ log = logging.getLogger("timeball.worker")
 
 MAX_STAY_MS = 3_000
 """The longest sleep that may keep its slot."""
-_FIRST_POLL_MS, _MAX_POLL_MS = 250, 30_000
+_FIRST_POLL_MS = 250
+_MAX_POLL_MS = 30_000
 FULL_QUEUE_MS = 1_000
 """How long a run suspends if there is no room for a write, so that its slot can make room."""
 _EVICTED_MS = 60_000
@@ -199,7 +200,8 @@ class Waits:
 
     async def until_settled(self, calls: Sequence[DurableCall], blocking: bool) -> None:
         """Wait until the checkpoint of one of these calls exists and is no longer pending."""
-        poll_ms, names = _FIRST_POLL_MS, [call.name for call in calls]
+        poll_ms = _FIRST_POLL_MS
+        names = [call.name for call in calls]
         with self._idleness.watching(names, blocking):
             while not any(map(self._table.is_settled, names)):
                 wait_ms = min(poll_ms, self._time_left_ms(names))
@@ -228,7 +230,8 @@ class Waits:
 
     async def hold(self, calls: Sequence[DurableCall], task: asyncio.Task[Any]) -> None:
         """Wait for what has interrupted these calls in an earlier run. That may cancel them."""
-        interruptions, names = self._interruptions, [call.name for call in calls]
+        interruptions = self._interruptions
+        names = [call.name for call in calls]
         self._branches.add(task)
         self._held += 1
         max_wait_s = self.sequencer.max_wait_s(interruptions.timers_around(names[0], task))
@@ -315,7 +318,8 @@ class Waits:
 
     async def _block(self, names: list[str], wait_ms: float) -> None:
         """Suspend as soon as the other branches rest. Return if it is time to poll before that."""
-        until_s, pause_s = time.monotonic() + wait_ms / 1_000, _THREAD_CHECK_S
+        until_s = time.monotonic() + wait_ms / 1_000
+        pause_s = _THREAD_CHECK_S
         # The handler may be about to hand further work to its threads, so they look twice.
         has_rested = threading.current_thread() is HANDLER_THREADS.get(self._context)
         with self._threads.blocking(names, self.scopes.current):
@@ -475,7 +479,8 @@ class Waits:
         if (timer := self._due_timer(timers)) is not None:
             is_ready = is_resting or not self.activity.is_working_within(timer, self._branches)
             return partial(self.expire, timer) if is_ready else None
-        sequencer, expiries = self.sequencer, list(map(expiry_of, timers))
+        sequencer = self.sequencer
+        expiries = list(map(expiry_of, timers))
         if sequencer.waiting or any(map(sequencer.has_place, expiries)):
             sequencer.set_alarm(asyncio.get_running_loop(), self._timers())
             may_give_up = is_resting and sequencer.can_give_up()
@@ -500,7 +505,8 @@ class Waits:
 
     def _due_timer(self, timers: list[HandlerTimer]) -> HandlerTimer | None:
         """Return the stored time limit that must expire before any further outcome."""
-        sequencer, interruptions = self.sequencer, self._interruptions
+        sequencer = self.sequencer
+        interruptions = self._interruptions
         placed = [timer for timer in timers if sequencer.has_place(expiry_of(timer))]
         if (
             timer := next((x for x in placed if sequencer.is_next(expiry_of(x))), None)

@@ -179,7 +179,8 @@ def _abandon_sync_call(awaited: Any) -> None:
     """
     while awaited is not None:
         if isinstance(awaited, CoroutineType):
-            frame, awaited = awaited.cr_frame, awaited.cr_await
+            frame = awaited.cr_frame
+            awaited = awaited.cr_await
             if frame and _place(frame) == _SYNC_TO_ASYNC and "exec_coro" in frame.f_locals:
                 frame.f_locals["exec_coro"].cancel()
         elif isinstance(awaited, AsyncGeneratorType):
@@ -248,7 +249,8 @@ class LimitedCall:
     def _raise_if_due(self) -> None:
         if self._caller and threading.get_ident() == self.thread and not self._left_s():
             with self._once:
-                first, self._raised = not self._raised, True
+                first = not self._raised
+                self._raised = True
             if first:
                 raise SoftTimeout
 
@@ -260,7 +262,8 @@ class LimitedCall:
             seconds -= left_s
             if not self._left_s():
                 with self._once:
-                    first, self._raised = not self._raised, True
+                    first = not self._raised
+                    self._raised = True
                 if first:
                     raise self._error_at(frame)
         sleeps.real_sleep(seconds)
@@ -301,9 +304,12 @@ class LimitedCall:
             self._warn(sys._current_frames().get(self.thread))
 
     def _watch(self) -> None:
-        wait_s, warned, blocked_at = 0.0, False, None
+        wait_s = 0.0
+        warned = False
+        blocked_at = None
         while not (self._ended.wait(wait_s) or self._ends_in_time()):
-            wait_s, frame = _RETRY_S, sys._current_frames().get(self.thread)
+            wait_s = _RETRY_S
+            frame = sys._current_frames().get(self.thread)
             with self._once:
                 if not self._raised and frame and self._is_in_task(frame):
                     self._raised = _raise_in(self.thread, frame, self._error_at(frame))

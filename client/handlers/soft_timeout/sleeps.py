@@ -62,7 +62,8 @@ def redirected(sleep: Callable[[float], None]) -> Iterator[None]:
     """Make this thread's calls of `time.sleep` call `sleep`, unless a test has replaced it."""
     thread = threading.get_ident()
     with _lock:
-        outer, _sleeps[thread] = _sleeps.get(thread), sleep
+        outer = _sleeps.get(thread)
+        _sleeps[thread] = sleep
         if vars(time).get("sleep") is real_sleep:
             vars(time).update(_time_hooks())
             del time.sleep

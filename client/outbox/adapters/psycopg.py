@@ -67,7 +67,8 @@ def _parse(conninfo: str, **more: Any) -> dict[str, Any]:
     """No error quotes the text, as libpq's do: any part of a malformed one may be the password."""
     with suppress(psycopg.Error):
         given = conninfo_to_dict(conninfo, **more)
-        host, port = str(given.get("host", "")), str(given.get("port", ""))
+        host = str(given.get("host", ""))
+        port = str(given.get("port", ""))
         if not re.match(r"[^/@][^/,]*@", host) and re.fullmatch(r"[\d,\s]*", port):
             return given
     raise ValueError(

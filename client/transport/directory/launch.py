@@ -75,7 +75,8 @@ def _variables() -> dict[str, str]:
 
 def _import_path() -> list[str]:
     """Put the program's own directories last: its `secrets.py` must not hide the standard one."""
-    paths, standard = list(map(os.path.abspath, sys.path)), os.path.dirname(os.__file__)
+    paths = list(map(os.path.abspath, sys.path))
+    standard = os.path.dirname(os.__file__)
     first = paths.index(standard) if standard in paths else 0
     with_timeball = [each for each in paths[:first] if Path(each) == Path(__file__).parents[4]]
     return [standard, *with_timeball, *paths[first:], *paths[:first]]

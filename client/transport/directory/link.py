@@ -70,7 +70,8 @@ class DirectoryLink:
         """The pipe from the node that this link has launched, until that serves or has ended."""
         self._launches = 0
         self._may_replace = True
-        self._failure, self._failed_until_s = "", 0.0
+        self._failure = ""
+        self._failed_until_s = 0.0
         self.progressed_s = float("-inf")
         """When a starting node was last seen to make progress."""
         self._start_steps: set[int] = set()
@@ -80,7 +81,8 @@ class DirectoryLink:
         """Let the node end, unless it has other users."""
         self.is_up = False
         self._is_user = False
-        directory, self._directory = self._directory, None
+        directory = self._directory
+        self._directory = None
         if directory is not None and os.getpid() == self._pid:  # a daemon closes what it inherits
             os.close(directory)
         self._take_error()
@@ -152,7 +154,8 @@ class DirectoryLink:
         if _installed_s() != _INSTALLED_AT_IMPORT_S:
             return False  # a deploy has replaced this copy, perhaps by an older release
         with suppress(OSError):
-            lock, own = self.path / NODE_LOCK, _release(VERSION)
+            lock = self.path / NODE_LOCK
+            own = _release(VERSION)
             if (running := _release(lock.read_text("ascii", "replace"))) != own:
                 return () < running < own
             return lock.stat().st_mtime < _INSTALLED_AT_IMPORT_S <= time.time()
@@ -175,11 +178,13 @@ class DirectoryLink:
             try:
                 self._launch(lock)
             except UnusableDirectory as error:
-                self._may_replace, self._launches = False, 0
+                self._may_replace = False
+                self._launches = 0
                 if self._finds_node():
                     log.warning("%s keeps its node of an older release: %s", self.path, error)
                     return True
-                self._failure, self._failed_until_s = str(error), now_s + RELAUNCH_S
+                self._failure = str(error)
+                self._failed_until_s = now_s + RELAUNCH_S
                 raise
             unlocking.pop_all()
         return False
@@ -204,7 +209,8 @@ class DirectoryLink:
 
     def _open_start_lock(self) -> int:
         """Open the file, which root must not leave as its own."""
-        path, flags = self.path / START_LOCK, os.O_RDONLY | files.NO_FOLLOW
+        path = self.path / START_LOCK
+        flags = os.O_RDONLY | files.NO_FOLLOW
         try:
             lock = files.open_descriptor(path, flags | os.O_CREAT | os.O_EXCL, 0o644)
         except FileExistsError:
@@ -228,7 +234,8 @@ class DirectoryLink:
             os.close(writing)
 
     def _take_error(self) -> str:
-        errors, self._errors = self._errors, None
+        errors = self._errors
+        self._errors = None
         if errors is None:
             return ""
         with errors:

@@ -142,7 +142,8 @@ class PydanticSchemas(GenerateJsonSchema):
 
     def _with_aliases(self, fields: dict[str, Any], described: Schema) -> Schema:
         """The worker reads a field by its alias too, so the node must check that property."""
-        properties, aliases = described["properties"], {}
+        properties = described["properties"]
+        aliases = {}
         for name, field in fields.items():
             given = field.get("validation_alias", [])
             for path in [[given]] if isinstance(given, str) else given:

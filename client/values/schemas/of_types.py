@@ -108,7 +108,8 @@ class TypeSchemas:
         return schema
 
     def _inline(self, kind: Any) -> Schema:
-        cls, args = get_origin(kind) or kind, get_args(kind)
+        cls = get_origin(kind) or kind
+        args = get_args(kind)
         if cls is Annotated:
             return self._annotated(kind)
         if cls in (Required, NotRequired, Final):
@@ -139,7 +140,8 @@ class TypeSchemas:
         if is_checked and len(members(base)) > 1:
             choices = [x if x is NoneType else Annotated[(x, *metadata)] for x in members(base)]
             return {"anyOf": [self.describe(each) for each in choices]}
-        schema, bare = self.describe(base), get_origin(expand(base)) or expand(base)
+        schema = self.describe(base)
+        bare = get_origin(expand(base)) or expand(base)
         if bare is Annotated:  # behind an alias
             return self.describe(Annotated[(expand(base), *metadata)])
         for meta in (each for each in metadata if isinstance(each, msgspec.Meta)):
@@ -162,7 +164,8 @@ class TypeSchemas:
         config = getattr(cls, "__struct_config__", None)
         if config and config.tag_field:
             properties[config.tag_field] = {"enum": [config.tag]}
-        required, fields = list(properties), list(_fields(cls, types))
+        required = list(properties)
+        fields = list(_fields(cls, types))
         for field in fields:
             kind = types[field.attribute]
             properties[field.name] = self.describe(kind) | _default(field, kind)
@@ -248,7 +251,8 @@ def _bounds(schema: Schema) -> Schema:
 
 def _checked(schema: Schema, cls: Any, by_pydantic: Schema) -> Schema:
     """Add the constraints that Pydantic checks after msgspec has decoded a value."""
-    facts, own = by_pydantic.get(KEYWORD, {}), schema.get(KEYWORD, {})
+    facts = by_pydantic.get(KEYWORD, {})
+    own = schema.get(KEYWORD, {})
     if facts.get("has_validator"):
         return schema
     if cls not in _PARSED:

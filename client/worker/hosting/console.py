@@ -106,5 +106,7 @@ def _without_traceback(record: logging.LogRecord) -> bool:
     else:
         where = innermost([(path, int(line)) for path, line in _FRAME.findall(remote)])
     if where:
-        record.msg, record.args, record.exc_info = f"{message} (at {where})", None, None
+        record.msg = f"{message} (at {where})"
+        record.args = None
+        record.exc_info = None
     return True

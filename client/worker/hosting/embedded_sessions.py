@@ -134,7 +134,8 @@ class Sessions:
         """Checking here costs an idle program no wake-up, and no job can slip past."""
         if self.is_replaced or self._yielding is not None:
             return False
-        session, children = self._sessions[-1], self._children
+        session = self._sessions[-1]
+        children = self._children
         if children is not None and not session.stopping and children.have_newer_code():
             session.request_stop(UNLIMITED_MS)
             self._yielding = asyncio.create_task(self._yield_to(children))

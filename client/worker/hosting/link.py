@@ -70,7 +70,8 @@ class Abandoned(msgspec.Struct, frozen=True):
 
     def report(self) -> None:
         """Send the reports, blocking for a few seconds at most."""
-        key, ca_file = self.access[API_KEY_VARIABLE] or None, self.access[CA_FILE_VARIABLE] or None
+        key = self.access[API_KEY_VARIABLE] or None
+        ca_file = self.access[CA_FILE_VARIABLE] or None
         failures = [Failure(x.execution_id, x.token, timeout="stopped") for x in self.timed_out]
         try:
             connection = resolve(

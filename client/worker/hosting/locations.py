@@ -109,7 +109,8 @@ class SourceWatcher:
     def watch(self, directories: Iterable[str], imported_ns: int) -> None:
         """Add directories. A file that was saved after `imported_ns` counts as changed."""
         for directory in set(directories) - self._seen.keys():
-            files, now_ns = _scan(directory), time.time_ns()
+            files = _scan(directory)
+            now_ns = time.time_ns()
             self._seen[directory] = {
                 path: stamp for path, stamp in files.items() if not imported_ns < stamp[0] <= now_ns
             }

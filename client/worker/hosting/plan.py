@@ -154,7 +154,8 @@ class WorkerPlan:
         worker.set_host(is_embedded=settings.is_embedded, created_tick=self.created_tick)
         worker.until_empty = settings.until_empty
         declarer = worker.declarer
-        declarer.modules, declarer.force = self._program.modules, force_declarations
+        declarer.modules = self._program.modules
+        declarer.force = force_declarations
         declarer.declares_schedules = self.declares_schedules
         declarer.prunes = settings.prune and self.declares_schedules
         # Other scripts go on declaring as `__main__`, which is part of their stored fingerprints.

@@ -114,7 +114,9 @@ class HostedWorker(Worker):
 
     def take_outboxes(self) -> None:
         """Undo `leave_outboxes`, because that process has ended for good."""
-        session, had_left, self._relays_outboxes = self._session, not self._relays_outboxes, True
+        session = self._session
+        had_left = not self._relays_outboxes
+        self._relays_outboxes = True
         if had_left and session is not None and not session.task.done():
             running = ExitStack()
             session.task.add_done_callback(lambda _: running.close())
@@ -339,7 +341,8 @@ class WorkerProcess:
     def _exit(self) -> NoReturn:
         """End this process now, or turn it into the supervisor of its replacement."""
         try:
-            session, supervisor = self._session, self._supervisor
+            session = self._session
+            supervisor = self._supervisor
             working = session is not None and not session.task.done()
             if session is not None and working:
                 self._abandon()
@@ -413,7 +416,8 @@ async def shut_down(hooks: Sequence[Hook]) -> None:
             await call_hook(hook)
         except (Exception, asyncio.CancelledError) as error:  # as by a lifespan's task group
             cause = leaves(error)[0]
-            name, kind = _name(hook), type(cause).__name__
+            name = _name(hook)
+            kind = type(cause).__name__
             log.exception("the shutdown hook %s failed: %s: %s", name, kind, cause)
 
 

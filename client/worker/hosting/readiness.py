@@ -17,7 +17,8 @@ log = logging.getLogger("timeball.worker")
 
 MAX_CLAIM_DELAY_S = 2.0
 """Declarations go first, because a job may block the event loop or recycle the process."""
-_FIRST_NOTICE_S, _NOTICE_INTERVAL_S = 2.0, 30.0
+_FIRST_NOTICE_S = 2.0
+_NOTICE_INTERVAL_S = 30.0
 
 
 def why_not_ready(session: Session) -> str:

@@ -247,7 +247,8 @@ def _work_supervised(
     link: SupervisorLink,
 ) -> None:
     """Work in a process that a supervisor has started, and keep that informed."""
-    reload, is_first = hosting.reload, link.generation == 0
+    reload = hosting.reload
+    is_first = link.generation == 0
 
     def started() -> None:
         settle_logging()

@@ -184,7 +184,8 @@ class Supervisor:
         """Whether this process was a worker, and has handed over to itself."""
         self._command = [sys.executable, *sys.orig_argv[1:]]
         os.environ.setdefault(INDEX_VARIABLE, "0")  # this process may be the only worker
-        self._environment, self._directory = dict(os.environ), os.getcwd()
+        self._environment = dict(os.environ)
+        self._directory = os.getcwd()
         if reload:  # cached bytecode hides an edit of the same size within the same second
             self._environment["PYTHONDONTWRITEBYTECODE"] = "1"
         self._spared = process_tree.descendants(os.getpid())
@@ -242,11 +243,13 @@ class Supervisor:
         with open(descriptor, "rb") as file:
             handover = msgspec.msgpack.decode(file.read(), type=_Handover)
         self.take_over()
-        self._spared, self._saved_health = handover.spared, handover.health
+        self._spared = handover.spared
+        self._saved_health = handover.health
         for pid, link, retiring, last in handover.processes:
             os.set_inheritable(link, False)
             process = _Process(_Inherited(pid), socket.socket(fileno=link))
-            process.retiring, process.last = retiring, last
+            process.retiring = retiring
+            process.last = last
             if retiring:
                 self._retiring.append(process)
             else:
@@ -286,7 +289,8 @@ class Supervisor:
             return
         if WINDOWS:  # its event loop has no `add_reader`
             return
-        loop, began_s = asyncio.get_running_loop(), time.monotonic()
+        loop = asyncio.get_running_loop()
+        began_s = time.monotonic()
         self._woken.clear()
         timer = loop.call_later(REST_S, self._woken.set)
         for process in steady:
@@ -313,7 +317,8 @@ class Supervisor:
         self._woken.set()
 
     def _fail(self, error: str) -> None:
-        self._error, self._stopping = self._error or error, True
+        self._error = self._error or error
+        self._stopping = True
         self._stop_processes(self._drain_s)
 
     def _stop_processes(self, grace_s: float) -> None:
@@ -332,12 +337,14 @@ class Supervisor:
                 path = os.path.relpath(path)
             log.info("%s changed: reloading", path)
             self._stop_processes(self._drain_s)
-            self._generation, self._code_works = 0, False
+            self._generation = 0
+            self._code_works = False
             for slot in self._slots:
                 slot.start_s = slot.delay_s = 0.0
 
     def _tend(self, slot: _Slot) -> None:
-        process, now_s = slot.process, time.monotonic()
+        process = slot.process
+        now_s = time.monotonic()
         if process is not None:
             if slot is self._slots[0] and slot.number > 1 and not self._stopping:
                 process.ask_to_relay()
@@ -346,7 +353,9 @@ class Supervisor:
                 self._ended(slot, process, code)
             elif process.retiring and len(self._retiring) < MAX_RETIRING * len(self._slots):
                 self._retiring.append(process)
-                slot.process, slot.delay_s, slot.error = None, 0.0, ""
+                slot.process = None
+                slot.delay_s = 0.0
+                slot.error = ""
         elif self._stopping:
             self._slots.remove(slot)
         elif now_s >= slot.start_s and (self._code_works or slot is self._slots[0]):
@@ -416,7 +425,8 @@ class Supervisor:
             error = last.error if last else f"a worker process {_exit(code)} while it was starting"
             if self._watcher is not None:
                 log.error("%s; waiting for a file to change", error)
-                slot.start_s, slot.error = float("inf"), error
+                slot.start_s = float("inf")
+                slot.error = error
             elif self._code_works:
                 self._retry(slot, error)
             else:
@@ -428,11 +438,13 @@ class Supervisor:
         elif code:
             self._retry(slot, f"worker process {process.popen.pid} {_exit(code)}")
         else:
-            slot.delay_s, slot.error = 0.0, ""
+            slot.delay_s = 0.0
+            slot.error = ""
 
     def _retry(self, slot: _Slot, error: str) -> None:
         slot.delay_s = min(max(2 * slot.delay_s, FIRST_DELAY_S), MAX_DELAY_S)
-        slot.start_s, slot.error = time.monotonic() + slot.delay_s, error
+        slot.start_s = time.monotonic() + slot.delay_s
+        slot.error = error
         if self.health is not None:
             self.health.add(ProcessCounters(restarts={"crashed": 1}))
         log.error("%s; starting another in %g s", error, slot.delay_s)

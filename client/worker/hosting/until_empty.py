@@ -21,7 +21,8 @@ EMPTY_CHECKS = 3
 
 async def stop_when_empty(session: Session, client: Client, worker: str) -> None:
     """Request the stop. An outage delays it, and any other error stops the worker with it."""
-    empty_checks, finished = 0, 0
+    empty_checks = 0
+    finished = 0
     left: list[str] | None = None
     while empty_checks < EMPTY_CHECKS:
         await asyncio.sleep(CHECK_S)
@@ -33,7 +34,8 @@ async def stop_when_empty(session: Session, client: Client, worker: str) -> None
             log.error("cannot check for empty queues, which needs release 0.15: %s", error)
             session.error = session.error or error
             break
-        before, finished = finished, sum(one.slots.finished for one in session.fetchers.values())
+        before = finished
+        finished = sum(one.slots.finished for one in session.fetchers.values())
         has_worked = finished != before or _is_working(session)
         empty_checks = 0 if left is None or has_worked else empty_checks + 1
     else:

@@ -104,7 +104,8 @@ class Authenticator:
 
     def _record_use(self, key: ApiKey) -> None:
         """Now and then, let the log show that a key is needed; see `health.expiries`."""
-        services, now_ms = self._services, self._services.wall_clock_ms()
+        services = self._services
+        now_ms = self._services.wall_clock_ms()
         is_due = abs(now_ms - self._recorded_ms.get(key.digest, 0)) >= key.use_step_ms
         if is_due and services.serving() and services.state.level >= feature_levels.KEY_USES:
             self._recorded_ms[key.digest] = now_ms

@@ -47,7 +47,8 @@ class OriginPolicy:
         headers = request.headers
         if self._hosts is not None and "host" in headers:
             _check_host(headers["host"], self._hosts)
-        origin, site = headers.get("origin"), headers.get("sec-fetch-site")
+        origin = headers.get("origin")
+        site = headers.get("sec-fetch-site")
         if origin is None:
             # An image or a script of another site has no Origin. A followed link is harmless.
             followed = request.method == "GET" and headers.get("sec-fetch-dest") == "document"
@@ -73,7 +74,8 @@ def is_from_own_page(request: Request) -> bool:
     browser names the origin of every write: one with a cookie and no origin has lost it on the way.
     """
     headers = request.headers
-    origin, site = headers.get("origin"), headers.get("sec-fetch-site")
+    origin = headers.get("origin")
+    site = headers.get("sec-fetch-site")
     if origin is None:
         is_read = request.method in ("GET", "HEAD")
         return is_read or "cookie" not in headers or "timeball-page-origin" in headers

@@ -107,7 +107,8 @@ class SignOn:
         return session
 
     def _verify(self, token: str) -> _Session:
-        sso, keys = self._sso, self._keys.current
+        sso = self._sso
+        keys = self._keys.current
         try:
             claims = self._decode(token, keys)
             validity = msgspec.convert(claims, _Validity)
@@ -129,7 +130,8 @@ class SignOn:
                 raise _refused(_UNVERIFIED.format(claim))
             if name.lower() == str(claims.get("email")).lower():
                 # A directory's users are often unverified, so their groups still count.
-                names, hint = ["*"], f"The sign-on token {_UNVERIFIED.format(claim)}"
+                names = ["*"]
+                hint = f"The sign-on token {_UNVERIFIED.format(claim)}"
         groups = _as_list(_claim(claims, sso.groups_claim))
         grants = tuple(
             grant

@@ -76,7 +76,8 @@ class SigningKeys:
         try:
             content = self._path.read_bytes()
             if content != self._content:
-                (self.current, self.skipped), self._content = _parse(content), content
+                (self.current, self.skipped) = _parse(content)
+                self._content = content
         except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
             self.error = ConfigError(
                 self._config_path, "auth.sso.keys_file", _explain(self._path, error)
@@ -121,7 +122,8 @@ def _parse(content: bytes) -> tuple[tuple[SigningKey, ...], str]:
     entries = msgspec.convert(json.loads(content), _KeySet).keys
     if any("d" in entry or "k" in entry for entry in entries):
         raise ValueError("it holds a private or shared key")
-    keys, skipped = [], []
+    keys = []
+    skipped = []
     for number, entry in enumerate(entries, 1):
         try:
             if key := _signing_key(entry):

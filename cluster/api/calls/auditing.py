@@ -78,7 +78,9 @@ class Auditor:
         self, operation: Operation | None, target: str = "", *, emits_event: bool = False
     ) -> Operation | None:
         """Return the operation to propose. None stands for an action outside the log."""
-        principal, rule, level = self._principal, self.rule, self._services.state.level
+        principal = self._principal
+        rule = self.rule
+        level = self._services.state.level
         is_person = principal is not None and principal.is_person
         is_operator = is_person or (principal is not None and principal.roles & _OPERATOR_ROLES)
         if rule.operators_only and not is_operator:
@@ -110,7 +112,8 @@ class Auditor:
             self._services.propose(operations.Idempotent(f"\nlease {token}", b"", audited))
 
     def _note(self, operation: Operation | None, is_person: bool, emits_event: bool) -> AuditNote:
-        limits, parameters = self._services.settings.limits, self._request.parameters
+        limits = self._services.settings.limits
+        parameters = self._request.parameters
         scope = None if self._principal is None else self._principal.scope
         job = 0
         with suppress(ValueError):
@@ -127,7 +130,8 @@ class Auditor:
 
     @cached_property
     def _fields(self) -> dict[str, object]:
-        request, fields = self._request, {}
+        request = self._request
+        fields = {}
         codec = msgspec.json if request.body_format == "json" else msgspec.msgpack
         with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
             if self.rule.has_body:

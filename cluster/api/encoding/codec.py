@@ -107,7 +107,8 @@ def response_format(accept: str, default: Format) -> Format:
         if form is None or quality == 0:
             continue
         if quality > best_quality or (quality == best_quality and form == default):
-            best, best_quality = form, quality
+            best = form
+            best_quality = quality
     if best is None:
         raise NotAcceptable(
             f"{clip(accept, 100)!r}: accept application/json or application/msgpack"

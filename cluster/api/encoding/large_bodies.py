@@ -57,7 +57,8 @@ class LargeBodyDecoder:
             return msgspec.Raw
         if isinstance(kind, msgspec.StructMeta):
             return self._subclass(kind)
-        origin, given = get_origin(kind), get_args(kind)
+        origin = get_origin(kind)
+        given = get_args(kind)
         if origin is dict and given[1] is Any:  # only a struct can wrap a skipped value
             return kind
         arguments = tuple(self._skipping_values(each) for each in given)

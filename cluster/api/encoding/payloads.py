@@ -82,7 +82,8 @@ def decode_value(
     """Return a request's payload, result or progress as Python objects. Raises as `pack_value`."""
     if not isinstance(value, UndecodedValue):
         return value
-    field, data = f"{prefix}{field}", bytes(value.raw)
+    field = f"{prefix}{field}"
+    data = bytes(value.raw)
     if value.form == "json":  # each of these stands for at least one byte of MessagePack
         min_bytes = max(data.count(b","), data.count(b"[") + data.count(b"{"))
         if min_bytes > max_bytes:

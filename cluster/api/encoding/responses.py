@@ -40,12 +40,14 @@ class ResponseEncoder:
         """Return the body, or the values that `encode_in_slices` has to convert first."""
         if form != "json":
             return encode(message, form)
-        self._free_bytes, self._skipped = _AT_ONCE_BYTES, []
+        self._free_bytes = _AT_ONCE_BYTES
+        self._skipped = []
         body = self._json.encode(message)
         if not self._skipped:
             return body
         self.estimated_bytes = len(body) + _AT_ONCE_BYTES - self._free_bytes
-        skipped, self._skipped = self._skipped, []
+        skipped = self._skipped
+        self._skipped = []
         return skipped
 
     async def encode_in_slices(self, message: Any, values: list[StoredValue]) -> bytes:

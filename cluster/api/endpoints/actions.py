@@ -143,7 +143,8 @@ def _refusal(call: ApiCall, kind: str, why: str) -> Conflict:
 
 
 def _explain(kind: str, obstacle: str, execution: Execution) -> str:
-    own, job = _id_of(execution), execution.job.id
+    own = _id_of(execution)
+    job = execution.job.id
     match obstacle:
         case obstacles.RUNNING:
             return "it is already running"

@@ -98,7 +98,8 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
     replies={200: Reply(messages.ApiKeyList, "One page of keys.")},
 )
 async def list_api_keys(call: ApiCall) -> messages.ApiKeyList:
-    services, limit = call.services, call.query.number(LIMIT)
+    services = call.services
+    limit = call.query.number(LIMIT)
     after = call.query.name_cursor()
     await call.wait_until_fresh()
     keys = [key for key in _static_keys(services) if key.name > after]
@@ -126,7 +127,8 @@ async def list_api_keys(call: ApiCall) -> messages.ApiKeyList:
     replies={200: Reply(messages.Identity, "What the caller may do.")},
 )
 async def get_identity(call: ApiCall) -> messages.Identity:
-    principal, auth = call.principal, call.services.settings.auth
+    principal = call.principal
+    auth = call.services.settings.auth
     grants = principal.grants if isinstance(principal, Person) else ()
     return messages.Identity(
         key_name=call.key_name or None,
@@ -150,7 +152,8 @@ async def get_identity(call: ApiCall) -> messages.Identity:
     problems=(Conflict,),
 )
 async def revoke_api_key(call: ApiCall) -> messages.ApiKeyView:
-    services, name = call.services, call.request.parameters["name"]
+    services = call.services
+    name = call.request.parameters["name"]
     if re.match(messages.QUEUE_NAME, name) is None or _looks_like_secret(name):
         raise InvalidRequest.at("name", "expected the key's name, as `timeball apikey list` shows")
     services.require_level(feature_levels.API_KEYS, "managing API keys")

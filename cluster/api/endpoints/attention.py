@@ -105,7 +105,8 @@ def _check_pause(call: ApiCall) -> Iterator[Finding]:
     """One finding stands for all the queues and schedules that the cluster's pause stops."""
     if (pause := of_cluster_pause(call.services.state, call.services.now_ms())) is None:
         return
-    cause, lasted = pause.cause, format_duration(pause.waited_ms)
+    cause = pause.cause
+    lasted = format_duration(pause.waited_ms)
     detail = f"{cause.text}. It has lasted {lasted}. {cause.remedy}."
     yield Finding(pause.severity, "No jobs are delivered", detail, "cluster", cause=cause.label)
 
@@ -154,9 +155,12 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
 
 async def _check_queues(call: ApiCall) -> list[Finding]:
     """Find queues that are stuck, behind, paused or overridden."""
-    services, state, diagnosis = call.services, call.services.state, call.services.diagnosis()
+    services = call.services
+    state = call.services.state
+    diagnosis = call.services.diagnosis()
     page = call.queue_names("", CHECKED_QUEUES + 1, state.queue_names, state.configured_names)
-    names, found = page[:CHECKED_QUEUES], list[Finding]()
+    names = page[:CHECKED_QUEUES]
+    found = list[Finding]()
     if diagnosis is not None:
         names += [x for x in diagnosis.queues_without_jobs() if call.may_use(x) and x not in names]
     elif names:
@@ -171,8 +175,11 @@ async def _check_queues(call: ApiCall) -> list[Finding]:
 
 
 def _check_queue(call: ApiCall, name: str, diagnosis: Diagnosis | None) -> list[Finding]:
-    services, state, found = call.services, call.services.state, list[Finding]()
-    settings, declared = settings_of(services, name)[0], state.declarations.queues.get(name)
+    services = call.services
+    state = call.services.state
+    found = list[Finding]()
+    settings = settings_of(services, name)[0]
+    declared = state.declarations.queues.get(name)
     of_queue = partial(Finding, subject="queues", id=name)
     if declared is not None and (overridden := declared.overridden_in(settings)):
         detail = _describe_override(overridden, f"queue clear-limits {name}")
@@ -217,7 +224,8 @@ def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:
 
 async def _check_schedules(call: ApiCall) -> list[Finding]:
     """Report the schedules that are late, failing or blocked; those with one cause together."""
-    services, groups = call.services, dict[tuple[str, str], Group]()
+    services = call.services
+    groups = dict[tuple[str, str], Group]()
     survey = await services.unhealthy_schedules.read(
         services.state, services.schedule_health, is_leader=services.serving()
     )
@@ -380,7 +388,8 @@ def _check_replication(node: messages.NodeView, seen_by: ClusterView) -> Iterato
 
 
 def _check_node(view: ClusterView) -> Iterator[Finding]:
-    name, archive = view.node, view.archive
+    name = view.node
+    archive = view.archive
     if view.obstacle:
         yield _of_cluster("critical", f"Node {name} has a problem", view.obstacle)
     free = f"{(view.disk_free_bytes or 0) >> 20:,} MiB free."

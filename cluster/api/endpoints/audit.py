@@ -81,7 +81,9 @@ class _Filter:
 
     def may_admit(self, dropped: DroppedEntries) -> bool:
         """Whether one of these entries may have matched. Their targets are not known."""
-        actors, queues, is_bulk = dropped.actors, dropped.queues, dropped.action == "startBulk"
+        actors = dropped.actors
+        queues = dropped.queues
+        is_bulk = dropped.action == "startBulk"
         return (
             (self.actor is None or actors is None or self.actor in actors)
             and self.action in dropped.action.lower()
@@ -144,8 +146,10 @@ def _reaches(entry: AuditEntry, queue: str) -> bool:
     problems=(Conflict,),
 )
 async def list_audit(call: ApiCall) -> messages.AuditPage:
-    services, query = call.services, call.query
-    limit, cursor = query.number(LIMIT), query.cursor("audit", 1)
+    services = call.services
+    query = call.query
+    limit = query.number(LIMIT)
+    cursor = query.cursor("audit", 1)
     await call.wait_until_fresh()
     services.require_level(feature_levels.AUDIT_LOG, "the audit log")
     target = query.text(_TARGET)
@@ -160,7 +164,8 @@ async def list_audit(call: ApiCall) -> messages.AuditPage:
     )
     bulk_parts = _bulk_parts(call, wanted.job)
     found: list[messages.AuditEntry] = []
-    job_ids, next_cursor = 0, None
+    job_ids = 0
+    next_cursor = None
     entries = services.state.audit.before(None if cursor is None else cursor[0], _MAX_SCANNED + 1)
     for place, stored in enumerate(entries):
         if len(found) == limit or place == _MAX_SCANNED or job_ids >= _MAX_JOB_IDS:
@@ -290,10 +295,12 @@ async def record_node_action(call: ApiCall) -> messages.ActionRecorded:
 
 async def record_reveal(call: ApiCall, job: Job) -> None:
     """Commit the entry before a caller gets a job's sensitive arguments. Only the leader can."""
-    services, state = call.services, call.services.state
+    services = call.services
+    state = call.services.state
     if call.principal is None or state.level < feature_levels.AUDIT_LOG:
         return
-    target, detail = str(job.id), f"version={job.version}"
+    target = str(job.id)
+    detail = f"version={job.version}"
     for entry in state.audit.recent_of(call.key_name):
         is_same = (entry.action, entry.target, entry.detail) == (_REVEAL.action, target, detail)
         if is_same and entry.time_ms > services.now_ms() - _SAME_REVEAL_MS:

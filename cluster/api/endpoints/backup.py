@@ -117,7 +117,9 @@ async def backup_parts(services: Services, with_archive: bool) -> AsyncGenerator
     )
     async with services.digest_lock:
         with closing(pieces):
-            part, began, index = bytearray(), clock(), services.state.applied_index
+            part = bytearray()
+            began = clock()
+            index = services.state.applied_index
             try:
                 for piece in pieces:
                     part += piece

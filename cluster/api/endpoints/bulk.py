@@ -251,7 +251,8 @@ async def list_bulk(call: ApiCall) -> messages.BulkActionList:
 async def get_bulk(call: ApiCall) -> messages.BulkAction:
     wait_ms = call.query.number(_WAIT)
     await call.wait_until_fresh()
-    action_id, clock = _parse_id(call), asyncio.get_running_loop().time
+    action_id = _parse_id(call)
+    clock = asyncio.get_running_loop().time
     deadline_s = clock() + wait_ms / 1000
     while (action := _find(call, action_id)).state == bulk.RUNNING and clock() < deadline_s:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
@@ -290,7 +291,8 @@ def _find(call: ApiCall, action_id: int) -> bulk.BulkAction:
 
 def _may_see(call: ApiCall, action: bulk.BulkAction) -> bool:
     """A key that is limited to queues sees the actions that cannot reach beyond them."""
-    scope, request = call.scope, action.request
+    scope = call.scope
+    request = action.request
     if scope is None or scope.stored == request.scope:
         return True
     return scope.allows(request.queue) and scope.allows(request.to_queue or request.queue)

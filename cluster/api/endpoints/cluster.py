@@ -114,7 +114,8 @@ async def _state_digest(state: StateMachine) -> str:
 
 def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.ClusterView:
     services = call.services
-    replica, state = services.replica, services.state
+    replica = services.replica
+    state = services.state
     whole = call.may(permissions.READ_CLUSTER)
     return messages.ClusterView(
         cluster=services.settings.name,
@@ -212,13 +213,17 @@ def _node_views(services: Services) -> list[messages.NodeView]:
     views: list[messages.NodeView] = []
     for node in services.roster.nodes:
         role: messages.SeenRole
-        peer, is_me = peers.get(node.name), node.name == services.me.name
+        peer = peers.get(node.name)
+        is_me = node.name == services.me.name
         level, skew_ms = (peer.level, peer.clock_skew_ms) if peer else (None, None)
         match_index, standing = (peer.match_index, peer.standing) if peer else (None, None)
         connected = is_me or (peer is not None and peer.connected)
         if is_me:
-            role, match_index, standing = replica.role, replica.last_index, replica.standing
-            level, skew_ms = services.state.supported_level, services.log_time.clock_skew_ms
+            role = replica.role
+            match_index = replica.last_index
+            standing = replica.standing
+            level = services.state.supported_level
+            skew_ms = services.log_time.clock_skew_ms
         elif node.name == replica.leader:
             role = "leader"
         else:
@@ -293,7 +298,8 @@ async def node_statuses(call: ApiCall) -> messages.NodeStatusList:
 async def _status_of(node: NodeSettings, call: ApiCall) -> messages.NodeStatus:
     """Ask a node for its view with the caller's key. Nodes of every release can respond."""
     status = partial(messages.NodeStatus, name=node.name, http_url=node.http_url)
-    services, ask_node = call.services, call.services.ask_node
+    services = call.services
+    ask_node = call.services.ask_node
     if node.name == services.me.name:
         return status(view=_cluster_view(call, with_queues=False))
     connected = any(peer.name == node.name and peer.connected for peer in services.replica.peers())
@@ -327,8 +333,10 @@ async def _status_of(node: NodeSettings, call: ApiCall) -> messages.NodeStatus:
     replies={200: Reply(messages.Replacement, "The leader's view of the node.")},
 )
 async def get_node(call: ApiCall) -> messages.Replacement:
-    services, name = call.services, call.request.parameters["name"]
-    replica, me = services.replica, services.me.name
+    services = call.services
+    name = call.request.parameters["name"]
+    replica = services.replica
+    me = services.me.name
     nodes = services.roster.nodes
     if name not in [node.name for node in nodes]:
         known = ", ".join(node.name for node in nodes)

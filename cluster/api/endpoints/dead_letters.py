@@ -321,8 +321,10 @@ async def _count(
     call: ApiCall, wanted: DeadFilter, limit: int
 ) -> tuple[DeadGroups, messages.HistoryStatus]:
     """Count in the archive, and also in memory if the archive may lack some of its letters."""
-    state, archive = call.services.state, call.services.archive
-    archived, problem = DeadGroups([], 0), ""
+    state = call.services.state
+    archive = call.services.archive
+    archived = DeadGroups([], 0)
+    problem = ""
     if state.level >= feature_levels.ARCHIVED_DEAD_LETTERS:
         try:
             archived = await archive.dead_groups(archive_filter(call, wanted), limit)
@@ -355,7 +357,8 @@ async def _with_whole_messages(call: ApiCall, groups: list[DeadGroup]) -> list[D
             letters |= {name: one.execution for name, one in zip(unread, page, strict=False) if one}
             del unread[: len(page)]
     for name, letter in letters.items():
-        start, whole = cut[name].latest_message, ""
+        start = cut[name].latest_message
+        whole = ""
         if letter is not None and letter.state is ExecutionState.DEAD and call.may_see(letter.job):
             whole = group_of(letter).latest_message
         cut[name] = replace(cut[name], latest_message=whole or f"{start}…")
@@ -387,7 +390,8 @@ async def _count_in_memory(call: ApiCall, wanted: DeadFilter) -> dict[_Key, Dead
 
 def group_of(execution: Execution) -> DeadGroup:
     """Return the group of one dead letter."""
-    job, died_ms = execution.job, execution.finished_ms
+    job = execution.job
+    died_ms = execution.finished_ms
     error = execution.latest.error or AttemptError()
     return DeadGroup(
         queue=queue_of(execution),

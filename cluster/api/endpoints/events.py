@@ -248,7 +248,8 @@ def _headers(services: Services) -> dict[str, str]:
 
 async def _start_position(call: ApiCall) -> Position:
     """Return where the stream starts. Like a read, wait until the node has applied that far."""
-    event_log, replica = call.services.event_log, call.services.replica
+    event_log = call.services.event_log
+    replica = call.services.replica
     # A browser repeats its first URL when it reconnects, and sends its position in the header.
     last = call.request.headers.get(LAST_EVENT_ID, "")
     text = last or call.query.get("after")
@@ -270,7 +271,8 @@ async def _start_position(call: ApiCall) -> Position:
 async def _open(call: ApiCall, follow: bool) -> Stream:
     wanted = parse_event_filter(call.query)
     call.require_access(wanted.queue)
-    services, position = call.services, await _start_position(call)
+    services = call.services
+    position = await _start_position(call)
     limit = services.settings.process.event_streams
     if services.event_log.counts.open >= limit:
         raise Overloaded(
@@ -289,11 +291,13 @@ class _Subscription:
         self._event_log = call.services.event_log
         self._reader = EventReader(self._event_log, position)
         self._wanted = wanted
-        self._principal, self._visible = call.principal, call.visible
+        self._principal = call.principal
+        self._visible = call.visible
 
     async def parts(self, follow: bool) -> AsyncGenerator[bytes, None]:
         """Yield the stream in parts of bounded size, each produced in bounded time."""
-        event_log, reader = self._event_log, self._reader
+        event_log = self._event_log
+        reader = self._reader
         clock = asyncio.get_running_loop().time
         sent_s = -KEEP_ALIVE_S
         idle_s = KEEP_ALIVE_S if self._principal is None else CHECK_INTERVAL_S
@@ -329,7 +333,8 @@ class _Subscription:
                 raise StreamBroken from error
 
     def _admits(self, event: LoggedEvent) -> bool:
-        queue, visible = event.happening[2], self._visible
+        queue = event.happening[2]
+        visible = self._visible
         if visible is not None and not (visible(queue) and all(map(visible, event.step_queues))):
             return False
         return self._wanted.admits(event.happening)

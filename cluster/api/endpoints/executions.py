@@ -83,12 +83,14 @@ endpoints: Final = Endpoints("executions")
     problems=(NotFound,),
 )
 async def list_executions(call: ApiCall) -> messages.ExecutionList:
-    services, query = call.services, call.query
+    services = call.services
+    query = call.query
     limit = query.number(LIMIT)
     queue = query.queue()
     job_id = query.job()
     state = query.choice("state", EXECUTION_STATES)
-    tag, task = query.tag(), query.task()
+    tag = query.tag()
+    task = query.task()
     due = query.time_range("due")
     position = query.cursor("executions", 2)
     await call.wait_until_fresh()
@@ -109,7 +111,8 @@ async def list_executions(call: ApiCall) -> messages.ExecutionList:
             due=due,
             visible=call.visible,
         )
-        found, next_after = page.items, page.next_after
+        found = page.items
+        next_after = page.next_after
     elif job is None:
         raise not_found(call, NotFound.at("job", f"no job {str(job_id)!r}; {MAY_BE_GONE}"))
     else:
@@ -167,7 +170,8 @@ def render_page(
 ) -> messages.ExecutionList:
     """Render one page of executions."""
     services = call.services
-    state, now_ms = services.state, services.wall_clock_ms()
+    state = services.state
+    now_ms = services.wall_clock_ms()
     views = [
         replace(render_execution(call, one, now_ms), summary=summarize(marked_payload(state, one)))
         for one in found
@@ -210,7 +214,8 @@ def render_page(
     replies={200: Reply(messages.ExecutionView, "The execution.")},
 )
 async def get_execution(call: ApiCall) -> HandlerResult:
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     await call.wait_until_fresh()
     execution_id = request.parameters["execution_id"]
     execution = await require_execution(call, execution_id)

@@ -185,7 +185,9 @@ async def _old_part(call: ApiCall, wanted: Filter, after: PagePosition | None, l
 
 async def _search_finished(call: ApiCall, wanted: Filter, limit: int, query: QueryString) -> _Part:
     """Search the archive, or memory if that fails. A list continues where it has begun."""
-    archive, after, problem = call.services.archive, None, ""
+    archive = call.services.archive
+    after = None
+    problem = ""
     with suppress(InvalidRequest):
         after = query.cursor(_RECENT, 3)
     if after is None:
@@ -205,14 +207,16 @@ async def _search_finished(call: ApiCall, wanted: Filter, limit: int, query: Que
 
 def _archived_part(call: ApiCall, wanted: Filter, page: Page) -> _Part:
     items = [one for one in page.items if call.may_see(one.execution.job)]
-    found, positions = executions_in(call, items), [(one.position,) for one in items]
+    found = executions_in(call, items)
+    positions = [(one.position,) for one in items]
     next_after = None if page.next_after is None else (page.next_after,)
     status = history_status(call, from_ms=wanted.from_ms)
     return _Part(_ARCHIVED, found, positions, next_after, status, page.reached_ms, page.indexing)
 
 
 async def _respond(call: ApiCall, parts: list[_Part]) -> messages.SearchPage:
-    services, end = call.services, parts[-1]
+    services = call.services
+    end = parts[-1]
     rows = [(part, *one) for part in parts for one in zip(part.found, part.positions, strict=True)]
     count = count_fitting(rendered_size(one) + len(payload_of(one)) for _, one, _ in rows)
     if count < len(rows):
@@ -253,7 +257,8 @@ def _progress(call: ApiCall, end: _Part) -> messages.SearchProgress | None:
 
 
 def _found_view(call: ApiCall, execution: Execution, now_ms: int) -> messages.FoundExecution:
-    job, payload = execution.job, marked_payload(call.services.state, execution)
+    job = execution.job
+    payload = marked_payload(call.services.state, execution)
     fields = msgspec.structs.asdict(render_execution(call, execution, now_ms))
     fields["summary"] = summarize(payload)
     view = messages.FoundExecution(
@@ -310,7 +315,8 @@ async def _in_memory(
     call: ApiCall, text: str, queue: str | None
 ) -> tuple[set[str], set[str], bool]:
     """Return the matching tasks and queues, and whether all were examined."""
-    state, time_slice = call.services.state, call.services.time_slice
+    state = call.services.state
+    time_slice = call.services.time_slice
     names = [queue] if queue else call.queue_names("", _MAX_SCANNED, state.queue_names)
     tasks: set[str] = set()
     queues: set[str] = set()

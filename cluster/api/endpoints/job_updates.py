@@ -156,7 +156,8 @@ async def put_job(call: ApiCall) -> HandlerResult:
 async def _put(
     call: ApiCall, write: Write[Changed], body: messages.JobPut, only_new: bool
 ) -> Changed:
-    name, workflow = call.request.parameters["name"], await parse_steps(call, body)
+    name = call.request.parameters["name"]
+    workflow = await parse_steps(call, body)
     if call.named_job(name) is None:
         require_own_name(call, name, body.queue)
     put = parse_put(call, name, body, workflow, only_new=only_new)
@@ -170,8 +171,10 @@ async def _replace(
     call: ApiCall, write: Write[Changed], body: messages.JobPut, condition: IfMatch
 ) -> Changed:
     """Replace the definition of an existing job, if its version meets the condition."""
-    services, request = call.services, call.request
-    name, workflow = request.parameters["name"], await parse_steps(call, body)
+    services = call.services
+    request = call.request
+    name = request.parameters["name"]
+    workflow = await parse_steps(call, body)
     job = call.named_job(name)
     if job is None:
         await services.confirm_current()
@@ -232,7 +235,8 @@ async def update_job(call: ApiCall) -> HandlerResult:
     body: messages.JobUpdate = call.body()
     reject_conditions(request, IF_NONE_MATCH)
     condition = parse_if_match(request)
-    write, reset = Write(call, Changed), dict[str, object]()
+    write = Write(call, Changed)
+    reset = dict[str, object]()
 
     async def attempt() -> Changed:
         job = await call.find_job()
@@ -286,7 +290,8 @@ def _parse_change(
     if body.timeout_ms is not msgspec.UNSET:
         given["timeout_ms"] = body.timeout_ms or 0
     if body.schedule is not msgspec.UNSET:
-        now_ms, level = services.now_ms(), services.state.level
+        now_ms = services.now_ms()
+        level = services.state.level
         plan = parse_schedule(
             body.schedule, "", now_ms, former=job.timetable, level=level
         ).settled()
@@ -386,7 +391,8 @@ def _cancel_of(
 
 async def _job_to_cancel(call: ApiCall) -> int:
     """Return the job in the path. Refuse one run of a schedule, which would end the others too."""
-    job_id, given = parse_job_id(call.request), call.request.parameters["job_id"]
+    job_id = parse_job_id(call.request)
+    given = call.request.parameters["job_id"]
     if "-" not in given:
         return job_id
     try:
@@ -602,7 +608,8 @@ async def _pause_or_resume_job(
     call: ApiCall, operation: operations.PauseJob | operations.ResumeJob, reason: str = ""
 ) -> HandlerResult:
     """Change the timetable of a recurring job, or the execution of a one-time job."""
-    job, write = call.job(operation.job), Write(call, Changed)
+    job = call.job(operation.job)
+    write = Write(call, Changed)
     is_supported = call.services.state.level >= feature_levels.PAUSED_EXECUTIONS
     if job is None or job.recurrence is not None or not is_supported:
         return _render_change(call, await write.propose(operation), call.body())
@@ -652,7 +659,8 @@ async def resume_execution(call: ApiCall) -> messages.PauseChanged:
 
 async def _set_paused(call: ApiCall, paused: bool, reason: str) -> messages.PauseChanged:
     call.services.require_level(feature_levels.PAUSED_EXECUTIONS, "pausing an execution")
-    given, write = call.request.parameters["execution_id"], Write(call, Changed)
+    given = call.request.parameters["execution_id"]
+    write = Write(call, Changed)
 
     async def attempt() -> Changed:
         execution = await require_execution(call, given)

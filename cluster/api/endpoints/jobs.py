@@ -164,7 +164,8 @@ async def _create_large_job(call: ApiCall) -> HandlerResult:
 
 
 def _propose_job(call: ApiCall) -> PendingCreate:
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     services.require_capacity()
     body: messages.NewJob = call.body()
     request_id = call.scoped(parse_request_id(request))
@@ -233,7 +234,8 @@ async def _propose_batch(call: ApiCall) -> _PendingBatch:
             await time_slice.yield_now()
     parts = list(_split(jobs))
     for number, part in enumerate(parts):
-        part_id, first_part = _part_id(request_id, number), request_id if len(parts) > 1 else ""
+        part_id = _part_id(request_id, number)
+        first_part = request_id if len(parts) > 1 else ""
         operation = operations.CreateJobs(part_id, part, parser.checksum, first_part)
         batch.proposed.append(call.proposer(sharing_settings(operation, services.state.level)))
         batch.sizes.append(len(part))
@@ -252,7 +254,8 @@ async def _render_batch(
         warnings = batch.warnings.get(number) if batch.warnings else None
         if minimal and result.status is _CREATED and not warnings:
             continue
-        recurs, place = number in batch.timetables, number if minimal else None
+        recurs = number in batch.timetables
+        place = number if minimal else None
         if result.status in _EXISTING:
             results.append(render_created(call, result, recurs, warnings, place))
         else:
@@ -287,7 +290,9 @@ def render_created(
     place: int | None = None,
 ) -> messages.JobCreated:
     """Return the response for a job that exists."""
-    services, job, nominal_ms = call.services, created.job, created.nominal_ms
+    services = call.services
+    job = created.job
+    nominal_ms = created.nominal_ms
     # A duplicate may refer to an earlier job, whose schedule has a different anchor.
     stored = call.job(job)
     if stored is not None and recurs and stored.timetable is not None:
@@ -296,7 +301,8 @@ def render_created(
         fires = [render_timestamp(one.due_ms) for one in services.state.executions_of(stored)]
     else:
         fires = [render_timestamp(nominal_ms)]
-    job_id, status = str(job), created.status
+    job_id = str(job)
+    status = created.status
     return _JobCreated(
         "created" if status is _CREATED or status is _MERGED else "duplicate",
         job_id,
@@ -344,7 +350,8 @@ def sharing_settings(operation: operations.CreateJobs, level: int) -> operations
     jobs = operation.jobs
     if len(jobs) < 2 or level < feature_levels.SHARED_SETTINGS:
         return operation
-    retry, options = jobs[0].retry, jobs[0].options
+    retry = jobs[0].retry
+    options = jobs[0].options
     if retry is None and options is None:
         return operation
     bare = []
@@ -367,7 +374,8 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
     for parsed in jobs:
         if part and size + parsed.weight > MAX_OPERATION_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(parsed.job)
         size += parsed.weight
     yield part
@@ -400,11 +408,13 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
     problems=(NotFound,),
 )
 async def list_jobs(call: ApiCall) -> messages.JobList:
-    services, query = call.services, call.query
+    services = call.services
+    query = call.query
     limit = query.number(LIMIT)
     queue = query.queue()
     state = query.choice("state", JOB_STATES)
-    tag, task = query.tag(), query.task()
+    tag = query.tag()
+    task = query.task()
     created = query.time_range("created")
     after = query.cursor("jobs", 1)
     await call.wait_until_fresh()
@@ -499,9 +509,11 @@ async def get_named_job(call: ApiCall) -> HandlerResult:
 async def _render_job(
     call: ApiCall, job: Job, executions: list[Execution], etag: str
 ) -> HandlerResult:
-    request, state = call.request, call.services.state
+    request = call.request
+    state = call.services.state
     now_ms = call.services.now_ms()
-    form, masked = request.response_format, prefers_masking(request)
+    form = request.response_format
+    masked = prefers_masking(request)
     view = job_view(call, job, executions, state.key_of(job), form, now_ms, masked=masked)
     if waits := next(filter(None, [limit_waits(call, one) for one in executions]), None):
         view = replace(view, waiting_for_limits=waits)

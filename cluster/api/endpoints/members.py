@@ -78,7 +78,8 @@ async def list_members(call: ApiCall) -> messages.Membership:
 async def add_member(call: ApiCall) -> messages.Membership:
     services = call.services
     new: messages.NewMember = call.body()
-    raft, http = _parse("raft", new.raft), _parse("http", new.http)
+    raft = _parse("raft", new.raft)
+    http = _parse("http", new.http)
     _require_file(services)
     async with _changing(services):
         _require_unused(services, new.name, raft, http)
@@ -99,7 +100,8 @@ async def add_member(call: ApiCall) -> messages.Membership:
     problems=(Conflict,),
 )
 async def move_member(call: ApiCall) -> messages.Membership | Response:
-    services, name = call.services, call.request.parameters["name"]
+    services = call.services
+    name = call.request.parameters["name"]
     move: messages.MemberMove = call.body()
     if move.raft is None and move.http is None:
         raise InvalidRequest.at("raft", "give a new address as `raft`, `http` or both")
@@ -142,7 +144,8 @@ async def move_member(call: ApiCall) -> messages.Membership | Response:
     problems=(Conflict,),
 )
 async def remove_member(call: ApiCall) -> messages.Membership | Response:
-    services, name = call.services, call.request.parameters["name"]
+    services = call.services
+    name = call.request.parameters["name"]
     lose_history = call.query.choice("lose_history", ("true", "false")) == "true"
     async with _changing(services):
         if services.replica.members.removal(name) is None:
@@ -280,8 +283,10 @@ def _require_no_wildcards(services: Services, changed: str) -> None:
 
 
 def _membership(services: Services, warnings: tuple[str, ...] = ()) -> messages.Membership:
-    replica, roster = services.replica, services.roster
-    members, peers = replica.members, {peer.name: peer for peer in replica.peers()}
+    replica = services.replica
+    roster = services.roster
+    members = replica.members
+    peers = {peer.name: peer for peer in replica.peers()}
     return messages.Membership(
         cluster=services.settings.name,
         cluster_id=replica.cluster_id,
@@ -308,7 +313,8 @@ def _membership(services: Services, warnings: tuple[str, ...] = ()) -> messages.
 async def _require_history_elsewhere(call: ApiCall, name: str) -> tuple[str, ...]:
     """Raise Conflict if removing node `name` may lose history. Return warnings for the caller."""
     services = call.services
-    replica, own = services.replica, services.archive.status()
+    replica = services.replica
+    own = services.archive.status()
     staying = [voter for voter in replica.members.voters if voter != name]
     if name not in replica.members.voters or not staying:
         return ()  # a non-voter has only copies, and consensus keeps the last voter

@@ -52,7 +52,9 @@ _CHANGED = {200: Reply(LimitView, "The limit or the key after the change.")}
 )
 async def list_limits(call: ApiCall) -> LimitList:
     """A limit that nothing has declared is listed while jobs wait for it."""
-    services, count, after = call.services, call.query.number(LIMIT), call.query.name_cursor()
+    services = call.services
+    count = call.query.number(LIMIT)
+    after = call.query.name_cursor()
     await call.wait_until_fresh()
     waiting = _waiting(services, None)
     names = {*services.state.limits.definitions, *(waiting or ())}
@@ -95,8 +97,10 @@ async def get_limit(call: ApiCall) -> LimitView:
     **_READS,
 )
 async def list_limit_keys(call: ApiCall) -> LimitList:
-    services, query = call.services, call.query
-    count, cursor = query.number(LIMIT), query.text(_KEY_CURSOR)
+    services = call.services
+    query = call.query
+    count = query.number(LIMIT)
+    cursor = query.text(_KEY_CURSOR)
     only_overridden = query.choice(_OVERRIDDEN.name, ("true", "false")) == "true"
     if cursor and not (only_overridden and cursor.startswith("/")):
         raise InvalidRequest.at("cursor", "expected the `cursor` of the previous page")
@@ -114,7 +118,8 @@ async def list_limit_keys(call: ApiCall) -> LimitList:
 
 
 async def _busiest(services: Services, name: str, waiting: dict[str, int], count: int) -> list[str]:
-    limits, now_ms = services.state.limits, services.now_ms()
+    limits = services.state.limits
+    now_ms = services.now_ms()
     keys = list(waiting if len(waiting) >= count else {*waiting, *limits.active_keys(name)})
     top: list[tuple[int, int, int, str]] = []
     for start in range(0, len(keys), _KEYS_PER_SLICE):
@@ -145,7 +150,8 @@ async def _busiest(services: Services, name: str, waiting: dict[str, int], count
 )
 async def update_limit(call: ApiCall) -> LimitView:
     body: messages.LimitUpdate = call.body()
-    name, rate = _name_to_change(call), None
+    name = _name_to_change(call)
+    rate = None
     _refuse_plain_key(call, name, body.key)
     if body.rate_limit is None:
         rate = RateLimit(0, 0, 0)
@@ -255,7 +261,8 @@ def _refuse_plain_key(call: ApiCall, name: str, key: str | None) -> None:
 
 
 async def _find(call: ApiCall) -> str:
-    name, services = _parse_name(call), call.services
+    name = _parse_name(call)
+    services = call.services
     await call.wait_until_fresh()
     if name not in services.state.limits.definitions and not _count(_waiting(services, None), name):
         raise _no_such_limit(name)

@@ -133,7 +133,8 @@ async def put_notification_rule(call: ApiCall) -> HandlerResult:
 )
 async def list_rules(call: ApiCall) -> messages.NotificationRuleList:
     await call.wait_until_fresh()
-    services, scope = call.services, call.patterns or ()
+    services = call.services
+    scope = call.patterns or ()
     rules = [rule for _, rule in sorted(services.state.notification_rules.items())]
     views = [rule_view(call, rule) for rule in rules if rule.definition.is_within(scope)]
     return messages.NotificationRuleList(views, services.applied_index)
@@ -166,7 +167,8 @@ async def delete_notification_rule(call: ApiCall) -> messages.NotificationRuleCh
     problems=(Conflict,),
 )
 async def send_test(call: ApiCall) -> HandlerResult:
-    name, write = _parse_name(call), Write(call, Changed)
+    name = _parse_name(call)
+    write = Write(call, Changed)
 
     async def attempt() -> Changed:
         rule = call.services.state.notification_rules.get(name)
@@ -219,7 +221,8 @@ def _parse_rule(call: ApiCall, name: str, body: messages.NotificationRulePut) ->
 
 
 def _parse_condition(call: ApiCall, given: messages.NotificationCondition) -> Condition:
-    kind, allowed = given.kind, _FIELDS[given.kind]
+    kind = given.kind
+    allowed = _FIELDS[given.kind]
     for field in given.__struct_fields__[1:]:
         if getattr(given, field) and field not in allowed:
             others = f"only {', '.join(allowed)}" if allowed else "no filter"
@@ -282,8 +285,11 @@ def _check_mail(args: dict[str, Any]) -> None:
 
 def rule_view(call: ApiCall, rule: NotificationRule) -> messages.NotificationRuleView:
     """Render a rule with its state."""
-    definition, incident = rule.definition, rule.incident
-    condition, job, options = definition.condition, definition.job, definition.job.options
+    definition = rule.definition
+    incident = rule.incident
+    condition = definition.condition
+    job = definition.job
+    options = definition.job.options
     fields: dict[str, Any] = asdict(condition) | {"for_ms": condition.for_ms or None}
     since_ms = incident.since_ms if incident else rule.first_ms if rule.count else 0
     return messages.NotificationRuleView(
@@ -326,7 +332,8 @@ def describe(condition: Condition) -> str:
 
 def _last_delivery(call: ApiCall, rule: NotificationRule) -> messages.NotificationDelivery | None:
     """A later test is shown instead, unless it would hide a notification that is on its way."""
-    last, test = rule.last, rule.test
+    last = rule.last
+    test = rule.test
     if test is not None and (last is None or (last.outcome and test.job > last.job)):
         return _delivery(call, rule, test)
     return None if last is None else _delivery(call, rule, last)
@@ -339,9 +346,11 @@ def _delivery(call: ApiCall, rule: NotificationRule, sent: Sent) -> messages.Not
     state = EXECUTION_STATE_NAMES[ExecutionState(sent.outcome)]
     error = sent.error_type if call.scope is None else "see its execution"
     if execution is not None:
-        state, (message, _) = execution_state(execution), latest_error(services.state, execution)
+        state = execution_state(execution)
+        (message, _) = latest_error(services.state, execution)
         error = ": ".join(filter(None, (error_type_of(execution), messages.first_line(message))))
-    waited_ms, problem = services.now_ms() - sent.created_ms, ""
+    waited_ms = services.now_ms() - sent.created_ms
+    problem = ""
     is_late = waited_ms >= LATE_MS and not services.state.cluster_paused_ms
     if state == "dead":
         problem = f"Its job is dead: {error}"

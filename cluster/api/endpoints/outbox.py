@@ -126,7 +126,8 @@ async def _propose_rows(call: ApiCall, body: messages.OutboxRows) -> _Proposals:
         if row.schedule is not None and not services.state.row_receipts.find(row.key):
             # An edit depends on what the schedule's previous row has made of it.
             name = row.schedule.of_task.name if row.schedule.of_task else row.schedule.name
-            previous, changed_at[name] = changed_at.get(name, -1), place
+            previous = changed_at.get(name, -1)
+            changed_at[name] = place
             if previous in proposed:
                 (outcomes[previous],) = await all_results([proposed.pop(previous)])
                 await services.time_slice.begin()
@@ -136,7 +137,8 @@ async def _propose_rows(call: ApiCall, body: messages.OutboxRows) -> _Proposals:
             outcome = services.state.row_receipts.find(row.key) or error
         if row.schedule is not None:
             name = outcome[0].name if isinstance(outcome, tuple) else row.schedule.name
-            after, latest[name] = latest.get(name, ""), row.key
+            after = latest.get(name, "")
+            latest[name] = row.key
             if isinstance(outcome, tuple):
                 change, put = changes[place] = outcome
                 job = put and put.job
@@ -151,7 +153,8 @@ async def _propose_rows(call: ApiCall, body: messages.OutboxRows) -> _Proposals:
             proposed[place] = enqueue(send)
         elif isinstance(outcome, _ParsedMessage):
             jobs[place], name = outcome.parsed, f"key {outcome.parsed.job.idempotency_key}"
-            after, latest[name] = latest.get(name, ""), row.key
+            after = latest.get(name, "")
+            latest[name] = row.key
             send = operations.SendRow(row.key, body.seen_index, after=after, message=outcome.send)
             proposed[place] = enqueue(send)
         elif isinstance(outcome, operations.CreateWorkflow):
@@ -207,7 +210,8 @@ def _previous_submit(latest: dict[LineName | str, str], key: str, job: operation
     if job.options is None or job.options.debounce is None:
         return ""
     name = line_name(job.queue, job.options)
-    previous, latest[name] = latest.get(name, ""), key
+    previous = latest.get(name, "")
+    latest[name] = key
     return previous
 
 
@@ -244,14 +248,16 @@ async def _parse(call: ApiCall, row: messages.OutboxRow) -> object:
 
 async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _ParsedChange:
     """Every refusal for good is an `InvalidRequest`. After a `Conflict`, a relay tries again."""
-    services, put = call.services, change.job
+    services = call.services
+    put = change.job
     services.require_level(feature_levels.OUTBOX_SCHEDULES, "a schedule in an outbox")
     require_name_prefix(call, change.name, change.queue)
     _require_one_queue(change)
     workflow = None if put is None else await parse_steps(call, put)
     task = None
     if change.of_task is not None and services.state.level >= feature_levels.TASK_SCHEDULES:
-        task, put = CallersTask(call, change.of_task), put and replace(put, of_task=change.of_task)
+        task = CallersTask(call, change.of_task)
+        put = put and replace(put, of_task=change.of_task)
     name = change.name if task is None else task.job_name()
     job = services.state.named(name)
     if job is not None:
@@ -313,7 +319,8 @@ def _render(
             job = render_created(call, created, recurs, warnings)
             return messages.RowResult("accepted", job=job)
         case WorkflowResult(status=ChangeStatus.CREATED | ChangeStatus.UNCHANGED):
-            is_new, name = outcome.status is ChangeStatus.CREATED, encode_workflow_id(outcome.id)
+            is_new = outcome.status is ChangeStatus.CREATED
+            name = encode_workflow_id(outcome.id)
             workflow = messages.WorkflowCreated("created" if is_new else "duplicate", name)
             return messages.RowResult("accepted", workflow=workflow)
         case WorkflowResult():

@@ -165,8 +165,10 @@ async def get_queue(call: ApiCall) -> HandlerResult:
 )
 async def get_queue_slots(call: ApiCall) -> messages.QueueSlots:
     """Without a leader it fails, because 0 would stop the workers."""
-    dispatcher, name = call.services.dispatcher, _parse_name(call)
-    version, worker = call.query.get(_VERSION.name), call.query.text(_WORKER)
+    dispatcher = call.services.dispatcher
+    name = _parse_name(call)
+    version = call.query.get(_VERSION.name)
+    worker = call.query.text(_WORKER)
     version = "" if version is None else checked_version(version)
     while dispatcher.is_loading:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
@@ -175,7 +177,8 @@ async def get_queue_slots(call: ApiCall) -> messages.QueueSlots:
     if worker is None:
         return messages.QueueSlots(running + count.startable(), running)
     # What other versions run cannot become the work of a draining one.
-    state, entries = call.services.state, dispatcher.workers().of_worker(worker)
+    state = call.services.state
+    entries = dispatcher.workers().of_worker(worker)
     versions = [x for one in entries if one.queue == name for x in one.profile.versions]
     own = dispatcher.count_slots(
         name, next((x for x in versions if x in state.draining_versions), "")

@@ -376,13 +376,15 @@ def annotate(call: ApiCall, reports: list[tuple[str, Any]]) -> None:
             size += _ANNOTATION_BYTES + len(item.progress) + 4 * sum(map(len, item.warnings))
         if size >= _ANNOTATE_BYTES:
             call.services.propose(Annotate(items))
-            items, size = [], 0
+            items = []
+            size = 0
     if items:
         call.services.propose(Annotate(items))
 
 
 def _annotation(call: ApiCall, execution_id: str, report: Any) -> Annotation | None:
-    progress, warnings = b"", list(report.warnings or ())
+    progress = b""
+    warnings = list(report.warnings or ())
     if report.progress is not None:
         try:
             progress = pack_value(report.progress, "progress", "", messages.MAX_PROGRESS_BYTES)
@@ -566,7 +568,8 @@ def _batch_result(request: Request, ids: Ids, verdicts: Verdicts) -> HandlerResu
 
 def _single_result(result: messages.Report | messages.Heartbeat) -> HandlerResult:
     """Return a positive verdict as the response, and raise a negative one as an error."""
-    verdict, execution_id = result.verdict, result.execution_id
+    verdict = result.verdict
+    execution_id = result.execution_id
     if isinstance(result, messages.Report) and result.refusal:
         what = "result was" if result.refusal == _NO_ROOM_FOR_RESULT else "follow-ups were"
         raise Conflict(f"the attempt failed, because its {what} refused: {result.refusal}")

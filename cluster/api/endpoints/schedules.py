@@ -102,7 +102,8 @@ _OUTCOMES = number_parameter("outcomes", _COUNTS, "Number of outcomes in each `r
     problems=(Conflict,),
 )
 async def explain_job(call: ApiCall) -> messages.JobExplained:
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     limit = call.query.number(LIMIT)
     fires = call.query.number(_FIRES)
     before_ms = call.query.timestamp("before")
@@ -124,7 +125,9 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
         history = history_status(call, str(error))
     now_ms = services.now_ms()
     executions = services.state.executions_of(job)
-    timetable, upcoming, health = timetable_view(job, executions, now_ms), [], None
+    timetable = timetable_view(job, executions, now_ms)
+    upcoming = []
+    health = None
     if job.state is JobState.ACTIVE:
         health = health_view(services.schedule_health(job))
         try:
@@ -237,7 +240,8 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
     replies={200: Reply(messages.ScheduleList, "One page of recurring jobs.")},
 )
 async def list_schedules(call: ApiCall) -> messages.ScheduleList:
-    page, wanted = _Page(call), ScheduleFilter(call)
+    page = _Page(call)
+    wanted = ScheduleFilter(call)
     by_next_run = call.query.choice("order", get_args(messages.ScheduleOrder)) == "next_run"
     await call.wait_until_fresh()
     applied_index = call.services.applied_index
@@ -249,7 +253,8 @@ class _Page:
     """The schedules of one response."""
 
     def __init__(self, call: ApiCall) -> None:
-        self._call, self._size = call, 0
+        self._call = call
+        self._size = 0
         self._fires, self._outcomes = map(call.query.number, (_LISTED_FIRES, _OUTCOMES))
         self.limit = call.query.number(LIMIT)
         self.views: list[messages.ScheduleView] = []
@@ -265,13 +270,15 @@ class _Page:
 
 async def _by_name(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> str | None:
     """Fill a page, and return its cursor: the name of a job that the caller can see."""
-    after, examined = call.query.name_cursor(_CURSOR), 0
+    after = call.query.name_cursor(_CURSOR)
+    examined = 0
     scan = ScheduleScan(call.services.state, after)
     async for job in scan:
         if wanted.matches_definition(job):
             if page.is_full or examined == MAX_SCANNED:
                 return after
-            after, examined = listing_key(job), examined + 1
+            after = listing_key(job)
+            examined = examined + 1
             if wanted.matches_runs(job, scan):
                 page.add(job)
                 scan.spent_us += _VIEW_US
@@ -280,8 +287,10 @@ async def _by_name(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> str | 
 
 async def _by_next_run(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> str | None:
     """Fill a page, and return its cursor. Each page reads all schedules."""
-    after, now_ms = call.query.cursor("next_run", 2) or (), call.services.now_ms()
-    scan, soonest = ScheduleScan(call.services.state), list[tuple[tuple[int, int], Job]]()
+    after = call.query.cursor("next_run", 2) or ()
+    now_ms = call.services.now_ms()
+    scan = ScheduleScan(call.services.state)
+    soonest = list[tuple[tuple[int, int], Job]]()
     async for job in scan:
         if wanted.matches_definition(job):
             assert job.recurrence is not None
@@ -301,7 +310,9 @@ async def _by_next_run(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> st
 
 
 def _schedule_view(call: ApiCall, job: Job, fires: int, outcomes: int) -> messages.ScheduleView:
-    state, now_ms, recurrence = call.services.state, call.services.now_ms(), job.recurrence
+    state = call.services.state
+    now_ms = call.services.now_ms()
+    recurrence = job.recurrence
     assert recurrence is not None
     executions = list(state.executions_of(job))
     form = call.request.response_format
@@ -342,11 +353,16 @@ def _schedule_view(call: ApiCall, job: Job, fires: int, outcomes: int) -> messag
     replies={200: Reply(messages.ScheduleForecast, "The runs of each minute.")},
 )
 async def forecast_schedules(call: ApiCall) -> messages.ScheduleForecast:
-    wanted, period = ScheduleFilter(call), call.query.choice("period", _PERIODS_MS) or "day"
+    wanted = ScheduleFilter(call)
+    period = call.query.choice("period", _PERIODS_MS) or "day"
     await call.wait_until_fresh()
-    now_ms, clock = call.services.now_ms(), asyncio.get_running_loop().time
-    end_ms, deadline_s = now_ms + _PERIODS_MS[period], clock() + MAX_SCAN_S
-    forecast, scan, matched = Forecast(now_ms, end_ms), ScheduleScan(call.services.state), 0
+    now_ms = call.services.now_ms()
+    clock = asyncio.get_running_loop().time
+    end_ms = now_ms + _PERIODS_MS[period]
+    deadline_s = clock() + MAX_SCAN_S
+    forecast = Forecast(now_ms, end_ms)
+    scan = ScheduleScan(call.services.state)
+    matched = 0
     async for job in scan:
         is_late = clock() >= deadline_s
         if wanted.matches_definition(job) and (is_late or wanted.matches_runs(job, scan)):

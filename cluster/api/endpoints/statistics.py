@@ -20,7 +20,9 @@ from timeball.cluster.wire.timestamps import render_timestamp
 
 endpoints = Endpoints("history")
 
-_MINUTE_MS, _HOUR_MS, _DAY_MS = 60_000, 3_600_000, 86_400_000
+_MINUTE_MS = 60_000
+_HOUR_MS = 3_600_000
+_DAY_MS = 86_400_000
 STEPS_MS: Final = (
     *(1_000, 5_000, 10_000, 30_000),
     *(_MINUTE_MS * n for n in (1, 2, 5, 10, 30)),
@@ -114,7 +116,8 @@ def _parse(call: ApiCall, now_ms: int) -> queries.StatisticsQuery:
     step_ms = query.number(_STEP) or _step_ms(after_ms, before_ms, now_ms)
     if step_ms % 1_000:
         raise InvalidRequest.at("step_ms", f"expected whole seconds, got {step_ms} ms")
-    from_ms, before_ms = after_ms - after_ms % step_ms, before_ms + -before_ms % step_ms
+    from_ms = after_ms - after_ms % step_ms
+    before_ms = before_ms + -before_ms % step_ms
     group_by = query.choice("group_by", get_args(messages.StatisticsGroup))
     limit = query.number(_SERIES)
     buckets = (before_ms - from_ms) // step_ms

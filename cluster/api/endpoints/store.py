@@ -82,7 +82,8 @@ async def use_store(call: ApiCall) -> messages.StoreUses:
         services.require_queue(user.queue, f"users[{place}].")
     services.require_level(feature_levels.STORE_USES, "recording an object store")
     await services.confirm_current()
-    known, users = services.state.store_uses, [(user.queue, user.app) for user in body.users]
+    known = services.state.store_uses
+    users = [(user.queue, user.app) for user in body.users]
     new = [StoreUse(*user, body.ids[0], body.store) for user in users if user not in known]
     if body.records and new and all(known[user].id in body.ids for user in users if user in known):
         await call.proposer(UseStores(new))
@@ -161,7 +162,8 @@ def _render_unused(services: Services, unused: list[str]) -> messages.UnusedValu
 
 
 async def _unused_at(node: NodeSettings, call: ApiCall, prefixes: list[str]) -> list[str]:
-    services, health = call.services, call.services.roster.health
+    services = call.services
+    health = call.services.roster.health
     is_trusted = services.roster.votes(node.name) or health.reaches(node.name)
     if health.is_foreign(node.name) or not is_trusted:  # it must not get the caller's key
         raise Unavailable(f"node {node.name} has not been reached at its HTTP address")
@@ -205,7 +207,8 @@ class _Search:
         await self._search_archive(before, index, as_of_then=True)
 
     async def _search_state(self) -> int:
-        services, clock = self._services, asyncio.get_running_loop().time
+        services = self._services
+        clock = asyncio.get_running_loop().time
         await services.confirm_current()
         async with services.digest_lock:
             index = services.state.applied_index
@@ -218,8 +221,10 @@ class _Search:
         raise Unavailable("this node has installed a snapshot from the leader")
 
     async def _search_archive(self, start: int, end: int, *, as_of_then: bool) -> None:
-        archive, clock = self._services.archive, asyncio.get_running_loop().time
-        after, through = end_of(start), end_of(end)
+        archive = self._services.archive
+        clock = asyncio.get_running_loop().time
+        after = end_of(start)
+        through = end_of(end)
         while archive.is_on and self.unused and after < through:
             piece = await archive.export(Export(after, through, for_backup=as_of_then))
             assert isinstance(piece, Piece)

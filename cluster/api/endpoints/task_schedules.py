@@ -52,8 +52,10 @@ async def find_task_schedules(call: ApiCall) -> messages.TaskSchedules:
     body: messages.TaskScheduleQuery = call.body()
     call.require_access(body.of_task.queue, "of_task.")
     await call.wait_until_fresh()
-    services, task = call.services, CallersTask(call, body.of_task)
-    index, follows = services.applied_index, services.state.level >= feature_levels.TASK_SCHEDULES
+    services = call.services
+    task = CallersTask(call, body.of_task)
+    index = services.applied_index
+    follows = services.state.level >= feature_levels.TASK_SCHEDULES
     if body.job_id:
         job = call.job(int(body.job_id))
         views = [_view(call, job)] if job is not None and can_follow(job) and task.owns(job) else []
@@ -77,7 +79,8 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
         if (hidden := call.services.state.named(name)) is not None and task.owns(hidden):
             require_reachable(call, hidden)
         return _ended_place(call, task, name), None
-    owner, is_own = messages.owner_of(job.options.tags), task.owns(job)
+    owner = messages.owner_of(job.options.tags)
+    is_own = task.owns(job)
     if is_own and task.was_put_elsewhere(job):
         return messages.SchedulePlace(name), None
     place = messages.SchedulePlace(name, str(job.id), job.version, owner, not is_own)
@@ -105,7 +108,8 @@ async def _page(
     scanned = size = 0
     while jobs := call.services.state.recurring.after(after, _SCANNED_AT_ONCE):
         for job in jobs:
-            after, scanned = listing_key(job), scanned + 1
+            after = listing_key(job)
+            scanned = scanned + 1
             if not call.may_see(job):
                 continue
             if task.owns(job):

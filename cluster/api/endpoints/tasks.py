@@ -66,7 +66,9 @@ _CURSOR = text_filter("cursor", 1, messages.MAX_TASK_NAME + 65, CURSOR.descripti
 )
 async def list_tasks(call: ApiCall) -> messages.TaskList:
     query = call.query
-    queue, name, count = query.queue(), query.task(), query.number(LIMIT)
+    queue = query.queue()
+    name = query.task()
+    count = query.number(LIMIT)
     after_name, _, after_queue = (query.text(_CURSOR) or "").rpartition("/")
     await call.wait_until_fresh()
     call.require_access(queue)
@@ -115,7 +117,8 @@ async def list_tasks(call: ApiCall) -> messages.TaskList:
     problems=(Conflict, QueueDraining, DuplicateJob, KeyReused, LIMIT_REACHED),
 )
 async def enqueue_task(call: ApiCall) -> HandlerResult:
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     services.require_capacity()
     body: messages.NewTaskJob = call.body()
     body = replace(body, args=decode_value(body.args, "args"))
@@ -206,7 +209,8 @@ def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:
         known = {
             one.name for one in call.services.state.declarations.tasks if call.may_use(one.queue)
         }
-        name, place = messages.clip(name, 200), f" in queue {queue!r}" if queue else ""
+        name = messages.clip(name, 200)
+        place = f" in queue {queue!r}" if queue else ""
         raise NotFound.at(
             "task",
             f"no task {name!r} is declared{place}{suggestion(name, known - {name})}: start one of"

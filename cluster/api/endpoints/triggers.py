@@ -120,7 +120,8 @@ _OWN_TAGS = (OWNER_TAG, RESULT_TAG)
     problems=(Conflict, KeyReused, LIMIT_REACHED),
 )
 async def trigger_job(call: ApiCall) -> HandlerResult:
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     services.require_capacity()
     reject_conditions(request)
     call.body()  # it has no fields; this rejects any that are sent
@@ -146,7 +147,8 @@ async def trigger_job(call: ApiCall) -> HandlerResult:
 
 
 def _trigger_error(status: TriggerStatus, call: ApiCall, job: Job | None) -> Exception:
-    request, state = call.request, call.services.state
+    request = call.request
+    state = call.services.state
     match status:
         case TriggerStatus.UNKNOWN:
             return no_such_job(request)
@@ -191,7 +193,8 @@ def _trigger_error(status: TriggerStatus, call: ApiCall, job: Job | None) -> Exc
     problems=(Conflict, LIMIT_REACHED),
 )
 async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     services.require_capacity()
     reject_conditions(request)
     body: messages.BackfillRequest = call.body()
@@ -224,7 +227,8 @@ async def _backfill(
     for _ in range(BACKFILL_TRIES):
         job = await call.find_job()
         call.require_limits_of(job)
-        version, nominals = job.version, _nominal_times(job, start_ms, until_ms, call.request)
+        version = job.version
+        nominals = _nominal_times(job, start_ms, until_ms, call.request)
         existing, write.context = await _look_up(call, job, nominals)
         rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in existing]
         filled = await write.propose(operations.BackfillJob(job.id, version, rest))

@@ -43,13 +43,12 @@ async def decline_executions(call: ApiCall) -> messages.Reports:
     services = call.services
     items: list[messages.Decline] = call.body().items
     services.require_level(feature_levels.DECLINES, "declining an execution")
-    proposed, refused = [], set()
+    proposed = []
+    refused = set()
     for place, item in enumerate(items):
         job, nominal_ms = call.identity(item.execution_id)
-        execution, reason = (
-            services.state.execution(job, nominal_ms),
-            clip(item.message, _MAX_REASON),
-        )
+        execution = services.state.execution(job, nominal_ms)
+        reason = clip(item.message, _MAX_REASON)
         is_held = execution is not None and services.state.leased.get(item.token) is execution
         if is_held and not services.dispatcher.decline(item.token, item.code, reason, item.wait_ms):
             refused.add(place)
@@ -106,7 +105,8 @@ async def move_runs(call: ApiCall) -> messages.RunsMoved:
     target = checked_version(body.to, "to")
     if source.partition("@")[0] != target.partition("@")[0]:
         raise InvalidRequest.at("to", f"must be a version of the same app as {source}")
-    moved, warnings = 0, _warnings(call, target)
+    moved = 0
+    warnings = _warnings(call, target)
     if source != target and root is not None:
         moved = await _move_with_children(call, root, source, target)
     elif source != target:
@@ -144,9 +144,12 @@ async def _move_all(call: ApiCall, source: str, target: str) -> int:
 
 async def _move_with_children(call: ApiCall, root: Execution, source: str, target: str) -> int:
     """Move parents first, because the children that they call later have the new version."""
-    state, moved, waiting = call.services.state, 0, [root]
+    state = call.services.state
+    moved = 0
+    waiting = [root]
     while waiting:
-        batch, waiting = waiting[:_MOVED_AT_ONCE], waiting[_MOVED_AT_ONCE:]
+        batch = waiting[:_MOVED_AT_ONCE]
+        waiting = waiting[_MOVED_AT_ONCE:]
         moved += await _move(call, batch, source, target)
         for table in [one.table for one in batch if one.table is not None]:
             calls = [table.checkpoints[name].child for name in table.children]

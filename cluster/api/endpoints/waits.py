@@ -40,10 +40,13 @@ endpoints: Final = Endpoints("executions")
 async def check_waits(call: ApiCall) -> messages.ReadyWaits:
     body: messages.WaitCheck = call.body()
     await call.wait_until_fresh()
-    services, ready, free_bytes = call.services, [], MAX_PAGE_BYTES
+    services = call.services
+    ready = []
+    free_bytes = MAX_PAGE_BYTES
     for index, target in enumerate(body.waits):
         await services.time_slice.begin()
-        execution, view = _in_memory(call, target.execution_id), None
+        execution = _in_memory(call, target.execution_id)
+        view = None
         if execution is not None:
             services.awaited_tasks.note(execution.job)
         if _goes_on(call, target, execution):

@@ -100,9 +100,12 @@ _OWN_QUEUE = text_filter(
 )
 async def list_workers(call: ApiCall) -> messages.WorkerList:
     """A worker is listed if the leader has heard from it recently, or if it holds a lease."""
-    services, query = call.services, call.query
-    limit, queue = query.number(LIMIT), query.queue()
-    only, after = _parse_query_name(call, "name"), _parse_query_name(call, "cursor")
+    services = call.services
+    query = call.query
+    limit = query.number(LIMIT)
+    queue = query.queue()
+    only = _parse_query_name(call, "name")
+    after = _parse_query_name(call, "cursor")
     call.require_access(queue)
     leases = await leases_by_worker(call)
     registry = services.dispatcher.workers()
@@ -112,9 +115,11 @@ async def list_workers(call: ApiCall) -> messages.WorkerList:
         if name <= after:
             continue
         await services.time_slice.begin()
-        entries, held = _entries(call, name), leases.get(name, [])
+        entries = _entries(call, name)
+        held = leases.get(name, [])
         if entries or held:
-            now_ms, clock_ms = services.now_ms(), registry.monotonic_ms()
+            now_ms = services.now_ms()
+            clock_ms = registry.monotonic_ms()
             view = worker_view(services.state, name, entries, held, now_ms, clock_ms)
             if queue is None or queue in view.queues:
                 if len(views) == limit:
@@ -143,7 +148,8 @@ async def get_other_fleet(call: ApiCall) -> messages.OtherFleet:
     queue = call.request.parameters["queue"]
     call.require_access(queue)
     call.services.require_queue(queue)
-    app, task = call.query.text(_APP), call.query.text(_TASK) or ""
+    app = call.query.text(_APP)
+    task = call.query.text(_TASK) or ""
     own_queue = call.query.text(_OWN_QUEUE) or queue
     registry = call.services.dispatcher.workers()
     present = registry.of_queue(queue)
@@ -173,7 +179,8 @@ def _runs(profile: Profile, app: str | None, task: str) -> bool:
     replies={200: Reply(messages.ExecutionList, "One page of executions. Any name is accepted.")},
 )
 async def list_worker_executions(call: ApiCall) -> messages.ExecutionList:
-    name, limit = _parse_name(call.request), call.query.number(LIMIT)
+    name = _parse_name(call.request)
+    limit = call.query.number(LIMIT)
     (after,) = call.query.cursor(_HELD, 1) or (0,)
     await call.wait_until_fresh()
     held = [
@@ -199,7 +206,9 @@ async def list_worker_executions(call: ApiCall) -> messages.ExecutionList:
 )
 async def await_cancellations(call: ApiCall) -> messages.Cancellations:
     """Optional: the next heartbeat reports a cancellation too, but later."""
-    name, waiters, visible = _parse_name(call.request), call.services.cancel_waiters, call.visible
+    name = _parse_name(call.request)
+    waiters = call.services.cancel_waiters
+    visible = call.visible
     after = call.query.number(_AFTER)
     wait_ms = call.query.number(_WAIT)
     if wait_ms and not waiters.has_capacity:
@@ -226,8 +235,10 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
     for place, served in enumerate(body.queues):
         call.require_access(served.queue)
         call.services.require_queue(served.queue, f"queues[{place}].")
-    registry, problem = call.services.dispatcher.workers(), body.store_problem
-    rosters, entries = call.services.dispatcher.rosters(), []
+    registry = call.services.dispatcher.workers()
+    problem = body.store_problem
+    rosters = call.services.dispatcher.rosters()
+    entries = []
     for served, offered in zip(body.queues, offers, strict=True):
         entries.append(entry := registry.heard(name, served.queue, 0))
         entry.host, entry.version = body.host, body.version
@@ -235,7 +246,8 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
         registry.set_own_queues(entry, offered.own_queues)
         entry.reports_own_queues = offered.reports_own_queues
         known = entry.profile  # a worker of an earlier release says the rest only in its claims
-        tags, apps = frozenset(served.tags) or known.tags, frozenset(served.apps) or known.apps
+        tags = frozenset(served.tags) or known.tags
+        apps = frozenset(served.apps) or known.apps
         profile = Profile(offered.tasks, tags, apps, served.code or known.code)
         if profile != known or known is UNKNOWN:
             rosters.set_profile(entry, profile)
@@ -246,7 +258,8 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
             messages.Success(x.execution_id, x.token, warnings=warnings) for x in problem.waiting
         ]
         annotate(call, [(report.execution_id, report) for report in held])
-    state, profiles = call.services.state, rosters.to_record(entries)
+    state = call.services.state
+    profiles = rosters.to_record(entries)
     writes: list[Operation] = [] if profiles is None else [profiles]
     new = [served.queue for served in body.queues if served.queue not in state.served]
     if (

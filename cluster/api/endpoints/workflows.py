@@ -112,7 +112,8 @@ async def create_workflow(call: ApiCall) -> HandlerResult:
     result = await write.run(lambda: _create(call, write, body))
     if result.status not in (ChangeStatus.CREATED, ChangeStatus.UNCHANGED):
         raise refusal_error(call.services.state, result, [one.queue for one in body.steps.values()])
-    is_new, workflow_id = result.status is ChangeStatus.CREATED, encode_workflow_id(result.id)
+    is_new = result.status is ChangeStatus.CREATED
+    workflow_id = encode_workflow_id(result.id)
     kinds = ((x.queue, x.task or called_task(x.payload), x.requires) for x in body.steps.values())
     unserved = unserved_among(call.services, kinds) if is_new else ()
     message = messages.WorkflowCreated("created" if is_new else "duplicate", workflow_id, unserved)
@@ -163,8 +164,10 @@ async def parse_workflow(
     replies={200: Reply(messages.WorkflowList, "One page of workflows.")},
 )
 async def list_workflows(call: ApiCall) -> messages.WorkflowList:
-    services, query = call.services, call.query
-    limit, after = query.number(LIMIT), query.cursor("workflows", 1)
+    services = call.services
+    query = call.query
+    limit = query.number(LIMIT)
+    after = query.cursor("workflows", 1)
     wanted = WorkflowFilter(
         state=query.choice("state", views.WORKFLOW_STATES),
         name=query.get("name"),
@@ -203,7 +206,9 @@ async def list_workflows(call: ApiCall) -> messages.WorkflowList:
     replies={200: Reply(messages.WorkflowView, "The workflow, with one page of steps.")},
 )
 async def get_workflow(call: ApiCall) -> HandlerResult:
-    services, request, query = call.services, call.request, call.query
+    services = call.services
+    request = call.request
+    query = call.query
     limit = query.number(_STEPS)
     wanted = _STEP_STATES.get(query.choice("state", _STEP_STATES) or "")
     number, place = query.cursor("steps", 2) or (0, 0)
@@ -219,7 +224,8 @@ async def get_workflow(call: ApiCall) -> HandlerResult:
         headers[APPLIED] = f"wait={wait_s}"
     state = services.state
     if "step" in query:
-        steps, rest = _named_step(call, workflow, wanted), None
+        steps = _named_step(call, workflow, wanted)
+        rest = None
     else:
         steps, rest = views.steps_page(state, workflow, (number, place), limit, wanted)
         if not workflow.subgraphs:  # it was read from the archive without its steps
@@ -347,7 +353,8 @@ async def retry_workflow(call: ApiCall) -> messages.WorkflowChanged:
 
 async def _suspended_steps(call: ApiCall, workflow: Workflow) -> list[views.Step]:
     """Find the suspended steps, a time slice at a time."""
-    state, time_slice = call.services.state, call.services.time_slice
+    state = call.services.state
+    time_slice = call.services.time_slice
     found: list[views.Step] = []
     if state.durable.suspended and workflow.counts[ACTIVE]:
         await time_slice.begin()
@@ -413,7 +420,8 @@ async def list_parents(call: ApiCall) -> messages.ParentResults:
 
 def _find_step(call: ApiCall) -> views.Step:
     """Return the step that the execution in the path runs. Raises NotFound."""
-    text, state = call.request.parameters["execution_id"], call.services.state
+    text = call.request.parameters["execution_id"]
+    state = call.services.state
     job_id, nominal_ms = call.identity(text)
     if state.execution(job_id, nominal_ms) is None:
         raise no_such_execution(text)

@@ -158,17 +158,21 @@ def _describe(status: ChangeStatus, queue: str) -> str:
 
 def _schedules_as_cause(state: StateMachine, status: ChangeStatus, queue: str = "") -> str:
     """Schedules never finish, so they need another remedy. Returns "" if they are not the cause."""
-    per_queue, counts = state.recurring.per_queue, state.queues.get(queue)
+    per_queue = state.recurring.per_queue
+    counts = state.queues.get(queue)
     if status is ChangeStatus.FULL and state.backlog < state.settings.max_pending // 2:
         return ""  # the limit of queues
     if status in (ChangeStatus.FULL, ChangeStatus.NO_MEMORY) or counts is None:
         # The caller's key may not see the other queues, so this gives no number.
-        schedules, what = sum(per_queue.values()), "most jobs are schedules"
-        paused, runs = state.paused_timetables, state.backlog + len(state.leased)
+        schedules = sum(per_queue.values())
+        what = "most jobs are schedules"
+        paused = state.paused_timetables
+        runs = state.backlog + len(state.leased)
     else:
         schedules = per_queue.get(queue, 0)
         what = f"it has {schedules:,} schedule{'' if schedules == 1 else 's'}"
-        paused, runs = state.paused_count(queue), counts.scheduled + counts.leased
+        paused = state.paused_count(queue)
+        runs = counts.scheduled + counts.leased
     if 2 * (schedules - paused) <= runs:
         return ""
     if status in (ChangeStatus.NO_MEMORY, ChangeStatus.OVER_MEMORY_SHARE):
@@ -191,7 +195,8 @@ def no_room_among(state: StateMachine, status: ChangeStatus, queues: Iterable[st
 
 def no_capacity(state: StateMachine) -> Overloaded:
     """Return the error for a create that hit the queue limit or `max_pending`, naming which."""
-    queue_limit, max_pending = max_queues(state.level), state.settings.max_pending
+    queue_limit = max_queues(state.level)
+    max_pending = state.settings.max_pending
     if len(state.queues) >= queue_limit and state.backlog < max_pending:
         return cluster_full(
             f"the cluster has reached its limit of {queue_limit:,} queues that hold jobs: use an"

@@ -35,7 +35,8 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
         if plan.timetable is not None:
             raise InvalidRequest.at(f"{prefix}expires_at", _ONE_RUN)
         expires_ms = _parse_expiry(expires_at, plan.first_ms, prefix)
-    after_ms, batch = spec.expires_after_ms or 0, spec.batch
+    after_ms = spec.expires_after_ms or 0
+    batch = spec.batch
     _check_jitter(plan.timetable, after_ms, prefix)
     return definitions.Options(
         spec.concurrency_key,
@@ -138,7 +139,9 @@ def parse_debounce(
 
     Raises InvalidRequest, with `prefix` before the field name.
     """
-    debounce, task, field = spec.debounce, called or spec.task, f"{prefix}debounce"
+    debounce = spec.debounce
+    task = called or spec.task
+    field = f"{prefix}debounce"
     assert debounce is not None
     _check_other_settings(spec, prefix)
     if debounce.delay_ms is None:

@@ -240,7 +240,8 @@ class JobParser:
         if marked or stored is not value:
             refuse_masked(stored, prefix)
         source: _Source = (queue, called, app, retry, all_fields[_FIRST_OPTION:])
-        recurs, settings = plan.timetable is not None, self._settings
+        recurs = plan.timetable is not None
+        settings = self._settings
         if settings is None or recurs or expires_at is not None or not settings.come_from(source):
             settings = self._parse_settings(spec, source, plan, value, prefix)
             self._settings = settings
@@ -292,7 +293,8 @@ class JobParser:
         self, spec: messages.NewJob, source: _Source, plan: SchedulePlan, value: Any, prefix: str
     ) -> _Settings:
         queue, called, app, retry, optional = source
-        policy, expires = parse_retry_policy(retry, prefix), spec.expires_at is not None
+        policy = parse_retry_policy(retry, prefix)
+        expires = spec.expires_at is not None
         given = None
         if expires or any(optional):
             given = self._parse_options(spec, plan, value, called, app, prefix)
@@ -319,7 +321,8 @@ class JobParser:
         self._services.require_level(feature_levels.REACTIONS, "`on_end`")
         if not called:
             raise InvalidRequest.at(field, 'needs a payload like {"task": …, "args": {…}}')
-        fields, prefix = asdict(given), f"{field}."
+        fields = asdict(given)
+        prefix = f"{field}."
         app = fields.pop("app")
         self.call.require_access(given.queue, prefix)
         self._services.require_queue(given.queue, prefix)
@@ -404,7 +407,8 @@ def _parse_key_rule(
     if window_ms > max_ms:
         detail = f"must be at most {max_ms} ms (the cluster's idempotency_max_window_ms)"
         raise InvalidRequest.at(f"{field}.window_ms", detail)
-    within_queue, reject = spec.scope == "queue", spec.on_duplicate == "reject"
+    within_queue = spec.scope == "queue"
+    reject = spec.on_duplicate == "reject"
     rule = definitions.KeyRule(window_ms, within_queue, reject, until_ended)
     return None if rule == DEFAULT_KEY_RULE else rule
 

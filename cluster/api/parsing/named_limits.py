@@ -46,7 +46,8 @@ def parse_uses(
     call.services.require_level(feature_levels.NAMED_LIMITS, "a named limit")
     costs: dict[LimitKey, int] = {}
     for place, use in enumerate(uses):
-        name, key = use.name, use.key
+        name = use.name
+        key = use.key
         if call.scope is not None:
             call.require_limit(use.name, f"{field}[{place}].name")
         cost = costs[name, key] = costs.get((name, key), 0) + use.cost
@@ -65,6 +66,7 @@ def parse_uses(
 
 def _with_overrides(call: ScopedCall, use: messages.LimitUse, declared: Allowance) -> Allowance:
     limits = call.services.state.limits
-    known, of_key = limits.definitions.get(use.name), limits.override(use.name, use.key)
+    known = limits.definitions.get(use.name)
+    of_key = limits.override(use.name, use.key)
     allowance = declared if known is None else known.override.over(declared)
     return allowance if of_key is None else of_key.over(allowance)

@@ -111,7 +111,8 @@ class ValueParser:
     def __init__(self, facts: PythonFacts) -> None:
         """Raises the errors of msgspec, `re` and Pydantic for invalid facts."""
         constraints = dict(facts.constraints)
-        pattern, flags = constraints.pop("pattern", ""), constraints.pop("flags", 0)
+        pattern = constraints.pop("pattern", "")
+        flags = constraints.pop("flags", 0)
         self._pattern = re.compile(pattern, flags) if pattern else None
         self._parse: Callable[[Any], Any] = lambda plain: plain
         self._dump: Callable[[Any], Any] = partial(msgspec.to_builtins, enc_hook=str)

@@ -57,7 +57,8 @@ def repeated_name_errors(call: ApiCall) -> dict[int, InvalidRequest]:
             body = _msgpack.decode(request.body)
     except RecursionError:  # the value that is nested so deeply is refused when it is parsed
         return {}
-    errors, named = {}, [each.job for each in body.jobs or () if each.job]
+    errors = {}
+    named = [each.job for each in body.jobs or () if each.job]
     for place, holder in enumerate(body.items or named or [body]):
         names = list(map(str, holder.steps or ()))
         if len(set(names)) < len(names):

@@ -38,8 +38,11 @@ class ScheduleFilter:
     """A request's filters. A job must pass both tests, of which the first is much faster."""
 
     def __init__(self, call: ApiCall) -> None:
-        self._call, query = call, call.query
-        self._queue, self._task, self._tag = query.queue(), query.task(), query.tag()
+        self._call = call
+        query = call.query
+        self._queue = query.queue()
+        self._task = query.task()
+        self._tag = query.tag()
         self._state = query.choice("state", get_args(messages.ScheduleState))
         self._search = query.get("search", "").lower()
         self._job_name_in = cache(partial(schedule_job_name, name=query.get("search", "")))
@@ -60,7 +63,8 @@ class ScheduleFilter:
 
     def _matches_name(self, job: Job) -> bool:
         assert job.recurrence is not None
-        name, put = job.recurrence.name, job.options.put
+        name = job.recurrence.name
+        put = job.options.put
         if self._search in name.lower():
             return True
         if put is not None and put.name:

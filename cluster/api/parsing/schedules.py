@@ -169,7 +169,8 @@ class _TimetableParser:
                 first_ms = first_time(timetable, now_ms)
         except TimetableError as error:
             raise InvalidRequest.at(self._wire_field(error.field), error.detail) from error
-        over, warning = None, ""
+        over = None
+        warning = ""
         if first_ms is None and (former is None or timetable.until_ms < now_ms):
             over = InvalidRequest.at(f"{self._field}{self._limiting(timetable)}", NO_FUTURE_TIME)
         if former is not None and 0 in unanchored:

@@ -18,13 +18,15 @@ _RECENT_MS = 3_600_000
 
 def start_warning(former: Timetable, new: Timetable, now_ms: int) -> str:
     """Return the warning, or "". The first rule of `new` is an interval that stated no anchor."""
-    rule, start_ms = new.rules[0], new.start_ms
+    rule = new.rules[0]
+    start_ms = new.start_ms
     assert isinstance(rule, Every)
     if start_ms in (0, former.start_ms) or start_ms > now_ms + CLOCK_ERROR_MS or new.after_end:
         return ""
     is_recent = start_ms >= now_ms - _RECENT_MS
     if zone_of(rule):
-        before, after = _next_time(former, now_ms), _next_time(new, now_ms)
+        before = _next_time(former, now_ms)
+        after = _next_time(new, now_ms)
         if is_recent and new.immediately and before and after and before != after:
             return (
                 f"this moves the next run from {before} to {after}, and `immediately` does not run"

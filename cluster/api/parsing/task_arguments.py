@@ -138,7 +138,9 @@ class ArgumentSchema:
     def _read(
         self, args: dict[str, Any], reading: Reading, earlier: Sequence[FieldError] = ()
     ) -> dict[str, Any]:
-        read, errors, budget = dict(args), list(earlier), Budget()
+        read = dict(args)
+        errors = list(earlier)
+        budget = Budget()
         if self._root is None:
             _refuse(errors)
             return args | {x: args[x].lower() for x in self._uuids if type(args.get(x)) is str}

@@ -72,7 +72,8 @@ def job_of_call(
     if definition.refusal:
         raise _uncallable(task, definition.refusal)
     schema = schema.as_written() if as_written else schema
-    args, options = schema.checked(_arguments(body.args)), definition.options
+    args = schema.checked(_arguments(body.args))
+    options = definition.options
     debounced = _debounced(schema, args, options.debounce.paths) if options.debounce else {}
     args |= {name: value for name, value in debounced.items() if name not in args}
     values = _key_values(definition, schema, args, args | (body.args or {}))
@@ -82,7 +83,8 @@ def job_of_call(
         headers = checked_headers(body.headers, task.name)
     except (TypeError, ValueError) as error:
         raise InvalidRequest.at("headers", str(error)) from None
-    name, sensitive = definition.alias_of or task.name, list(task.sensitive) if args else []
+    name = definition.alias_of or task.name
+    sensitive = list(task.sensitive) if args else []
     call = {"task": name, "args": args, "headers": headers, "sensitive": sensitive}
     given = asdict(body).items()
     job = replace(
@@ -164,7 +166,9 @@ def keys_of_call(
     For a limit that cannot be derived, the job's own use in `options` stands, if it has one. A
     batch key that cannot be derived is None.
     """
-    definition, values, batch_key = _decode(task.definition), None, None
+    definition = _decode(task.definition)
+    values = None
+    batch_key = None
     with suppress(ValueError, InvalidRequest):  # its schema is invalid, or they do not fit it
         definition, schema = _compiled(task.definition)
         call = msgspec.msgpack.decode(payload)
@@ -193,7 +197,8 @@ def _declared_edit(
     name = called_task(payload)
     tasks = state.declarations.tasks.named(name) if name == called_task(former) else {}
     if queue in tasks:
-        old, new = former.get("args", {}), payload.get("args", {})
+        old = former.get("args", {})
+        new = payload.get("args", {})
         with suppress(ValueError, InvalidRequest):  # its schema is invalid, or they do not fit it
             definition, schema = _compiled(tasks[queue].definition)
             if isinstance(old, dict) and isinstance(new, dict) and not django_call(old):

@@ -73,7 +73,8 @@ def without_mark(call: dict[Any, Any]) -> dict[Any, Any]:
 
 def refuse_masked(call: dict[Any, Any], prefix: str) -> None:
     """Raise InvalidRequest for a task's payload that was copied from a list or an export."""
-    names, args = call.get("sensitive"), call.get("args")
+    names = call.get("sensitive")
+    args = call.get("args")
     if isinstance(names, list) and isinstance(args, dict):
         for name in names:
             if isinstance(name, str) and args.get(name) == MASK:

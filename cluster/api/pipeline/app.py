@@ -210,7 +210,8 @@ class ApiApplication(Application):
         self._settled.append(task)
 
     def _finish_settled(self) -> None:
-        settled, self._settled = self._settled, []
+        settled = self._settled
+        self._settled = []
         position = self.group.position()
         delivered = size = 0
         try:
@@ -219,7 +220,8 @@ class ApiApplication(Application):
                 if size >= RENDER_BATCH_BYTES or place + 1 == len(settled):
                     for each in settled[delivered : place + 1]:
                         each.deliver()
-                    delivered, size = place + 1, 0
+                    delivered = place + 1
+                    size = 0
         finally:  # a bug, which the loop logs, must not leave the other clients waiting forever
             for task in settled[delivered:]:
                 task.cancel()
@@ -249,7 +251,8 @@ class RequestTask(PendingResponse, Watcher):
 
     def begin(self) -> None:
         """Run until the request has to wait or has its response."""
-        application, request = self._application, self.request
+        application = self._application
+        request = self.request
         begun: Deferred | Awaitable[Answer] | None = None
         checking: Awaitable[None] | None = None
         try:
@@ -300,10 +303,12 @@ class RequestTask(PendingResponse, Watcher):
         if self._running is not None:
             self._running.cancel()
         elif not self._done:
-            deferred, self._deferred = self._deferred, None
+            deferred = self._deferred
+            self._deferred = None
             if deferred is not None:
                 deferred.future.abandon()
-            rendered, self._rendered = self._rendered, None
+            rendered = self._rendered
+            self._rendered = None
             _drop(rendered)
             self.set_result(None)
 
@@ -315,7 +320,8 @@ class RequestTask(PendingResponse, Watcher):
 
     def deliver(self) -> None:
         """Settle the task with the rendered response, if there is one."""
-        response, self._rendered = self._rendered, None
+        response = self._rendered
+        self._rendered = None
         if response is not None:
             if self._origin:
                 grant(response, self._origin)
@@ -403,7 +409,8 @@ class RequestTask(PendingResponse, Watcher):
         if self._done or self._forwarded or not self.request.long_poll:
             return
         self._render_error(error)
-        deferred, self._deferred = self._deferred, None
+        deferred = self._deferred
+        self._deferred = None
         if deferred is not None:
             deferred.future.abandon()
             self.deliver()
@@ -427,7 +434,8 @@ class RequestTask(PendingResponse, Watcher):
 
     def resume(self, position: str) -> int:
         """Render the response for `deliver`, unless cancelled. Returns its size in bytes."""
-        deferred, self._deferred = self._deferred, None
+        deferred = self._deferred
+        self._deferred = None
         if deferred is None:
             return 0
         if self._watched_for is not None and (denied := self._lost_access()) is not None:

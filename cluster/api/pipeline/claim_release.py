@@ -134,7 +134,8 @@ class Withdrawals:
                 return True
             failure = f"status {response.status}"
         now_s = asyncio.get_running_loop().time()
-        asked, self._in_flight = self._in_flight, {}
+        asked = self._in_flight
+        self._in_flight = {}
         kept = {claim: one for claim, one in asked.items() if one.until_s > now_s}
         if left := len(asked) - len(kept):
             _log.warning(

@@ -305,7 +305,8 @@ def _deadline_ms(checkpoint: Checkpoint) -> int:
 
 
 def _child_id(checkpoint: Checkpoint) -> str:
-    child, awaited = checkpoint.child, checkpoint.awaited
+    child = checkpoint.child
+    awaited = checkpoint.awaited
     if awaited is not None and awaited.job:
         child = awaited.job, awaited.nominal_ms
     return "" if child is None else encode_execution_id(str(child[0]), child[1])

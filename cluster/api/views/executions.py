@@ -75,7 +75,8 @@ def attempt_views(attempts: tuple[Attempt, ...], form: Format) -> list[messages.
         number = attempts[0].number - 1
     for attempt in attempts:
         ended = attempt.number - number - 1 + int(bool(views) and views[-1].suspended)
-        number, suspensions = attempt.number, suspensions + ended
+        number = attempt.number
+        suspensions = suspensions + ended
         views.append(_attempt_view(attempt, form, suspensions, ended > 0))
     return views
 
@@ -165,8 +166,10 @@ def deliveries(
     rendered: list[messages.Delivery] = []
     contexts = StepContexts(form, loads_values) if steps_by_job else None
     groups: dict[object, int] = {}
-    nominal_ms, id_ending = -1, ""
-    policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
+    nominal_ms = -1
+    id_ending = ""
+    policy = DEFAULT_POLICY
+    max_attempts = DEFAULT_POLICY.max_attempts
     for lease in leases:
         execution = lease.execution
         if execution.nominal_ms != nominal_ms:
@@ -214,7 +217,8 @@ def with_schedule(
 ) -> messages.Delivery:
     """Add the fields that describe a run of a schedule, to the run itself or to its step."""
     if step is None:
-        zone, previous_ms = time_zone_of(execution), previous_success_of(execution)
+        zone = time_zone_of(execution)
+        previous_ms = previous_success_of(execution)
         return replace(delivery, time_zone=zone, previous_success_ms=previous_ms)
     workflow = step[0].workflow
     if workflow.started_by is None or workflow.time_zone is None:

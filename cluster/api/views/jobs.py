@@ -63,7 +63,8 @@ def job_state(job: Job) -> messages.JobStateName:
 
 def job_size(job: Job) -> int:
     """Estimate the size of the parts of a job's view that can be large."""
-    options, timetable = job.options, job.timetable
+    options = job.options
+    timetable = job.timetable
     names = (*options.tags, *options.requires, *job.retry.non_retryable_errors)
     names += tuple([use.limit + use.key for use in options.limits])
     size = len(job.payload) + sum([len(name) for name in names])
@@ -93,7 +94,8 @@ def job_view(
     A `listed` job has a summary, and its sensitive arguments are masked.
     """
     counts: dict[str, int] = {}
-    options, payload = job.options, marked_call(call, job)
+    options = job.options
+    payload = marked_call(call, job)
     for execution in executions:
         name = execution_state(execution)
         counts[name] = counts.get(name, 0) + 1
@@ -165,7 +167,8 @@ def timetable_view(
     job: Job, executions: Sequence[Execution], now_ms: int
 ) -> messages.TimetableView:
     """Render the status of a timetable."""
-    recurrence, paused = job.recurrence, None
+    recurrence = job.recurrence
+    paused = None
     assert recurrence is not None
     if recurrence.paused_ms:
         since_at = render_timestamp(recurrence.paused_ms)

@@ -62,9 +62,13 @@ def parents_page(
     after = subgraph.graph.steps[place].after
     if not after:
         return [] if subgraph.owner is None else [(subgraph.owner, subgraph.owner_place)], None
-    which, at, position = 0, subgraph, after[0]
+    which = 0
+    at = subgraph
+    position = after[0]
     if cursor is not None:
-        which, at, position = cursor[0], subgraph.workflow.subgraphs[cursor[1]], cursor[2]
+        which = cursor[0]
+        at = subgraph.workflow.subgraphs[cursor[1]]
+        position = cursor[2]
         _require_below(at, position, subgraph, after[which])
     found: list[tuple[Subgraph, int]] = []
     while True:
@@ -74,7 +78,8 @@ def parents_page(
         found.append((at, position))
         added = at.added.get(position)
         if added is not None:
-            at, position = added, 0
+            at = added
+            position = 0
             continue
         while at is not subgraph and position + 1 == len(at.states):
             assert at.owner is not None
@@ -114,7 +119,8 @@ def render_parents(found: list[tuple[Subgraph, int]], form: Format) -> list[mess
     """Render steps as the parents of another."""
     rendered: list[messages.ParentResult] = []
     for subgraph, place in found:
-        name, state = subgraph.name_of(place), _STATES[subgraph.states[place]]
+        name = subgraph.name_of(place)
+        state = _STATES[subgraph.states[place]]
         end = subgraph.ends[place]
         if end is None:  # a retry has reset it since the step ran
             rendered.append(_ParentResult(name, state))

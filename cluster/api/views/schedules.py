@@ -162,7 +162,8 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
     if recurrence is None or job.state is not JobState.ACTIVE or not recurrence.moves:
         return []
     after_ms, coming = upcoming(job, recurrence, now_ms, count)
-    timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    timetable = recurrence.timetable
+    planned_ms = recurrence.planned_ms
     if recurrence.skips:
         skipped, next_ms = times_to_skip(recurrence, after_ms)
         if skipped:
@@ -201,7 +202,8 @@ def times_to_skip(recurrence: Recurrence, after_ms: int) -> tuple[list[int], int
 
 def begins_with_planned(recurrence: Recurrence, after_ms: int) -> bool:
     """Whether the next run, if one is known, is at the planned time, which no rule may name."""
-    timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    timetable = recurrence.timetable
+    planned_ms = recurrence.planned_ms
     is_pending = planned_ms > after_ms and planned_ms in recurrence.live
     return timetable.after_end or (timetable.immediately and is_pending)
 
@@ -212,7 +214,8 @@ def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple
     Jitter shifts the whole timetable, so that time is now minus the job's offset, but not before
     the job's creation.
     """
-    timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    timetable = recurrence.timetable
+    planned_ms = recurrence.planned_ms
     after_ms = now_ms - jitter_offset(job.id, timetable.jitter_ms)
     after_ms = max(after_ms, min(job.created_ms, planned_ms - 1), recurrence.skip_to_ms)
     if timetable.after_end and not (recurrence.awaits_end or recurrence.skipping_ms):

@@ -108,7 +108,8 @@ def _count(
     from `end_ms` on.
     """
     ends = {time_ms for entry in entries for time_ms in (entry.first_ms, entry.last_ms)}
-    shown_ends, inner = ends.intersection(times), [one for one in times if one not in ends]
+    shown_ends = ends.intersection(times)
+    inner = [one for one in times if one not in ends]
     for entry in sorted(entries, key=lambda one: (one.last_ms >= end_ms, -one.first_ms)):
         own_ends = {entry.first_ms, entry.last_ms}
         stop = bisect_left(inner, entry.last_ms)
@@ -147,10 +148,12 @@ def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -
     nominal_at = render_timestamp(execution.nominal_ms)
     identity = encode_execution_id(str(execution.job.id), execution.nominal_ms)
     state = execution_state(execution)
-    fate, reason = _REQUESTED.get(origin_of(execution)), execution.reason
+    fate = _REQUESTED.get(origin_of(execution))
+    reason = execution.reason
     if execution.state is ExecutionState.SKIPPED:
         outcome = outcome_of(execution)
-        fate, reason = fate or _FATE_NAMES[OutcomeKind(outcome.kind)], outcome.reason
+        fate = fate or _FATE_NAMES[OutcomeKind(outcome.kind)]
+        reason = outcome.reason
     elif fate is None:
         waits = execution.state is ExecutionState.SCHEDULED and not execution.attempts_used
         fate = (
@@ -171,7 +174,8 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
     if not count:
         return []
     offset_ms = recurrence.offset_ms
-    timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
+    timetable = recurrence.timetable
+    planned_ms = recurrence.planned_ms
     skipped, next_ms = times_to_skip(recurrence, after_ms)
     if skipped:
         fires = [explain_from(timetable, time_ms, 1, offset_ms)[0] for time_ms in skipped]

@@ -27,7 +27,8 @@ _PAGE_BYTES = 1024 * 1024
 
 async def find_workflow(call: ApiCall, *, with_steps: bool = True) -> Workflow:
     """Return the workflow whose id is in the path. Raises NotFound, also if it is hidden."""
-    services, text = call.services, call.request.parameters["workflow_id"]
+    services = call.services
+    text = call.request.parameters["workflow_id"]
     workflow_id = decode_workflow_id(text)
     workflow = services.state.workflows.get(workflow_id)
     if workflow is None and may_be_archived(call, workflow_id):
@@ -63,7 +64,8 @@ async def workflows_page(
     services = call.services
     # Memory comes first: a workflow that leaves it meanwhile is then in both, not in neither.
     found, memory_end = _from_memory(call, wanted, below, limit)
-    archive_end, problem = None, ""
+    archive_end = None
+    problem = ""
     if wanted.state != "running":
         try:
             archived, archive_end = await services.archive.workflows(wanted, below, limit)

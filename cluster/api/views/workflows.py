@@ -145,7 +145,8 @@ def step_view(
     state: StateMachine, subgraph: Subgraph, place: int, form: Format
 ) -> messages.StepView:
     """Render one step. `state` is read only for an active one."""
-    step, current = subgraph.graph.steps[place], step_state(state, subgraph, place)
+    step = subgraph.graph.steps[place]
+    current = step_state(state, subgraph, place)
     after = [subgraph.name_of(parent) for parent in step.after]
     if not after and subgraph.owner is not None:
         after = [subgraph.prefix[:-1]]
@@ -153,7 +154,8 @@ def step_view(
     job_id = nominal_ms = 0
     end = subgraph.ends[place]
     if end is not None:
-        job_id, nominal_ms = end.job, end.nominal_ms
+        job_id = end.job
+        nominal_ms = end.nominal_ms
         fields["reason"], fields["error"] = reason_of(subgraph, end), shown_error(end)
         fields["started_at"] = render_optional(end.started_ms)
         fields["finished_at"] = render_timestamp(end.finished_ms)
@@ -164,7 +166,8 @@ def step_view(
         fields["waiting_for"] = tuple(waited[:_WAITING_SHOWN])
     else:
         execution = _execution_of(state, subgraph, place)
-        job_id, nominal_ms = execution.job.id, execution.nominal_ms
+        job_id = execution.job.id
+        nominal_ms = execution.nominal_ms
         if current == RUNNING:
             attempt = execution.latest
             fields["started_at"] = render_timestamp(attempt.started_ms or attempt.claimed_ms)
@@ -206,17 +209,20 @@ def graph_fields(
     names: list[str] = []
     after: list[list[int]] = []
     added_by: list[int | None] = []
-    edges, size = 0, 0
+    edges = 0
+    size = 0
     for subgraph, place in _steps_from(workflow, _locate(offsets, start), None):
         if len(names) == _GRAPH_STEPS or edges >= _GRAPH_EDGES or size >= _PAGE_BYTES:
             break
-        offset, owner = offsets[subgraph], subgraph.owner
+        offset = offsets[subgraph]
+        owner = subgraph.owner
         adder = None if owner is None else offsets[owner] + subgraph.owner_place
         parents = [offset + parent for parent in subgraph.graph.steps[place].after]
         names.append(subgraph.name_of(place))
         after.append([adder] if adder is not None and not parents else parents)
         added_by.append(adder)
-        edges, size = edges + len(parents), size + len(names[-1])
+        edges = edges + len(parents)
+        size = size + len(names[-1])
     return {
         "layout": workflow.subgraphs_made - len(workflow.subgraphs),
         "states": bytes(states).translate(_DIGITS).decode(),
@@ -234,5 +240,6 @@ def _locate(offsets: dict[Subgraph, int], position: int) -> tuple[int, int]:
     for subgraph, offset in offsets.items():
         if offset > position:
             break
-        number, first = subgraph.number, offset
+        number = subgraph.number
+        first = offset
     return number, position - first

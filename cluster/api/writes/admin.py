@@ -150,7 +150,8 @@ async def record_action(call: ApiCall, target: str = "", *, once: bool = True) -
 
     With `once`, a repeat of the request with the same id adds no entry.
     """
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     assert call.auditor is not None, "the endpoint is not audited"
     audited = call.auditor.wrap(None, target)
     if not isinstance(audited, Audited):
@@ -166,9 +167,11 @@ async def record_action(call: ApiCall, target: str = "", *, once: bool = True) -
 
 async def record_on_any_node(call: ApiCall) -> None:
     """Record a backup or snapshot. Neither is refused if that fails: they help in an outage."""
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     assert call.auditor is not None, "the endpoint is not audited"
-    action, node = call.auditor.rule.action, services.me.name
+    action = call.auditor.rule.action
+    node = services.me.name
     if call.key_name:
         _log.info("API key %r requested %s on node %s", call.key_name, action, node)
 

@@ -117,7 +117,8 @@ async def _parse_jobs(call: ApiCall, specs: list[messages.NewJob]) -> list[opera
     if len(specs) > messages.MAX_BATCH:
         detail = f"{len(specs):,} jobs, more than {messages.MAX_BATCH:,}: use `steps`"
         raise TooLarge.at("jobs", detail)
-    time_slice, parser = call.services.time_slice, JobParser(call)
+    time_slice = call.services.time_slice
+    parser = JobParser(call)
     await time_slice.begin()
     jobs: list[operations.NewJob] = []
     for place, spec in enumerate(specs):

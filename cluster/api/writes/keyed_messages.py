@@ -40,7 +40,9 @@ def parse_send_or_start(
     call: ApiCall, body: messages.NewMessage
 ) -> tuple[operations.SendOrStart, ParsedJob]:
     """Convert a message that has `job`."""
-    services, job, key = call.services, body.job, body.idempotency_key
+    services = call.services
+    job = body.job
+    key = body.idempotency_key
     services.require_level(feature_levels.SEND_OR_START, "sending a message with `job`")
     if job is None or key is None or body.execution_id is not None:
         raise InvalidRequest.at("job", "needs `idempotency_key`, and no `execution_id`")
@@ -79,7 +81,8 @@ def start_error(call: ApiCall, refusal: Created | Written, parsed: ParsedJob) ->
     """Return the error for a refused `SendOrStart`."""
     if isinstance(refusal, Written):
         return write_error(call.services.state, refusal, parsed.job.queue)
-    job, expired = parsed.job, None
+    job = parsed.job
+    expired = None
     due_ms = job.first_ms or call.services.state.log_time_ms + job.delay_ms
     if job.options is not None and 0 < job.options.expires_ms <= due_ms:
         detail = "must be later than the job's due time, or the job would never read the message"
@@ -105,7 +108,8 @@ async def earlier_recipient(call: ApiCall, body: messages.NewMessage) -> Executi
     An application may repeat a send after its receipt has expired. A client repeats a random id
     only in its own retries, so that needs no search.
     """
-    key, message_id = body.idempotency_key, body.message_id
+    key = body.idempotency_key
+    message_id = body.message_id
     if key is None or message_id is None or message_id.startswith(RANDOM_ID_PREFIX):
         return None
     wanted = Filter(queue=body.queue, idempotency_key=key, scope=call.patterns)
@@ -127,7 +131,8 @@ async def find_unfinished(call: ApiCall, wanted: Filter) -> list[Execution]:
 
 async def _finished(call: ApiCall, wanted: Filter) -> list[Execution]:
     """Return the latest matches, from memory if the archive fails: it must not stop messages."""
-    archive, after = call.services.archive, None
+    archive = call.services.archive
+    after = None
     found: list[Execution] = []
     with suppress(ArchiveUnavailable):
         while True:

@@ -93,7 +93,9 @@ class PutParser:
         `prefix` and `app` are as in `JobParser.build`. With `moved`, it edits that job's schedule.
         With `only_new`, as in `PutJob`, even an identical one creates a job.
         """
-        call, services, fields = self._call, self._call.services, asdict(body)
+        call = self._call
+        services = self._call.services
+        fields = asdict(body)
         del fields["steps"], fields["of_task"]
 
         def edit_of(job: Job | None) -> SchedulePut:
@@ -114,7 +116,8 @@ class PutParser:
             return edit_of(moved)
         finished = call.ended_schedule(name)
         former = finished or call.named_job(name)
-        put, own_job = edit_of(former), 0
+        put = edit_of(former)
+        own_job = 0
         if former is not None and body.of_task and CallersTask(call, body.of_task).owns(former):
             own_job = former.id
         has_records = services.state.level >= SCHEDULE_RECORDS
@@ -134,7 +137,8 @@ def _twin_warnings(
     call: ScopedCall, name: str, new: NewJob, of_task: messages.OfTask | None
 ) -> list[str]:
     """Warn if a task gets both a job named `bob` and the schedule of `put_schedule("bob")`."""
-    task, given = (new.options or NO_OPTIONS).task, name if of_task is None else of_task.name
+    task = (new.options or NO_OPTIONS).task
+    given = name if of_task is None else of_task.name
     homes = call.services.state.recurring.homes_of(task)
     names = [given] if of_task else [schedule_job_name(home, given) for home in homes]
     return [

@@ -89,7 +89,8 @@ def render_steps(
     call: ApiCall, workflow: StoredWorkflow, form: Format, *, masked: bool
 ) -> dict[str, messages.NewStep]:
     """Render the steps, parents first. Putting them again changes nothing."""
-    steps, rendered = decode_steps(workflow.steps), {}
+    steps = decode_steps(workflow.steps)
+    rendered = {}
     for step in steps:
         job = step.job
         marked = marked_call(call, job)

@@ -74,7 +74,8 @@ async def parse_graph(
     _check_size(len(steps), workflows.MAX_GRAPH_STEPS, "steps")
     if not steps:
         raise InvalidRequest.at("steps", "expected at least one step")
-    names, specs = list(steps), list(steps.values())
+    names = list(steps)
+    specs = list(steps.values())
     edges = sum([len(spec.after) for spec in specs])
     _check_size(edges, workflows.MAX_GRAPH_EDGES, "names in `after`")
     parents = await _parents_of(names, specs, time_slice)

@@ -172,7 +172,9 @@ class Blocks:
 
     def add(self, items: Sequence[Item], segment: int, lane: str, kind: int, check_ms: int) -> None:
         """Store items, which are sorted by position, as one block. It may wait to be indexed."""
-        db, first, last = self.db, items[0], items[-1]
+        db = self.db
+        first = items[0]
+        last = items[-1]
         block_id = first.position
         rows, packs = separate(items)
         jobs = _pack("q", [row.job for row in rows if not row.recurring])
@@ -244,7 +246,8 @@ class Blocks:
         self._forget(block, self.db.execute(sql, (self._era_of(block.id), block.id)).rowcount)
 
     def _delete(self, block: Block, rows: list[Row]) -> None:
-        db, era = self.db, self._era_of(block.id)
+        db = self.db
+        era = self._era_of(block.id)
         found = db.execute("SELECT terms FROM contents WHERE id = ?", (block.id,)).fetchone()
         if found is None or len(found[0]) % 4:
             raise DamagedBlock(block.id)
@@ -259,7 +262,8 @@ class Blocks:
         self._forget(block, len(postings))
 
     def _forget(self, block: Block, postings: int) -> None:
-        db, era = self.db, self._era_of(block.id)
+        db = self.db
+        era = self._era_of(block.id)
         shard = self.values.shard_of(block.id)
         db.execute("DELETE FROM blocks WHERE id = ?", (block.id,))
         self.values.release(shard)
@@ -297,7 +301,8 @@ def group_dead(rows: Iterable[Row]) -> list[tuple[str, str, str, int, int, int, 
         groups.setdefault((row.queue, row.task, row.error_type), []).append(row)
     summaries = []
     for key, dead in groups.items():
-        first, last = dead[0], dead[-1]
+        first = dead[0]
+        last = dead[-1]
         times = (first.finished_ms, last.finished_ms)
         summaries.append((*key, len(dead), *times, last.position, last.job, last.nominal_ms))
     return summaries

@@ -35,7 +35,8 @@ _SWITCH_S = 0.0005
 
 
 def _serve(descriptor: int, kind: Any, execute: Callable[[Any], object]) -> NoReturn:
-    decode, encode = msgspec.msgpack.Decoder(kind).decode, msgspec.msgpack.Encoder().encode
+    decode = msgspec.msgpack.Decoder(kind).decode
+    encode = msgspec.msgpack.Encoder().encode
     try:
         with socket.socket(fileno=descriptor) as link, link.makefile("rb") as incoming:
             while head := incoming.read(4):

@@ -65,7 +65,9 @@ def _content_of(row: Row) -> Content:
     job, execution = decode_body(row.body)
     execution = execution or job.execution
     assert execution is not None, "the row is an execution's"
-    options, payload, schedule = job.options or NO_OPTIONS, job.payload, ""
+    options = job.options or NO_OPTIONS
+    payload = job.payload
+    schedule = ""
     tags = options.tags
     if (recurrence := job.recurrence) is not None:
         schedule = recurrence.name

@@ -41,8 +41,10 @@ _PLAN_S = 10.0
 """How long a plan holds. A file system may report freed space late, which must not cost more."""
 _MAX_RESERVE_BYTES = 8 * 1024 * 1024
 """Enough to copy a full write-ahead log into the file, and to delete the largest block."""
-_SPARE, _MARGIN = 2.25, 2.0
-_LEADING, _LEADING_AIM = 1.25, 1.3
+_SPARE = 2.25
+_MARGIN = 2.0
+_LEADING = 1.25
+_LEADING_AIM = 1.3
 _WRITING, _WRITING_AIM = 0.3125, 0.375
 """The journal recovers at `_WRITING` and at `_LEADING`; see `raft.storage.disk_space`."""
 
@@ -84,7 +86,8 @@ class ArchiveDisk:
         margin = free - _MARGIN * self._mark
         self.low = margin < 0 or (self.low and free < _SPARE * self._mark)
         if margin >= 0:
-            self.plan, self._below_since = None, {}
+            self.plan = None
+            self._below_since = {}
             if not self.low and margin >= self._reserve_bytes and file_bytes(db) > 2 * MIN_BYTES:
                 self._keep_reserve()
             return
@@ -93,7 +96,8 @@ class ArchiveDisk:
             if any(free < level * self._mark <= reachable for level in (_LEADING, _WRITING)):
                 self.delete_damaged_copy()
                 free = self.free_bytes()
-        now, plan = time.monotonic(), self.plan
+        now = time.monotonic()
+        plan = self.plan
         self._below_since = {
             level: self._below_since.get(level, now)
             for level in (_MARGIN, _LEADING, _WRITING)

@@ -72,7 +72,8 @@ class StorageEngine:
             if self._file is not None and failure.kind == "error" and failure.detail != _DISK_FULL:
                 keeping.enter_context(write_ahead_log.kept(self._file[1]))
             self.close()
-        disk, opening = self._disk, isinstance(command, commands.Open)
+        disk = self._disk
+        opening = isinstance(command, commands.Open)
         if failure.detail == _DISK_FULL and disk is not None:
             disk.delete_damaged_copy()
             if opening or disk.plan:
@@ -98,7 +99,8 @@ class StorageEngine:
         with ExitStack() as held:
             for lock in reversed(self._reading):
                 held.enter_context(lock)
-            self.writer, self._readers = None, []
+            self.writer = None
+            self._readers = []
             self._file = None
             self._resources.close()
 
@@ -121,7 +123,8 @@ class StorageEngine:
         self._resources.callback(db.close)
         if directory is not None:
             self._file = (db, directory)
-        replayed, scrubber = Replayed(), Scrubber(db, file)
+        replayed = Replayed()
+        scrubber = Scrubber(db, file)
         writer = ArchiveWriter(db, self._disk, command.policy, replayed, self._budget, scrubber)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
@@ -136,7 +139,8 @@ class StorageEngine:
             if directory is not None:
                 db = self._resources.enter_context(closing(database.open_for_reading(directory)))
             readers.append(ArchiveReader(db, replayed, self._budget))
-        self.writer, self._readers = writer, readers
+        self.writer = writer
+        self._readers = readers
         return summary
 
     def _prepare_files(self, directory: Path, command: commands.Open) -> None:

@@ -58,7 +58,8 @@ class TimedIndexBudget(IndexBudget):
         now_s = self._clock()
         share = SEARCHED_SHARE if now_s < self._searched_until_s else BASE_SHARE
         self._left_s = min(self._left_s + share * (now_s - self._renewed_s), _MAX_SAVED_S)
-        self._renewed_s, self._behind = now_s, behind
+        self._renewed_s = now_s
+        self._behind = behind
 
     def remains(self) -> bool:
         return self._left_s > 0 and not self._behind

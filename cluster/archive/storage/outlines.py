@@ -39,7 +39,8 @@ def of(rows: Sequence[Row]) -> list[Row]:
         for place, step in enumerate(steps):
             end = step[_END]
             if end is not None and len(end[_RESULT]) + len(end[_ERROR]) > _LARGE_BYTES:
-                end[_RESULT], end[_ERROR] = _REFERENCE.pack(_MARK, row.position, place), ""
+                end[_RESULT] = _REFERENCE.pack(_MARK, row.position, place)
+                end[_ERROR] = ""
         outlined.append(replace(row, body=as_body(steps)))
     return outlined
 

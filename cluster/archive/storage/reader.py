@@ -127,7 +127,9 @@ class ArchiveReader:
                 [row for row in one_shot if not row.recurring and row.nominal_ms < before_ms]
             )
         found: list[Row] = []
-        size, decoded, rows = 0, 0, {}
+        size = 0
+        decoded = 0
+        rows = {}
         for position, block_id in runs[: command.limit]:
             if size >= PAGE_BYTES or decoded >= MAX_DECODED:
                 break
@@ -139,7 +141,8 @@ class ArchiveReader:
         return Found(found, found[-1].nominal_ms if len(found) < len(runs) else None)
 
     def _steps(self, command: commands.ListSteps) -> list[Row]:
-        after, through = command.after, command.through
+        after = command.after
+        through = command.through
         found: list[Row] = []
         size = decoded = 0
         for blocks in self._blocks.segments_from(after + 1):
@@ -373,7 +376,8 @@ def _merge_groups(parts: Iterable[Any]) -> list[DeadGroup]:
     for part in sorted(parts, key=lambda part: part[6]):
         queue, task, error_type, count, first_ms, last_ms, _, job, nominal_ms = part
         if known := merged.get((queue, task, error_type)):
-            count, first_ms = count + known.count, min(first_ms, known.first_ms)
+            count = count + known.count
+            first_ms = min(first_ms, known.first_ms)
         merged[queue, task, error_type] = DeadGroup(
             queue, task, error_type, count, first_ms, last_ms, job, nominal_ms, ""
         )

@@ -75,7 +75,8 @@ class Retention:
 
     def configure(self, queues: RetentionByQueue | None) -> None:
         """Apply changed limits to the blocks that exist."""
-        db, progress = self._db, self._progress
+        db = self._db
+        progress = self._progress
         if progress.keep_ms != self._policy.keep_ms:
             progress.keep_ms = self._policy.keep_ms
             db.execute(
@@ -235,7 +236,8 @@ class Retention:
 
     def free_space(self, now_ms: int, *, everything: bool) -> bool:
         """Delete the least valuable block. Return False if there is none that may be deleted."""
-        progress, usage = self._progress, self._usage(None)
+        progress = self._progress
+        usage = self._usage(None)
         kinds = (ORDINARY, STATISTICS, LATEST_RUNS, FAILED) if everything else (ORDINARY,)
         kind = next((kind for kind in kinds if usage.get(kind)), None)
         if kind is None:

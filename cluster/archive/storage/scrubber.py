@@ -38,12 +38,14 @@ class Scrubber:
 
     def step(self, number: int) -> bool:
         """Continue the pass with this number, or begin it. Return whether it is complete."""
-        db, file = self._db, self._file
+        db = self._db
+        file = self._file
         if file is None:
             return True
         if not empty_log(db):
             return False
-        size, count = scalar(db, "PRAGMA page_size"), scalar(db, "PRAGMA page_count")
+        size = scalar(db, "PRAGMA page_size")
+        count = scalar(db, "PRAGMA page_count")
         if count >= _MAX_PAGES:
             return True
         end = min(self._pages_left, count) if number == self._pass else count
@@ -52,7 +54,8 @@ class Scrubber:
         changed = False
         for at in range(0, len(pages), size):
             kind, cells, content = _LEAF.unpack_from(pages, at)
-            first, last = at + _LEAF.size + 2 * cells, at + min(content or size, size)
+            first = at + _LEAF.size + 2 * cells
+            last = at + min(content or size, size)
             if kind in _LEAF_KINDS and pages.count(0, first, last) < last - first:
                 files.pwrite(file, bytes(last - first), start * size + first)
                 changed = True
@@ -64,5 +67,6 @@ class Scrubber:
                 files.pwrite(file, pages, start * size)
                 raise
             db.execute("PRAGMA shrink_memory")  # or a cached page could be written back
-        self._pass, self._pages_left = number, start
+        self._pass = number
+        self._pages_left = start
         return start == 0

@@ -67,7 +67,9 @@ class Histogram(msgspec.Struct, array_like=True, gc=False):
 
     def percentiles(self) -> Percentiles | None:
         """Estimate the percentiles; None if nothing was counted."""
-        total, seen, found = sum(self.bins.values()), 0, []
+        total = sum(self.bins.values())
+        seen = 0
+        found = []
         wanted = [0.5, 0.95, 0.99]
         for place, count in sorted(self.bins.items()):
             seen += count
@@ -202,12 +204,14 @@ def _spread(
 def _sampled(samples: Iterable[Sample], width: int) -> Iterator[tuple[CellKey, Cell]]:
     """Yield a cell for each end of a sample, which others may share, and one for all between."""
     for from_ms, through_ms, counts in samples:
-        first, last = from_ms // width, through_ms // width
+        first = from_ms // width
+        last = through_ms // width
         buckets = {first: 0, last: 0} | ({first + 1: last - first - 2} if last > first + 1 else {})
         for queue, scheduled, leased, suspended, due in counts:
             for bucket, repeats in buckets.items():
                 cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended, due=due)
-                cell.backlog, cell.repeats = scheduled - suspended, repeats
+                cell.backlog = scheduled - suspended
+                cell.repeats = repeats
                 of_all, of_queue = _STEADY if repeats else (TOTAL, BACKLOG)
                 yield (width, of_queue if queue else of_all, bucket * width, queue, ""), cell
 
@@ -310,12 +314,14 @@ def summarize(
     before_ms = query.before_ms + -query.before_ms % step
     from_ms = max(query.from_ms - query.from_ms % step, before_ms - MAX_BUCKETS * step)
     groups: dict[str | None, dict[int, Cell]] = {} if query.group_by else {None: defaultdict(Cell)}
-    visible, truncated = in_scope(query.scope), False
+    visible = in_scope(query.scope)
+    truncated = False
     width = max(width for width in RESOLUTIONS if step % width == 0)
     partial_steps: set[int] = set()  # in which not all queues were sampled
 
     def merge(start_ms: int, queue: str, task: str, cell: Cell) -> None:
-        first_ms, end_ms = start_ms - start_ms % step, start_ms + cell.repeats * width + 1
+        first_ms = start_ms - start_ms % step
+        end_ms = start_ms + cell.repeats * width + 1
         steps = range(max(first_ms, from_ms), min(end_ms, before_ms), step)
         if queue == OTHER and cell.scheduled >= 0:
             partial_steps.update(steps)

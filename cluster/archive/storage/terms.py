@@ -106,5 +106,6 @@ def select(rows: list[Row], wanted: Filter) -> list[Row]:
         find = re.compile(b"|".join(map(re.escape, wanted.quotes))).search
         rows = [row for row in rows if find(memoryview(row.body))]
     states = FINISHED if wanted.states is None else wanted.states
-    from_ms, before_ms = wanted.from_ms, wanted.before_ms
+    from_ms = wanted.from_ms
+    before_ms = wanted.before_ms
     return [row for row in rows if row.state in states and from_ms <= row.finished_ms < before_ms]

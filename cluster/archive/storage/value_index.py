@@ -39,7 +39,8 @@ class ValueIndex:
 
     def look_up(self, probe: IndexProbe, highest: int) -> set[int]:
         """Return the blocks up to `highest` that may have a value. Some may no longer exist."""
-        db, needle = self._db, probe.value + probe.name
+        db = self._db
+        needle = probe.value + probe.name
         unsorted = db.execute(
             "SELECT block FROM indexed WHERE skipped IS NOT NULL AND block <= ?1"
             " AND (shard < 0 OR length(?2) = 0 OR instr(skipped, ?2))"
@@ -130,7 +131,8 @@ class ValueIndex:
     def seal(self) -> bool:
         """Move the oldest fresh blocks into a shard, if they fill one. Return whether they did."""
         sql = "SELECT block, count FROM indexed WHERE shard = ? ORDER BY block LIMIT ?"
-        blocks, total = [], 0
+        blocks = []
+        total = 0
         for block, count in self._db.execute(sql, (_FRESH, SHARD_BLOCKS)).fetchall():
             blocks.append(block)
             total += count
@@ -140,7 +142,8 @@ class ValueIndex:
         return False
 
     def _write_shard(self, blocks: list[int], total: int) -> None:
-        db, last = self._db, blocks[-1]
+        db = self._db
+        last = blocks[-1]
         sql = "SELECT entries FROM fresh WHERE block <= ? ORDER BY block"
         buckets = _buckets([packed for (packed,) in db.execute(sql, (last,))])
         shard = scalar(db, "SELECT max(id) FROM shards") + 1

@@ -111,7 +111,8 @@ class ArchiveWriter:
 
     def adopt(self, incarnation: int, last_index: int) -> Summary:
         """Forget the entries that a recovery has cut from the log: their indexes will be reused."""
-        progress, end = self.progress, end_of(last_index)
+        progress = self.progress
+        end = end_of(last_index)
         with transaction(self._db):
             if (
                 progress.incarnation not in (0, incarnation)
@@ -123,7 +124,9 @@ class ArchiveWriter:
                     )
                 self._db.execute("DELETE FROM removals WHERE position > ?", (end,))
                 progress.erased = min(progress.erased, last_index)
-                progress.index, progress.position, progress.tail = last_index, 0, (0, 0, 0)
+                progress.index = last_index
+                progress.position = 0
+                progress.tail = (0, 0, 0)
                 progress.compacted = 0
                 progress.adopting = FIRST_CELL  # the statistics have counted those entries
                 progress.gaps, progress.lost = _cut(progress.gaps, end), _cut(progress.lost, end)
@@ -137,7 +140,8 @@ class ArchiveWriter:
 
     def apply(self, command: Update) -> Summary:
         """Apply a command, and then the retention rules."""
-        disk, announced = self._disk, self._disk.plan
+        disk = self._disk
+        announced = self._disk.plan
         self._budget.renew(behind=isinstance(command, Write) and command.behind)
         free = disk.free_bytes()
         disk.update_plan(self._db, free)
@@ -165,7 +169,8 @@ class ArchiveWriter:
                 case Repair():
                     self._repair(command)
             busy |= self._retention.enforce(self._now_ms, self._policy.max_bytes, self._steps)
-            self._steps, is_deleting = _STEPS, busy
+            self._steps = _STEPS
+            is_deleting = busy
             if not disk.low:
                 busy |= self._blocks.index_more(_INDEX_STEP)
             save_progress(self._db, self.progress)
@@ -179,7 +184,8 @@ class ArchiveWriter:
 
     def _shrink(self, plan: Plan) -> bool:
         """Shrink the file, in steps that fit into the free space. Return whether more remains."""
-        db, disk = self._db, self._disk
+        db = self._db
+        disk = self._disk
         if disk.is_full(disk.free_bytes()):
             disk.release_reserve()
         for _ in range(4):
@@ -214,7 +220,8 @@ class ArchiveWriter:
 
     def _return_space(self) -> bool:
         """Shrink the file if it is too large or too empty. Return whether more remains."""
-        db, size = self._db, file_bytes(self._db)
+        db = self._db
+        size = file_bytes(self._db)
         unused = size - used_bytes(db)
         if not unused or (size <= self._policy.max_bytes * 1.05 and unused <= size / 4 + MIN_BYTES):
             return False
@@ -222,9 +229,13 @@ class ArchiveWriter:
         return scalar(db, "PRAGMA freelist_count") > 0
 
     def _summary(self, busy: bool) -> Summary:
-        db, progress, disk = self._db, self.progress, self._disk
-        dropped, progress.dropped = progress.dropped, {}
-        evicted, plan = progress.evicted, disk.plan
+        db = self._db
+        progress = self.progress
+        disk = self._disk
+        dropped = progress.dropped
+        progress.dropped = {}
+        evicted = progress.evicted
+        plan = disk.plan
         dead = (evicted and evicted.dead_letters) or (plan and plan.everything)
         return Summary(
             progress.index,
@@ -258,15 +269,18 @@ class ArchiveWriter:
         if rows and self._follows_lost_rows(rows[0].position):
             write = replace(write, after=rows[0].position >> PLACE_BITS, after_ms=write.through_ms)
         if write.after > progress.index:
-            after, through = max(end_of(progress.index), progress.position), end_of(write.after)
+            after = max(end_of(progress.index), progress.position)
+            through = end_of(write.after)
             gap = Gap(after, through, progress.time_ms, write.after_ms)
             if progress.gaps and progress.gaps[-1].through == after:
                 last = progress.gaps[-1]
                 if not last.counted:
                     gap = replace(progress.gaps.pop(), through=through, through_ms=write.after_ms)
-            progress.gaps, progress.tail = [*progress.gaps, gap], (0, 0, 0)
+            progress.gaps = [*progress.gaps, gap]
+            progress.tail = (0, 0, 0)
             self._blocks.begin_era(through + 1)
-            progress.index, progress.time_ms = write.after, write.after_ms
+            progress.index = write.after
+            progress.time_ms = write.after_ms
         stored = max(end_of(progress.index), progress.position)
         if rows and rows[0].position <= stored:
             rows = [row for row in unpack(rows) if row.position > stored]
@@ -280,7 +294,8 @@ class ArchiveWriter:
         if rows:
             progress.position = last_position(rows[-1])
         if write.through > progress.index:
-            progress.index, progress.time_ms = write.through, write.through_ms
+            progress.index = write.through
+            progress.time_ms = write.through_ms
 
     def _follows_lost_rows(self, position: int) -> bool:
         """Whether earlier rows of this row's entry are missing. A large entry takes many writes."""
@@ -311,7 +326,9 @@ class ArchiveWriter:
             small = count < TAIL_ROWS > added and tail_size < TAIL_BYTES > size
             extends = live and segment != 0 and small
             if not extends:
-                segment, count, tail_size = segment_rows[0].position, 0, 0
+                segment = segment_rows[0].position
+                count = 0
+                tail_size = 0
             if live:
                 self.progress.tail = (segment, count + added, tail_size + size)
             for (lane, kind), group in self._retention.split(segment_rows).items():
@@ -405,7 +422,9 @@ class ArchiveWriter:
         self.progress.lost = lost[-_LOST_KEPT:]
 
     def _copy_back(self, command: CopyBack) -> None:
-        progress, after, through = self.progress, command.after, command.through
+        progress = self.progress
+        after = command.after
+        through = command.through
         evicted = progress.evicted
         if evicted is None or not evicted.after == after < through <= evicted.through:
             return  # a repeat, or more was evicted meanwhile
@@ -428,7 +447,9 @@ class ArchiveWriter:
         progress.evicted = replace(evicted, after=through) if through < evicted.through else None
 
     def _regain(self, piece: Piece) -> None:
-        progress, after, through = self.progress, piece.after, piece.through
+        progress = self.progress
+        after = piece.after
+        through = piece.through
         gap = next((one for one in progress.lost if one.after <= after < one.through), None)
         if gap is None:
             return  # a repeat
@@ -466,7 +487,8 @@ class ArchiveWriter:
         )
         start = 0
         for blocks in list(spans):
-            segment, last = blocks[0].segment, max(block.last_position for block in blocks)
+            segment = blocks[0].segment
+            last = max(block.last_position for block in blocks)
             first = bisect_left(rows, segment, start, key=by_position)
             self._store(rows[start:first], live=False)
             start = bisect_left(rows, last + 1, first, key=by_position)
@@ -491,7 +513,8 @@ class ArchiveWriter:
         return {found for row in rows for found in self._blocks.holding(*_identity(row))}
 
     def _salvage(self, salvage: Salvage) -> None:
-        gap, rows = salvage.gap, _received(decode_rows, salvage.chunk)
+        gap = salvage.gap
+        rows = _received(decode_rows, salvage.chunk)
         held = self._held(rows)
         rows = [row for row in rows if _identity(row) not in held]
         sql = "SELECT max(last_position) FROM blocks WHERE id > ? AND id <= ?"

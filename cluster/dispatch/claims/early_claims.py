@@ -102,14 +102,16 @@ class EarlyClaims:
         if isinstance(expected, Execution):
             if expected.table is None:
                 return
-            queue, woken = expected.job.queue, (expected.job.id, expected.nominal_ms)
+            queue = expected.job.queue
+            woken = (expected.job.id, expected.nominal_ms)
             options = expected.job.options
             requires, task = self._ready.needs(expected)
         elif expected.first_ms > now_ms or expected.delay_ms or expected.timetable is not None:
             return
         else:
             options = expected.options or NO_OPTIONS
-            queue, own = expected.queue, (options.requires, options.task)
+            queue = expected.queue
+            own = (options.requires, options.task)
             requires, task = self._ready.unpinned_needs(queue, own, options.app)
         if self._limits.limiter(queue) is not None or queue in self._ready.without_room.gates:
             return

@@ -76,7 +76,8 @@ class GateTable:
             if gate.lanes < home.lanes or (gate.lanes == home.lanes and not home.key):
                 home = gate
         lane = Lane(kind, needs, queue, gates, home)
-        lane.key_gate, lane.batch = key_gate, batch
+        lane.key_gate = key_gate
+        lane.batch = batch
         return lane
 
     def move_home(self, lane: Lane, partition_key: str) -> None:
@@ -90,7 +91,8 @@ class GateTable:
 
     def new_ticket(self, execution: Execution, name: str, uses: Uses) -> Lane:
         """Like `new_lane`, for an `ACQUIRE` of a running lease."""
-        lane, limits = self.new_lane(name, ((), ""), None, uses, ""), self._state.limits
+        lane = self.new_lane(name, ((), ""), None, uses, "")
+        limits = self._state.limits
         for use in uses:  # those that wait for its own place must not go first
             allowance = limits.allowance(use.limit, use.key)
             if allowance is not None and allowance.max_concurrency:
@@ -135,7 +137,8 @@ class GateTable:
 
     def count_waiting(self, lane: Lane, count: int) -> None:
         """Add executions of a lane to the totals of the gate at which it waits, if any."""
-        gate, queue = lane.gate, lane.queue
+        gate = lane.gate
+        queue = lane.queue
         if gate is None or not count:
             return
         gate.waiting += count
@@ -157,7 +160,9 @@ class GateTable:
 
     def obstacle(self, lane: Lane, gate: Gate, use: LimitUse, now_ms: int) -> Obstacle | None:
         """A lane for which no worker is expected must not make others wait for its whole cost."""
-        limits, places, cost = self._state.limits, gate.places, gate.cost
+        limits = self._state.limits
+        places = gate.places
+        cost = gate.cost
         if lane.queue is None and lane.head is not None:
             places -= int(limits.has_place(lane.head.execution, use.limit, use.key))
         obstacle = limits.obstacle(use, now_ms, places, cost)
@@ -208,7 +213,8 @@ class GateTable:
             if self.waiting and self._has_waiters(uses):
                 continue
             for use in uses:
-                limit, key = use.limit, use.key
+                limit = use.limit
+                key = use.key
                 gate = self.named.get(limit, NO_GATES).get(key)
                 bound = (0, 0) if gate is None else (gate.places, gate.cost)
                 places, cost = planned.get((limit, key), bound)

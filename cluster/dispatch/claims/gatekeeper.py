@@ -144,8 +144,10 @@ class Gatekeeper:
         A batch mixes concurrency keys. Its job gets a lane `by_key` once its key has stopped it.
         `turn` is the one at which a claim took it from the ready queue, and which it could not use.
         """
-        job, table = execution.job, execution.table
-        needs, key = self._ready.needs(execution), job.options.concurrency_key
+        job = execution.job
+        table = execution.table
+        needs = self._ready.needs(execution)
+        key = job.options.concurrency_key
         size = batch_size(execution)
         batch = options_of(execution).batch
         shared = None if size == 1 else (batch, size, timeout_of(execution))
@@ -167,7 +169,8 @@ class Gatekeeper:
                 queue = self._queues[job.queue] = QueueLanes(job.queue)
             gathering = None if batch is None or size == 1 else Gathering(size, batch.wait_ms)
             lane = self._lanes[kind] = self.table.new_lane(kind, needs, queue, uses, key, gathering)
-            lane.is_urgent, lane.has_one_cost = is_urgent, by_cost
+            lane.is_urgent = is_urgent
+            lane.has_one_cost = by_cost
             _name_lane(lane, partition or key, uses)
             if partition:
                 self.table.move_home(lane, partition)
@@ -213,7 +216,8 @@ class Gatekeeper:
                 return True
             self.add(execution, (), now_ms, by_key=True, turn=turn)
             return False
-        lane, queue = entry.lane, entry.lane.queue
+        lane = entry.lane
+        queue = entry.lane.queue
         assert queue is not None
         if not lane.is_offered:
             return False  # an earlier one that the claim took has become the lane's head
@@ -255,7 +259,8 @@ class Gatekeeper:
 
     def bind(self, entry: LaneEntry, now_ms: int) -> bool:
         """Bind a head that fits its lane's gates, unless its concurrency key makes it wait."""
-        execution, lane = entry.execution, entry.lane
+        execution = entry.execution
+        lane = entry.lane
         is_bound = lane.key_gate is not None or self._may_pass_key(execution)
         if is_bound and entry.uses:
             self.table.bind(execution, lane.gates, entry.uses)
@@ -288,7 +293,8 @@ class Gatekeeper:
 
     def delayed(self, queue: str, now_ms: int) -> set[Needs]:
         """Return the needs of the lanes that wait only for time to pass, or for others to end."""
-        totals, found = self._queues.get(queue), set()
+        totals = self._queues.get(queue)
+        found = set()
         for lane in () if totals is None else self._lanes.values():
             if lane.queue is totals and lane.head is not None and not lane.is_offered:
                 obstacles = self._state.limit_obstacles(lane.head.execution, now_ms)
@@ -388,7 +394,8 @@ class Gatekeeper:
                     self._sweeps.popleft()
             else:
                 break
-        offers, self._offers = self._offers, {}
+        offers = self._offers
+        self._offers = {}
         for execution, offering in offers.items():
             if offering is None:
                 self._ready.push((execution,))
@@ -485,7 +492,8 @@ class Gatekeeper:
             self._lines.add(lane, lane.key_gate)
             return False
         closed: Gate | None = None
-        is_passing, open_gates = True, []
+        is_passing = True
+        open_gates = []
         for place, gate in enumerate(lane.gates):
             obstacle = self.table.obstacle(lane, gate, head.uses[place], now_ms)
             reason = "" if obstacle is None else obstacle.reason
@@ -550,7 +558,8 @@ class Gatekeeper:
             self.table.count_waiting(lane, -lane.size)
             if lane.queue is not None:
                 del lane.queue.waiting_at(gate)[lane]
-            lane.gate, lane.stay = None, 0
+            lane.gate = None
+            lane.stay = 0
             gate.forget(lane)
             self._lines.discard(lane)
             if gate.timer is not None and not gate.is_named:
@@ -593,7 +602,9 @@ class Gatekeeper:
             self.timers.cancel(lane.lapse)
             if lane.queue is not None and lane.queue.first_reserved is lane:
                 lane.queue.first_reserved = None
-            shares, lane.reserved_shares, lane.lapse = lane.reserved_shares, [], None
+            shares = lane.reserved_shares
+            lane.reserved_shares = []
+            lane.lapse = None
             for gate, _ in shares:
                 if gate.reserved:
                     gate.reserved.pop(lane, None)
@@ -610,7 +621,8 @@ class Gatekeeper:
     # Deleting lanes and gates.
 
     def _remove(self, entry: LaneEntry) -> None:
-        lane, queue = entry.lane, entry.lane.queue
+        lane = entry.lane
+        queue = entry.lane.queue
         if entry.deadline is not None:
             self.timers.cancel(entry.deadline)
         if entry is lane.head:

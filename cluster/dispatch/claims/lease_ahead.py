@@ -101,7 +101,8 @@ def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, 
         if room < 0:
             break
         for execution in instant:
-            queue, options = execution.job.queue, execution.job.options
+            queue = execution.job.queue
+            options = execution.job.options
             if (options is not NO_OPTIONS and options.requires) or (
                 execution.table is not None and (execution.table.places or execution.table.pin)
             ):
@@ -148,7 +149,8 @@ def assign_to_claims(
         end = _end_of_span(executions, at, last_ms if ahead else min(last_ms, until_ms))
         taken = executions[at : at + min(most, request.share_of(end - at, workers - len(given)))]
         if full := _count_to_fill(taken):
-            most, taken = full, taken[:full]
+            most = full
+            taken = taken[:full]
         if not ahead and last_ms > until_ms and len(taken) < most:
             return given
         if request.tasks is not None:
@@ -311,7 +313,8 @@ class LeaseAhead:
 
         The first execution waits for the last, so the span is wide only on a busy node.
         """
-        least, most = self._settings.lookahead_span_ms, self._settings.lookahead_span_max_ms
+        least = self._settings.lookahead_span_ms
+        most = self._settings.lookahead_span_max_ms
         return least + round((most - least) * self._busy())
 
     def batch_ms(self) -> int:

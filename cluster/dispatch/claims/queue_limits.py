@@ -72,7 +72,8 @@ class QueueLimiter:
         configured = self._state.configured.get(self.queue)
         if configured is None:
             return _UNBOUNDED
-        settings, room = configured.settings, _UNBOUNDED
+        settings = configured.settings
+        room = _UNBOUNDED
         if settings.state == PAUSED:
             return 0
         if settings.max_concurrency:
@@ -202,7 +203,8 @@ class QueueLimits:
 
     def push(self, executions: Sequence[Execution]) -> None:
         """Make due executions ready. Those with named limits or a batch go through lanes."""
-        now_ms, plain = 0, []
+        now_ms = 0
+        plain = []
         for execution in executions:
             job = execution.job
             if job.options is not NO_OPTIONS or execution.table is not None or limits_of(execution):
@@ -267,7 +269,9 @@ class QueueLimits:
         Those that a key does not allow wait in their lanes. Also returns how many were examined.
         If the claim asks for it, a batch counts as one. A first batch may exceed `looks`.
         """
-        queue, offered, tasks = limiter.queue, request.offered, request.tasks
+        queue = limiter.queue
+        offered = request.offered
+        tasks = request.tasks
         if not limiter.limits_keys and queue not in self._ready.lanes:
             executions = self._ready.take(
                 queue, limit, offered, tasks, MAX_CLAIM_BYTES, only_resumptions
@@ -275,7 +279,8 @@ class QueueLimits:
             limiter.bind(executions)
             return executions, len(executions)
         taken: list[Execution] = []
-        looked, free_bytes = 0, MAX_CLAIM_BYTES
+        looked = 0
+        free_bytes = MAX_CLAIM_BYTES
         while len(taken) < limit and looked < looks:
             # The next of a lane may rank above all that is ready.
             wanted = 1 if self.behind_offers(queue) else limit - len(taken)
@@ -316,7 +321,8 @@ class QueueLimits:
         self, limiter: QueueLimiter, first: LaneEntry, most: int, now_ms: int
     ) -> list[Execution]:
         """Return an admitted execution, and bind those that follow it into its batch."""
-        batch, size = [first.execution], first.bytes
+        batch = [first.execution]
+        size = first.bytes
         for _ in range(most - 1):
             entry = self.gates.follower(first.lane, now_ms) if size < MAX_BATCH_BYTES else None
             if entry is None:
@@ -358,7 +364,8 @@ class QueueLimits:
         """Process the records, queue settings and named limits that a log entry changed."""
         for queue in queues:
             self._reconfigured(queue)
-        gates, state = self.gates, self._state
+        gates = self.gates
+        state = self._state
         if gates.waiting and self._index != state.applied_index:
             self._index = state.applied_index
             for limit, key in state.limits.changed:
@@ -393,12 +400,14 @@ class QueueLimits:
 
     def next_due_ms(self) -> int | None:
         """When to call `advance` next."""
-        refill_ms, gate_ms = self._refills.next_expiry(), self.gates.timers.next_expiry()
+        refill_ms = self._refills.next_expiry()
+        gate_ms = self.gates.timers.next_expiry()
         return gate_ms if refill_ms is None else min(refill_ms, gate_ms or refill_ms)
 
     def reasons(self, queue: str) -> list[str]:
         """Which settings of a queue keep due executions from claims."""
-        limiter, lanes = self._limiters.get(queue), self._ready.lanes.get(queue)
+        limiter = self._limiters.get(queue)
+        lanes = self._ready.lanes.get(queue)
         if limiter is None:
             return []
         found = limiter.reasons(self._now_ms()) if self._ready.unblocked_depth(queue) else []

@@ -227,7 +227,8 @@ class ReadyWork:
 
     def _count_key(self, execution: Execution, needs: Needs) -> None:
         job = execution.job
-        key, right = job.options.concurrency_key, key_right(execution)
+        key = job.options.concurrency_key
+        right = key_right(execution)
         self._counted[execution] = (job.queue, needs, key, right)
         add_count(self.keyed.setdefault(job.queue, {}).setdefault(needs, {}), (key, right), 1)
 

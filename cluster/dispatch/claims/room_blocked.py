@@ -59,7 +59,8 @@ class _Gate:
         self.needs_search = True
         if execution.state not in HELD or execution.is_idle:
             self.running.pop(execution, None)
-        table, task = execution.table, execution.job.options.task
+        table = execution.table
+        task = execution.job.options.task
         if execution.state in TERMINAL or (table is not None and table.waiting_for):
             self.needs.pop(execution, None)
             self.returned.discard(execution)
@@ -114,7 +115,8 @@ class RoomBlocked:
 
     def admit(self, queue: str, executions: list[Execution]) -> list[Execution]:
         """Return those of a claim's executions that may run, and block the others."""
-        gate, admitted = self.gates[queue], []
+        gate = self.gates[queue]
+        admitted = []
         for execution in executions:
             gate.returned.discard(execution)
             need = gate.need_of(execution)
@@ -206,5 +208,6 @@ def _has_stored(execution: Execution) -> bool:
 def _rank_of(execution: Execution, need: Need) -> _Line:
     """Those that are nearest to their end go first. Each task has its own room."""
     has_message = execution.table is not None and execution.table.unread > 0
-    job, progress = execution.job, _has_stored(execution) + (has_message or has_waited(execution))
+    job = execution.job
+    progress = _has_stored(execution) + (has_message or has_waited(execution))
     return -progress, -job.priority, need.size > SMALL_BYTES, need.is_result, job.options.task

@@ -104,7 +104,8 @@ class Roster:
         latest: Mapping[str, Profile],
     ) -> None:
         """`stored` is oldest first. `latest` has each app's latest active profile in any queue."""
-        self.current, self.stored = frozenset(current), stored
+        self.current = frozenset(current)
+        self.stored = stored
         self._draining_versions = draining
         self.draining = {one for one in (*stored, *self.current) if one.is_draining(draining)}
         self.active = set(self.current - self.draining)
@@ -167,7 +168,8 @@ class Roster:
 
     def offer(self, profile: Profile) -> tuple[frozenset[str], Tasks]:
         """Return the tags and tasks of a worker's claims. `Declines` adds the `unlike:` tags."""
-        tags, tasks = profile.tags, profile.tasks
+        tags = profile.tags
+        tasks = profile.tasks
         if tasks is not None and (versions := versions_in(tags)):
             tasks = task_names(tasks, versions, profile.is_draining(self._draining_versions))
         if self.shared_tasks:
@@ -176,7 +178,8 @@ class Roster:
 
     def takes(self, profile: Profile, needs: Needs) -> bool:
         """Return whether a worker's claims get an execution with these needs."""
-        (tags, tasks), (requires, task) = self.offer(profile), needs
+        (tags, tasks) = self.offer(profile)
+        (requires, task) = needs
         if task and tasks is not None and task not in tasks:
             return False
         has_tags = all(tag in tags or tag.startswith(UNLIKE_TAG) for tag in requires)
@@ -190,7 +193,8 @@ class Roster:
         """Return the first condition that leaves none of the profiles; None if one is able."""
         if any(self.takes(one, needs) for one in profiles):
             return None
-        requires, task = set(needs[0]), needs[1].removesuffix(LEFTOVER)
+        requires = set(needs[0])
+        task = needs[1].removesuffix(LEFTOVER)
         wanted = set(versions_in(frozenset(requires)))
         for version in wanted:
             task = task.removesuffix(pinned_suffix(version))

@@ -99,7 +99,8 @@ class WaiterQueue:
         first: Waiter | None = None
         for waiters in self._queues.get(queue, _NO_GROUPS).values():
             waiter = next(iter(waiters))
-            offered, tasks = waiter.request.offered, waiter.request.tasks
+            offered = waiter.request.offered
+            tasks = waiter.request.tasks
             if (first is None or waiter.place < first.place) and ready.has(offered, tasks):
                 first = waiter
         return first

@@ -77,7 +77,8 @@ class WakeLines:
             lane = line.lanes.first(source)
             assert lane.head is not None
             if len(line.awake) < capacity(lane.head.execution):
-                line.awake[lane], self._awake[lane] = None, line
+                line.awake[lane] = None
+                self._awake[lane] = line
                 woken.append(lane)
         return woken
 

@@ -27,7 +27,8 @@ MAX_UNSTARTED_MS: Final = MAX_LOOKAHEAD_MS + MAX_DELIVERY_MS
 
 def start_within_ms(state: StateMachine, queue: str, leases: list[Lease]) -> int | None:
     """Return how long the leases of a claim may wait for a slot; None if they use no limit."""
-    configured, limits = state.configured.get(queue), state.limits
+    configured = state.configured.get(queue)
+    limits = state.limits
     rate = None if configured is None else configured.settings.rate_limit
     within_ms = None if rate is None else delivery_ms(rate)
     for lease in leases if limits.shares else ():

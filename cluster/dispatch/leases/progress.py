@@ -65,7 +65,8 @@ class ProgressReports:
     def _write(self) -> None:
         self._timer = None
         self._next_ms = self._timers.monotonic_ms() + self._every_ms
-        reported, self._reported = self._reported, {}
+        reported = self._reported
+        self._reported = {}
         for name in reported:
             if self._needs_write(name):
                 self._batcher.put(name)

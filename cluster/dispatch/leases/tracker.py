@@ -301,7 +301,8 @@ class LeaseTracker:
         if lease.ending or lease.deadline_ms <= now_ms:
             return Heartbeat("lost")  # its end has already been proposed
         if reports_timeout:
-            lease.limit_ms, lease.awaits_start = None, False
+            lease.limit_ms = None
+            lease.awaits_start = False
         lease.worker_is_stopping = lease.worker_is_stopping or stopping
         lease.extend(now_ms)
         if self.extension.until_ms > lease.deadline_ms:

@@ -135,7 +135,9 @@ def _shifted_by_zone(job: Job, recurrence: Recurrence) -> int:
     The timetable once named the planned time. If it no longer does, the nearest time that it names
     is the same occurrence. An earlier one needs no change, because no step goes back to it.
     """
-    at_ms, timetable, executions = recurrence.planned_ms, recurrence.timetable, job.executions
+    at_ms = recurrence.planned_ms
+    timetable = recurrence.timetable
+    executions = job.executions
     assert isinstance(executions, Runs)
     if not recurrence.has_zone or at_ms <= max(recurrence.passed_ms, job.created_ms):
         return 0
@@ -157,7 +159,8 @@ def undecided_occurrence(job: Job) -> Execution | None:
 
     The rule does not apply once it has been leased, or if it became due before a pause.
     """
-    recurrence, executions = job.recurrence, job.executions
+    recurrence = job.recurrence
+    executions = job.executions
     if recurrence is None or not recurrence.moves or recurrence.awaits_end:
         return None
     assert isinstance(executions, Runs)
@@ -260,7 +263,9 @@ class _Step:
 
     def skip(self) -> Advance | None:
         """Skip the times within a pause. Return None if there are none."""
-        timetable, at_ms, to_ms = self._timetable, self._at_ms, self._recurrence.skip_to_ms
+        timetable = self._timetable
+        at_ms = self._at_ms
+        to_ms = self._recurrence.skip_to_ms
         if is_simple(timetable):
             fate = CountedTimes(timetable, at_ms, to_ms).fate(
                 at_ms, to_ms, OutcomeKind.SKIPPED, PAUSED
@@ -285,7 +290,8 @@ class _Step:
         occurrence.
         """
         decision = self._decide(self._at_ms, old_ms, pending=pending)
-        outcomes, withdrawn = decision.outcomes, decision.pending
+        outcomes = decision.outcomes
+        withdrawn = decision.pending
         if not decision.whole:
             return self._advance(_Made((), decision.cut_ms), outcomes, withdrawn)
         kept = 1 if pending and withdrawn is None else 0
@@ -301,7 +307,8 @@ class _Step:
 
     def _decide(self, at_ms: int, old_ms: int, *, pending: bool) -> _Decision:
         """Which times from `at_ms` up to the present have no run, and why."""
-        timetable, present_ms = self._timetable, self._present_ms
+        timetable = self._timetable
+        present_ms = self._present_ms
         rule = timetable.catch_up
         keep = {"none": 0, "one": 1}.get(rule, timetable.catch_up_limit)
         since_ms = at_ms  # earlier times are not caught up
@@ -319,7 +326,8 @@ class _Step:
             elif len(old) > keep:
                 # The first times certainly exceed the catch-up limit, and the others are old enough
                 # for the rule to continue in the next step.
-                old, whole = old[: min(len(old) - keep, MAX_WALKED)], False
+                old = old[: min(len(old) - keep, MAX_WALKED)]
+                whole = False
             # Otherwise the search is so expensive that every time found is kept, so none is lost.
             times = WalkedTimes(at_ms, old)
         cut_ms = max(times.cut(keep), since_ms - 1, at_ms) if whole else times.cut(0)

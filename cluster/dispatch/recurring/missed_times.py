@@ -30,7 +30,8 @@ class CountedTimes:
             return self._after_ms
         if keep == 0:
             return self._to_ms
-        timetable, to_ms = self._timetable, self._to_ms
+        timetable = self._timetable
+        to_ms = self._to_ms
         width_ms = 1_024
         while count_between(timetable, to_ms - width_ms, to_ms) <= keep:
             width_ms *= 2
@@ -74,7 +75,8 @@ class WalkedTimes:
         self, after_ms: int, to_ms: int, kind: OutcomeKind, reason: str
     ) -> OccurrenceOutcome | None:
         """Return one outcome for all times in a part of the range, or None if there are none."""
-        begin, end = bisect_right(self._times, after_ms), bisect_right(self._times, to_ms)
+        begin = bisect_right(self._times, after_ms)
+        end = bisect_right(self._times, to_ms)
         if begin >= end:
             return None
         return OccurrenceOutcome(

@@ -164,7 +164,8 @@ class Planner:
         return len(self._steps) - len(self._postponed.steps)
 
     def _plan_some(self, now_ms: int) -> None:
-        left, weight = self._context.settings.plans_per_tick, 0
+        left = self._context.settings.plans_per_tick
+        weight = 0
         room = self._free_budget(now_ms)
         free = _STEPS_IN_FLIGHT - self._in_flight()
         # The next job probably costs as much as the previous one.

@@ -54,8 +54,10 @@ class PostponedSteps:
         ):
             return False
         if not self.steps:
-            self._since_ms, self._reviewed_ms = job.next_advance_ms, now_ms
-            self._claimed, self.are_released = self._state.counters.claimed, False
+            self._since_ms = job.next_advance_ms
+            self._reviewed_ms = now_ms
+            self._claimed = self._state.counters.claimed
+            self.are_released = False
         self.steps.append(step)
         return True
 
@@ -70,4 +72,5 @@ class PostponedSteps:
         claimed = self._state.counters.claimed
         is_busy = is_planning or claimed - self._claimed >= _BUSY_LEASES
         self.are_released = not (is_busy and 0 <= now_ms - self._since_ms < self._longest_ms)
-        self._reviewed_ms, self._claimed = now_ms, claimed
+        self._reviewed_ms = now_ms
+        self._claimed = claimed

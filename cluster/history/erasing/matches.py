@@ -29,8 +29,10 @@ class Matches:
     """Adds the matches of a filter to a plan."""
 
     def __init__(self, call: ScopedCall, selection: Selection, plan: Plan) -> None:
-        self._call, self._plan = call, plan
-        self._selection, self._wanted = selection, selection.wanted
+        self._call = call
+        self._plan = plan
+        self._selection = selection
+        self._wanted = selection.wanted
         self.incomplete: str | None = None
         """Why this page may lack matches."""
 
@@ -61,12 +63,15 @@ class Matches:
         return number, after
 
     async def _jobs(self, after: int) -> int | None:
-        state, wanted = self._call.services.state, self._wanted
+        state = self._call.services.state
+        wanted = self._wanted
         if wanted.job is not None:
-            jobs, next_after = list(filter(None, [state.job(wanted.job)])), None
+            jobs = list(filter(None, [state.job(wanted.job)]))
+            next_after = None
         else:
             page = state.list_jobs(after=after or None, limit=_PAGE)
-            jobs, next_after = page.items, page.next_after
+            jobs = page.items
+            next_after = page.next_after
         # Retention may take a job's executions away while this waits.
         for job, executions in [(job, list(state.executions_of(job))) for job in jobs]:
             for execution in executions:
@@ -86,7 +91,8 @@ class Matches:
         while (workflow := next(index.newest_first(after or None), None)) is not None:
             if steps >= _PAGE:
                 return after
-            after, steps = workflow.id, steps + 1 + workflow.step_count
+            after = workflow.id
+            steps = steps + 1 + workflow.step_count
             is_wanted = self._wanted.label in (None, rows.workflow_label(workflow.id))
             if is_wanted and not workflow.dropping:
                 defined = [step for one in workflow.subgraphs.values() for step in one.graph.steps]

@@ -25,7 +25,8 @@ async def erase_operation(call: ScopedCall, named: list[Identity]) -> Erase:
 
 def _item_of(record: Record) -> ErasedItem:
     execution = record.execution
-    job, table = execution.job, execution.table
+    job = execution.job
+    table = execution.table
     link = None if table is None else table.parent
     message_ids = table.message_ids if table is not None and job.idempotency_key else []
     return ErasedItem(
@@ -44,7 +45,8 @@ def _item_of(record: Record) -> ErasedItem:
 
 async def _merged_keys(call: ScopedCall, jobs: set[int]) -> list[int]:
     """Return the ids of the idempotency keys of the submits that were merged into these jobs."""
-    time_slice, found = call.services.time_slice, []
+    time_slice = call.services.time_slice
+    found = []
     await time_slice.begin()
     for key in call.services.state.keys:
         if isinstance(key, MergedKey) and key.covering_job() in jobs:

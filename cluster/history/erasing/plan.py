@@ -51,7 +51,8 @@ class Plan:
     """What one page of an erase applies to."""
 
     def __init__(self, call: ScopedCall, selection: Selection) -> None:
-        self._call, self._selection = call, selection
+        self._call = call
+        self._selection = selection
         self._ids: dict[str, None] = {}
         self._reports: list[str] = []
         self._one_shots: set[str] = set()
@@ -150,7 +151,8 @@ class Plan:
                 self._keep(reader)
 
     async def _add_family(self, record: Record) -> None:
-        family, level = [record], [record]
+        family = [record]
+        level = [record]
         while level:
             named = [child for one in level for child in await self._children_of(one.execution)]
             level = [one async for _, one in find_all(self._call, named)]
@@ -172,7 +174,8 @@ class Plan:
 
     async def _others_need(self, workflow: Workflow) -> bool:
         """Whether a retry has other work to do. If not, name the steps that follow a match."""
-        selection, services = self._selection, self._call.services
+        selection = self._selection
+        services = self._call.services
         matched: set[Step] = set()
         with_job: dict[tuple[int, int], Step] = {}
         for subgraph in list(workflow.subgraphs.values()):
@@ -228,7 +231,8 @@ class Plan:
 
     async def _search(self, wanted: Filter) -> AsyncIterator[Record]:
         """Yield the executions in any state. One that moves meanwhile comes twice."""
-        call, archive = self._call, self._call.services.archive
+        call = self._call
+        archive = self._call.services.archive
         for among in ("unfinished", "finished"):
             after = None
             while True:
@@ -250,7 +254,8 @@ class Plan:
                 break
 
     def _add(self, execution: Execution) -> None:
-        job, text = execution.job, _id_of(execution)
+        job = execution.job
+        text = _id_of(execution)
         self._ids[text] = None
         if job.recurrence is None:
             self._one_shots.add(str(job.id))
@@ -287,7 +292,8 @@ class Plan:
 def _described(record: Execution | Job | Workflow) -> NotErased:
     """A schedule stands for its runs that have not begun."""
     if isinstance(record, Workflow):
-        text, state = encode_workflow_id(record.id), record.state.name.lower()
+        text = encode_workflow_id(record.id)
+        state = record.state.name.lower()
         return NotErased(id=text, kind="workflow", state=state, name=record.name)
     job = record.job if isinstance(record, Execution) else record
     if isinstance(record, Execution) and (

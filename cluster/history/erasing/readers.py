@@ -36,7 +36,8 @@ async def readers_of(
 
 async def _unfinished(call: ScopedCall) -> AsyncIterator[Execution]:
     """Yield the unfinished executions that have a table."""
-    state, after = call.services.state, None
+    state = call.services.state
+    after = None
     while True:
         await call.services.time_slice.begin()
         page = state.list_jobs(after=after, limit=_PAGE)

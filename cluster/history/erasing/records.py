@@ -39,7 +39,8 @@ async def find_all(
 
     A finished execution is read from the archive if possible: it remembers the workflow for longer.
     """
-    state, finished = call.services.state, {}
+    state = call.services.state
+    finished = {}
     for identity in named:
         job = state.job(identity[0])
         is_one_shot = job is not None and job.recurrence is None

@@ -33,7 +33,8 @@ class Selection:
         self.wanted = replace(wanted, reveals=True)
         self._unlabelled = replace(wanted, label=None)
         self._matcher = self.wanted.matcher()
-        self._created, self._due = query.time_range("created"), query.time_range("due")
+        self._created = query.time_range("created")
+        self._due = query.time_range("due")
         self._needs_end = "finished_after" in query or "finished_before" in query
         self.has_times = self._needs_end or (self._created, self._due) != (ALWAYS, ALWAYS)
 
@@ -80,7 +81,8 @@ class Selection:
         return self.matches_schedule(job, ended_ms)
 
     def _matches(self, record: Record) -> bool | None:
-        execution, wanted = record.execution, self._unlabelled
+        execution = record.execution
+        wanted = self._unlabelled
         finished_ms = execution.finished_ms
         return (
             (wanted.states is None or execution.state in wanted.states)

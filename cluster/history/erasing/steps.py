@@ -21,7 +21,8 @@ def add_later(
     for place, step in enumerate(subgraph.graph.steps):
         if is_later := follows or any(passes_on[parent] for parent in step.after):
             found.add((subgraph, place))
-        has_values, added = is_later or (subgraph, place) in matched, subgraph.added.get(place)
+        has_values = is_later or (subgraph, place) in matched
+        added = subgraph.added.get(place)
         has_match = added is not None and add_later(added, matched, found, has_values)
         passes_on.append(has_values or has_match)
     return any(passes_on)
@@ -31,7 +32,8 @@ def has_unrelated_failure(subgraph: Subgraph, matched: set[Step], later: set[Ste
     """Return whether a step has failed that is no match, and neither precedes nor follows one."""
     needed: set[int] = set()
     for place in reversed(range(len(subgraph.ends))):
-        end, added = subgraph.ends[place], subgraph.added.get(place)
+        end = subgraph.ends[place]
+        added = subgraph.added.get(place)
         if added is not None and has_unrelated_failure(added, matched, later):
             return True
         if (subgraph, place) in matched or place in needed:

@@ -130,7 +130,8 @@ class Membership:
 
         A majority of those need not overlap with a majority of the real members.
         """
-        members, founders = self._engine.members, self._storage.metadata.founders.keys() - {ORIGIN}
+        members = self._engine.members
+        founders = self._storage.metadata.founders.keys() - {ORIGIN}
         return not members.index and bool(founders) and founders != set(members.names)
 
     @property
@@ -146,7 +147,8 @@ class Membership:
 
     def of(self, peer: str) -> tuple[MemberStatus | None, int | None]:
         """Return a peer's member status and incarnation, or None for each if unknown."""
-        leadership, seen = self._engine.leadership, self._seen.get(peer)
+        leadership = self._engine.leadership
+        seen = self._seen.get(peer)
         if leadership is not None and peer in self._engine.others:
             progress = leadership.progress(peer)
             if progress.incarnation is not None:
@@ -164,7 +166,8 @@ class Membership:
 
     def obstacle(self) -> str | None:
         """Explain why no leader can be elected or this node cannot vote; None if all is well."""
-        engine, standing = self._engine, self._storage.metadata.standing
+        engine = self._engine
+        standing = self._storage.metadata.standing
         newest = engine.member_tracker.newest
         if engine.name not in newest or (standing == BLANK and self._joins):
             if engine.leader is None:
@@ -265,7 +268,8 @@ class Membership:
         return {**own.founders, **blank, own.node: own.incarnation}
 
     def _introduce(self, *peers: str) -> None:
-        engine, own = self._engine, self._storage.metadata
+        engine = self._engine
+        own = self._storage.metadata
         accepts = (engine.answers_clock_probes, engine.on_aside is not None, engine.state_capacity)
         committed = engine.member_tracker.committed
         known = (
@@ -308,7 +312,9 @@ class Membership:
         """Log an obstacle once, after it has lasted longer than a normal start."""
         obstacle = None if self.votes and self._engine.leader is not None else self.obstacle()
         if obstacle != self._obstacle:
-            self._obstacle, self._obstacle_since, self._obstacle_logged = obstacle, now, False
+            self._obstacle = obstacle
+            self._obstacle_since = now
+            self._obstacle_logged = False
         lasts = now - self._obstacle_since >= self._engine.settings.leader_fallback_s
         if obstacle is not None and lasts and not self._obstacle_logged:
             self._obstacle_logged = True
@@ -340,7 +346,8 @@ class Membership:
 
     def _try_bootstrap(self) -> None:
         """Become a voter if all members are blank and all report the same set of disks."""
-        own, founders = self._storage.metadata, self._founders()
+        own = self._storage.metadata
+        founders = self._founders()
         agreed = all(
             peer in self._seen and self._seen[peer].founders == founders
             for peer in self._engine.others

@@ -161,7 +161,8 @@ class Candidacy:
             self._campaign()
 
     def _ask(self) -> None:
-        ballot, engine = self._ballot, self._engine
+        ballot = self._ballot
+        engine = self._engine
         if ballot is None:
             return
         self._asked_at = engine.clock()

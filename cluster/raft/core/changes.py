@@ -213,7 +213,8 @@ class Changes:
 
     def _step(self, request: _Request, now: float) -> Members | None:
         """Return the request's result, or None if it must wait. Raises its error."""
-        engine, leadership = self._engine, self._engine.leadership
+        engine = self._engine
+        leadership = self._engine.leadership
         overdue = now - request.asked_at >= DEADLINE_S
         if request.written is not None:
             return self._await_commit(request, request.written, overdue)
@@ -279,7 +280,8 @@ class Changes:
     def _begin_transfer(
         self, leadership: Leadership, request: _Request, now: float
     ) -> Members | None:
-        engine, name = self._engine, request.successor
+        engine = self._engine
+        name = request.successor
         assert name is not None
         if name == engine.name:
             return engine.members
@@ -300,7 +302,9 @@ class Changes:
 
     def _await_successor(self, request: _Request, overdue: bool) -> Members | None:
         """Call the successor once every write is applied, so that none has an unknown outcome."""
-        engine, leadership, name = self._engine, self._engine.leadership, request.successor
+        engine = self._engine
+        leadership = self._engine.leadership
+        name = request.successor
         assert name is not None
         if leadership is None:
             if engine.leader == name and request.edit is None:
@@ -323,7 +327,8 @@ class Changes:
 
     def tick(self, leadership: Leadership, now: float) -> None:
         """Promote a non-voter that is ready."""
-        engine, members = self._engine, self._engine.members
+        engine = self._engine
+        members = self._engine.members
         if not members.index:
             return
         timeout_s = engine.settings.election_min_s
@@ -343,7 +348,8 @@ class Changes:
         self, leadership: Leadership, member: ClusterMember
     ) -> PromotionObstacle | None:
         """Return what a non-voter lacks to be promoted, if anything."""
-        engine, progress = self._engine, leadership.progress(member.name)
+        engine = self._engine
+        progress = leadership.progress(member.name)
         silent = engine.clock() - progress.last_response >= engine.settings.election_min_s
         if silent or progress.incarnation is None or not engine.connected(member.name):
             return "connection"

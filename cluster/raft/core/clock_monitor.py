@@ -171,7 +171,8 @@ class ClockMonitor:
         return now - self._leaderless_since >= 2 * engine.settings.election_max_s
 
     def _hand_over_if_skewed(self, now: float) -> None:
-        engine, since = self._engine, self._skewed_since
+        engine = self._engine
+        since = self._skewed_since
         leadership = engine.leadership
         if leadership is None:
             self._hand_over_at = float("-inf")
@@ -214,12 +215,14 @@ class ClockMonitor:
         """Readings from before a step say nothing about it: the peers may have stepped too."""
         clocks.guarded.settling()
         if clocks.guarded.steps != self._steps:
-            self._steps, self._stepped_at = clocks.guarded.steps, now
+            self._steps = clocks.guarded.steps
+            self._stepped_at = now
             self._rounds.clear()
             self._probed_at = float("-inf")
 
     def _probe(self, clocks: Clocks, now: float) -> None:
-        engine, number = self._engine, int(now * 1_000_000)
+        engine = self._engine
+        number = int(now * 1_000_000)
         self._probed_at = now
         asked = [peer for peer in engine.others if self._answers_probes.get(peer)]
         self._rounds[number] = _Round(now, asked, {})
@@ -253,7 +256,8 @@ class ClockMonitor:
     def _reply(self, guarded: GuardedClock, peer: str, probe: ClockProbe) -> None:
         confirmed_ms = guarded.now_ms() if guarded.confirmed else None
         skewed = abs(guarded.error_ms) > MAX_SKEW_MS
-        term, wall_ms = self._engine.term, guarded.wall_clock_ms()
+        term = self._engine.term
+        wall_ms = guarded.wall_clock_ms()
         self._engine.send(peer, ClockReply(term, probe.number, wall_ms, confirmed_ms, skewed))
 
     def _on_reply(self, clocks: Clocks, peer: str, reply: ClockReply) -> None:
@@ -276,7 +280,8 @@ class ClockMonitor:
 
     def _decide(self, clocks: Clocks, number: int, *, final: bool) -> None:
         """Set the node's time from a round; `final` if it gets no more replies."""
-        guarded, voters = clocks.guarded, self._engine.members.voters
+        guarded = clocks.guarded
+        voters = self._engine.members.voters
         reports = [one for peer, one in self._rounds[number].reports.items() if peer in voters]
         offset_ms = guarded.wall_offset_ms()
         own = Reading(offset_ms, offset_ms)

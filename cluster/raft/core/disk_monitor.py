@@ -53,7 +53,9 @@ class DiskMonitor:
         self._lead_until = None
 
     def tick(self, now: float) -> None:
-        engine, space, before = self._engine, self.space, self.space.room
+        engine = self._engine
+        space = self.space
+        before = self.space.room
         if space.due(now):
             space.found(engine.storage.free_bytes())
             if space.refused:
@@ -98,7 +100,8 @@ class DiskMonitor:
             self.space.write_succeeded()
 
     def _log_change(self, before: DiskState) -> None:
-        engine, space = self._engine, self.space
+        engine = self._engine
+        space = self.space
         if space.room == before:
             return
         _logger.warning(

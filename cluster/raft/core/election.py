@@ -60,7 +60,8 @@ class ElectionTimer:
 
     def reset(self, now: float) -> None:
         """Draw a new random timeout, starting now."""
-        low, high = self._settings.election_min_s, self._settings.election_max_s
+        low = self._settings.election_min_s
+        high = self._settings.election_max_s
         self._timeout_s = self._rng.uniform(low, high)
         self._wait(now)
 
@@ -75,7 +76,8 @@ class ElectionTimer:
     def lost_link_to_leader(self, now: float) -> None:
         """Forget the leader and shorten the timeout, because the connection to it broke."""
         self._last_contact = float("-inf")
-        low, high = self._settings.broken_link_min_s, self._settings.broken_link_max_s
+        low = self._settings.broken_link_min_s
+        high = self._settings.broken_link_max_s
         self.deadline = min(self.deadline, now + self._rng.uniform(low, high))
 
     def forget_leader(self) -> None:
@@ -99,7 +101,8 @@ class ElectionTimer:
         A late check means that this process stalled, so heartbeats may be waiting unread in the
         sockets. The deadline is then extended once, by two ticks, so that they can be read.
         """
-        last, self._last_check = self._last_check, now
+        last = self._last_check
+        self._last_check = now
         late = last is not None and now - last > 3 * self._settings.tick_s
         if late and not self._excused:
             self._excused = True

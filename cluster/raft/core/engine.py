@@ -230,7 +230,8 @@ class Engine(PySyncObjAdapter):
         self._set_role("follower", leader=None)
         self.timer.reset(self.clock())
         self.disk_monitor.lost_leadership()
-        leadership, self.leadership = self.leadership, None
+        leadership = self.leadership
+        self.leadership = None
         if leadership is not None:
             _logger.info("node %s: stepped down as leader in term %d", self.name, self.term)
             leadership.close()
@@ -289,7 +290,8 @@ class Engine(PySyncObjAdapter):
 
         An only member whose log is at rest has nothing to do but check its disk.
         """
-        now, settings = self.clock(), self.settings
+        now = self.clock()
+        settings = self.settings
         if self.leader is None or self.space.low or not (self.clocks.fit and self.membership.votes):
             return settings.tick_s
         if self.leadership is not None:
@@ -395,7 +397,8 @@ class Engine(PySyncObjAdapter):
         """Apply committed entries, each exactly once, within the budget of one loop iteration."""
         if self._applying:
             return  # an observer proposed: the running loop applies that too
-        self._applying, self._held = True, False
+        self._applying = True
+        self._held = False
         try:
             limit = self.applied_index + self.settings.max_apply_per_iteration
             ends = self._apply_deadline()
@@ -508,7 +511,8 @@ class Engine(PySyncObjAdapter):
             return
         self.halted = reason
         _logger.log(log_level, "node %s: halted: %s", self.name, reason)
-        leadership, self.leadership = self.leadership, None
+        leadership = self.leadership
+        self.leadership = None
         self._candidacy.abandon()
         self._set_role("follower", leader=None)
         if leadership is not None:

@@ -124,7 +124,9 @@ class Follower:
 
     def _refusal(self, message: Append) -> AppendReply | None:
         """Return a rejection if the log lacks the preceding entry, otherwise None."""
-        engine, log, prev = self._engine, self._engine.log, message.prev_index
+        engine = self._engine
+        log = self._engine.log
+        prev = message.prev_index
         membership = engine.membership
         if prev > log.last_index:
             return membership.append_reply(False, prev, log.last_index + 1, 0, message.round)
@@ -137,7 +139,8 @@ class Follower:
         return membership.append_reply(False, prev, first, held, message.round)
 
     def _take(self, message: Append) -> None:
-        engine, log = self._engine, self._engine.log
+        engine = self._engine
+        log = self._engine.log
         index = message.prev_index
         for term, data in message.entries:
             index += 1
@@ -152,7 +155,8 @@ class Follower:
 
     def _acknowledge(self, leader: str, index: int, round_number: int) -> None:
         """Acknowledge the entries up to `index` as soon as they are durable."""
-        pending, term = self._pending, self._engine.term
+        pending = self._pending
+        term = self._engine.term
         if pending is None or (pending.leader, pending.term) != (leader, term):
             durable = self._engine.storage.durable_index
             pending = self._pending = _Acknowledgement(leader, term, durable)
@@ -167,7 +171,8 @@ class Follower:
 
     def durable(self) -> None:
         """Acknowledge the durable entries. Those received during the sync wait for the next."""
-        pending, self._pending = self._pending, None
+        pending = self._pending
+        self._pending = None
         engine = self._engine
         if pending is None or pending.term != engine.term:
             return
@@ -240,7 +245,8 @@ class Follower:
 
     async def _install(self, peer: str, message: SnapshotChunk) -> None:
         """Load the received snapshot in the background, then switch to it in one step."""
-        engine, storage = self._engine, self._engine.storage
+        engine = self._engine
+        storage = self._engine.storage
         remains: Iterable[None] = ()
         with engine.guard():
             try:

@@ -138,7 +138,8 @@ class JournalSync:
 
     def _ended(self, size: int, error: Exception | None) -> None:
         self._began_at = None
-        engine, storage = self._engine, self._storage
+        engine = self._engine
+        storage = self._storage
         if engine.halted is None:
             with engine.guard():
                 if error is not None:
@@ -174,7 +175,8 @@ class LeaderSyncPolicy:
 
     def written(self, size: int, *, followers_suffice: bool) -> None:
         """Record an appended entry. `followers_suffice`: the followers alone form a majority."""
-        now, settings = self._engine.clock(), self._engine.settings
+        now = self._engine.clock()
+        settings = self._engine.settings
         busy = now - self._written_at < 2 * settings.tick_s
         self._written_at = now
         self._unsynced_bytes += size
@@ -204,7 +206,8 @@ class LeaderSyncPolicy:
     def catch_up(self) -> None:
         """Request a sync of all appended entries."""
         self._stop_waiting()
-        self._synced_at, self._unsynced_bytes = self._engine.clock(), 0
+        self._synced_at = self._engine.clock()
+        self._unsynced_bytes = 0
         if self._engine.storage.unsynced:
             self._journal_sync.sync_soon()
 

@@ -90,7 +90,8 @@ class Leadership:
 
     def track_members(self) -> None:
         """Replicate to exactly the other members."""
-        engine, before = self._engine, self._progress
+        engine = self._engine
+        before = self._progress
         limits = engine.settings.min_inflight_bytes, engine.settings.max_inflight_bytes
         self._progress = {
             peer: before.get(peer)
@@ -114,7 +115,8 @@ class Leadership:
 
     def _followers_suffice(self) -> bool:
         """Return whether caught-up voters form a majority without this node."""
-        engine, caught_up = self._engine, 0
+        engine = self._engine
+        caught_up = 0
         for peer, progress in self._voting.items():
             answers = progress.state is REPLICATING and engine.connected(peer)
             caught_up += answers and progress.votes and progress.match >= engine.commit_index
@@ -131,7 +133,8 @@ class Leadership:
             self._advance(peer)
 
     def _advance(self, peer: str) -> None:
-        engine, progress = self._engine, self._progress[peer]
+        engine = self._engine
+        progress = self._progress[peer]
         if not engine.connected(peer):
             return
         if self._lacks_entries_for(progress):
@@ -239,7 +242,8 @@ class Leadership:
 
     def tick(self, now: float) -> None:
         """Send heartbeats and retries, and step down if the quorum is lost."""
-        engine, settings = self._engine, self._engine.settings
+        engine = self._engine
+        settings = self._engine.settings
         if not self.has_quorum(now):
             self._call_successor()
             engine.step_down(engine.term)
@@ -251,7 +255,8 @@ class Leadership:
 
     def rest_until(self, now: float) -> float:
         """Return when a heartbeat or a sync is due; `now` unless every follower is responsive."""
-        engine, heartbeat_s = self._engine, self._engine.settings.heartbeat_s
+        engine = self._engine
+        heartbeat_s = self._engine.settings.heartbeat_s
         until = self._sync_policy.due_at()
         for peer, progress in self._progress.items():
             if not engine.connected(peer) or now - progress.last_response > 2 * heartbeat_s:
@@ -279,7 +284,8 @@ class Leadership:
 
         A disconnected follower starts an election sooner, so it counts for a shorter time.
         """
-        settings, connected = self._engine.settings, self._engine.connected
+        settings = self._engine.settings
+        connected = self._engine.connected
 
         def heard(peer: str) -> bool:
             linked = connected(peer)
@@ -329,11 +335,13 @@ class Leadership:
         return True
 
     def _on_append_reply(self, peer: str, reply: AppendReply) -> None:
-        engine, progress = self._engine, self._progress[peer]
+        engine = self._engine
+        progress = self._progress[peer]
         if not self._recognise(progress, reply):
             return
         progress.last_response = engine.clock()
-        progress.level, progress.has_history = reply.level, reply.has_history
+        progress.level = reply.level
+        progress.has_history = reply.has_history
         progress.has_space = reply.has_space
         self.read_index.heard(peer, reply.round)
         if not reply.accepted:
@@ -388,7 +396,8 @@ class Leadership:
 
     def _admit(self, peer: str, progress: FollowerProgress) -> None:
         """Make a joining disk a voter once it holds its join entry and that entry is committed."""
-        engine, index = self._engine, progress.join_index
+        engine = self._engine
+        index = progress.join_index
         if progress.admissible and index is not None and engine.commit_index >= index:
             assert progress.incarnation is not None
             known = engine.storage.metadata.founders, self._added_index(peer)
@@ -404,7 +413,8 @@ class Leadership:
 
     def count(self) -> None:
         """Commit the highest entry of this term that a majority of voters holds durably."""
-        engine, quorum = self._engine, self._engine.members.quorum
+        engine = self._engine
+        quorum = self._engine.members.quorum
         held = [progress.match if progress.votes else 0 for progress in self._voting.values()]
         index = sorted([*held, engine.storage.durable_index])[-quorum]
         once_synced = sorted([*held, engine.last_index])[-quorum]
@@ -429,7 +439,8 @@ class Leadership:
 
     def _cancel_needless_notice(self) -> None:
         """Cancel the notice if an entry has already carried the commit index to every follower."""
-        notice, index = self._notice, self._engine.commit_index
+        notice = self._notice
+        index = self._engine.commit_index
         if notice is not None and all(one.commit_sent >= index for one in self._progress.values()):
             notice.cancel()
             self._notice = None
@@ -458,7 +469,8 @@ class Leadership:
         A transfer that outlasts the next snapshot would otherwise be followed by another, for
         ever. A follower that is disconnected, or too far behind, holds nothing back.
         """
-        engine, settings = self._engine, self._engine.settings
+        engine = self._engine
+        settings = self._engine.settings
         needed = [
             progress.needed_index
             for peer, progress in self._progress.items()
@@ -488,7 +500,9 @@ class Leadership:
             progress.become_installing(snapshot, engine.clock())
 
     def _send_chunks(self, peer: str, progress: FollowerProgress) -> None:
-        engine, snapshot, window = self._engine, progress.snapshot, progress.window
+        engine = self._engine
+        snapshot = progress.snapshot
+        window = progress.window
         assert snapshot is not None
         most = engine.settings.snapshot_chunk_bytes
         end = min(
@@ -518,15 +532,18 @@ class Leadership:
         progress.snapshot_moved_at = now
 
     def _send_chunk(self, peer: str, progress: FollowerProgress, data: bytes) -> None:
-        engine, snapshot = self._engine, progress.snapshot
+        engine = self._engine
+        snapshot = progress.snapshot
         assert snapshot is not None
-        at, offset = snapshot.position, progress.snapshot_sent
+        at = snapshot.position
+        offset = progress.snapshot_sent
         engine.send(
             peer, SnapshotChunk(engine.term, at.index, at.term, snapshot.size, offset, data)
         )
 
     def _on_snapshot_reply(self, peer: str, reply: SnapshotReply) -> None:
-        engine, progress = self._engine, self._progress[peer]
+        engine = self._engine
+        progress = self._progress[peer]
         if not self._recognise(progress, reply):
             return
         now = engine.clock()

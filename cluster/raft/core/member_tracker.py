@@ -58,7 +58,9 @@ class MemberTracker:
 
     def refresh(self, heard: Members | None = None) -> None:
         """Follow the log after it has changed, or its commit index has. `heard` is from a peer."""
-        engine, storage, first = self._engine, self._engine.storage, self._first
+        engine = self._engine
+        storage = self._engine.storage
+        first = self._first
         latest = storage.members_at(storage.log.last_index) or first
         # A change is appended only when the one before it is committed.
         logged = storage.members_at(max(engine.commit_index, latest.index - 1)) or first
@@ -67,14 +69,16 @@ class MemberTracker:
         if latest is not engine.members:
             engine.use_members(latest)
         if (committed, newest) != (self.committed, self.newest):
-            self.committed, self.newest = committed, newest
+            self.committed = committed
+            self.newest = newest
             engine.publish_members(newest, self._directory())
             for peer in self._introductions:
                 self._rejects(peer)
 
     def _directory(self) -> Members:
         """Return the nodes to connect to. Until its removal is committed, a node may still lead."""
-        newest, committed = self.newest, self.committed
+        newest = self.newest
+        committed = self.committed
         leaving = [node for node in committed.nodes if node.name not in newest]
         nodes = Members.first([*newest.nodes, *leaving]).nodes
         return Members(nodes, committed.removed, newest.index)
@@ -101,7 +105,8 @@ class MemberTracker:
 
         A disk that is not a voter has promised nothing, so it may serve a name that is added again.
         """
-        removal, seen = self.committed.removal(peer), self._introductions.get(peer)
+        removal = self.committed.removal(peer)
+        seen = self._introductions.get(peer)
         if removal is None or (seen is not None and seen.added_index > removal.index):
             return False
         added_again = peer in self.newest
@@ -111,7 +116,8 @@ class MemberTracker:
         return True
 
     def _on_notice(self, peer: str, notice: RemovalNotice) -> None:
-        engine, own = self._engine, self._engine.storage.metadata
+        engine = self._engine
+        own = self._engine.storage.metadata
         if own.added_index > notice.index:
             engine.introduce(peer)  # the notice is about an earlier node of this name
             return

@@ -102,7 +102,9 @@ class FollowerProgress:
             self._gone.add(self.incarnation)
             self.restart(next_index)
             self._earlier_match = 0
-        self.incarnation, self.votes, self.join_index = incarnation, votes, None
+        self.incarnation = incarnation
+        self.votes = votes
+        self.join_index = None
         return True
 
     def returned(self, incarnation: int, votes: bool) -> bool:

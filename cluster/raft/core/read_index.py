@@ -62,7 +62,8 @@ class ReadIndex:
         """Start a round if requests are waiting, none is in flight, and the barrier is applied."""
         if self._in_flight or not self._waiting or not self._leadership.announced:
             return
-        self._in_flight, self._waiting = self._waiting, {}
+        self._in_flight = self._waiting
+        self._waiting = {}
         self.number += 1
         self._engine.stats.read_rounds += 1
         self._index = self._engine.commit_index
@@ -80,7 +81,8 @@ class ReadIndex:
         """Once a majority has confirmed the round, send the read index and start the next."""
         if not self._in_flight or not self._leadership.majority(self._has_answered):
             return
-        answered, self._in_flight = self._in_flight, {}
+        answered = self._in_flight
+        self._in_flight = {}
         for member, number in answered.items():
             self._respond(member, number, self._index)
         self.begin()

@@ -129,7 +129,8 @@ class ReadWaiters:
         self._scheduled = False
         if self._engine.halted is not None or not self._gathered or self._asked:
             return
-        self._asked, self._gathered = self._gathered, {}
+        self._asked = self._gathered
+        self._gathered = {}
         self._number += 1
         with self._engine.guard():
             self._send()
@@ -159,7 +160,8 @@ class ReadWaiters:
     def lost(self, reason: str) -> None:
         """Fail all unconfirmed strong reads."""
         reads = [*self._asked.values(), *self._gathered.values()]
-        self._asked, self._gathered = {}, {}
+        self._asked = {}
+        self._gathered = {}
         self._refuse(reads, reason)
 
     # Replies.
@@ -187,7 +189,8 @@ class ReadWaiters:
     def _on_answer(self, number: int, index: int) -> None:
         if number != self._number:
             return
-        answered, self._asked = self._asked, {}
+        answered = self._asked
+        self._asked = {}
         for read in answered.values():
             read.index = max(read.index, index)
             read.confirmed = True

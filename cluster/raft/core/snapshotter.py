@@ -61,14 +61,17 @@ class Snapshotter:
 
     def stagger_among(self, members: Members) -> None:
         """Choose this node's log offset by its position among the members."""
-        names, own = members.names, self._engine.name
+        names = members.names
+        own = self._engine.name
         place = names.index(own) if own in names else 0
         self._offset = self._engine.settings.snapshot_entries * place // len(names)
 
     def consider(self) -> None:
         """Start a snapshot if one is due. Call it after applying entries."""
-        engine, settings = self._engine, self._engine.settings
-        index, period = engine.applied_index, engine.settings.snapshot_entries
+        engine = self._engine
+        settings = self._engine.settings
+        index = engine.applied_index
+        period = engine.settings.snapshot_entries
         passed = (index + self._offset) // period > (self._considered + self._offset) // period
         self._considered = index
         grown = index - engine.storage.position.index
@@ -103,7 +106,8 @@ class Snapshotter:
         it and the older snapshots, so the newest still has a fallback. The files alone say which
         step is next, so a crash or a failure needs no repair.
         """
-        engine, storage = self._engine, self._engine.storage
+        engine = self._engine
+        storage = self._engine.storage
         assert index <= engine.applied_index
         if self._task is not None:
             return False
@@ -166,8 +170,10 @@ class Snapshotter:
         return self._position, dump
 
     async def _take(self, position: SnapshotPosition, dump: Dump) -> None:
-        engine, stats = self._engine, self._engine.stats
-        began, bytes_before = engine.clock(), self.grown_bytes
+        engine = self._engine
+        stats = self._engine.stats
+        began = engine.clock()
+        bytes_before = self.grown_bytes
         try:
             size = await self._write(position, dump)
             self._failed = False
@@ -201,7 +207,8 @@ class Snapshotter:
 
     async def _remove_obsolete(self, damaged_before: int) -> None:
         """Delete what a follower or a crash has kept the latest snapshot from deleting."""
-        engine, storage = self._engine, self._engine.storage
+        engine = self._engine
+        storage = self._engine.storage
         engine.cancel_if_halted()
         with engine.guard():
             segments = storage.adopt(storage.position, self._retained_index())

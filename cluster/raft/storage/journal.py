@@ -168,11 +168,14 @@ def _valid_records(
     file: PreallocatedFile, index: int, min_term: int
 ) -> Iterator[tuple[Entry, int]]:
     """Yield a segment's entries, from `index` to the first bad record, and their flags."""
-    offset, size = _SEGMENT.size, file.size
-    window, at = b"", 0
+    offset = _SEGMENT.size
+    size = file.size
+    window = b""
+    at = 0
     while offset < size:
         if at + _claimed_size(window, at) > len(window):
-            window, at = file.read(offset, _WINDOW), 0
+            window = file.read(offset, _WINDOW)
+            at = 0
             if _claimed_size(window, at) > len(window):
                 window = file.read(offset, _claimed_size(window, at))
         record = _read_record(window, at, index, min_term)
@@ -181,8 +184,10 @@ def _valid_records(
         entry = record[0]
         yield record
         taken = _RECORD.size + len(entry.data)
-        index, min_term = index + 1, entry.term
-        offset, at = offset + taken, at + taken
+        index = index + 1
+        min_term = entry.term
+        offset = offset + taken
+        at = at + taken
 
 
 def _is_cut_short(rest: bytes) -> bool:
@@ -365,7 +370,8 @@ class Journal:
 
     def _take_records(self, segment: _Segment, log: MemoryLog) -> list[Entry]:
         """Load a segment's records up to the first invalid one. Return those of the last batch."""
-        path, file = segment.path, segment.file
+        path = segment.path
+        file = segment.file
         head = file.read(0, _SEGMENT.size)
         if not _is_head(head):
             raise Corrupted(path, "it has no valid journal segment header")

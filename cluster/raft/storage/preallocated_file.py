@@ -76,7 +76,8 @@ class PreallocatedFile:
         self._dirty_end = max(self._dirty_end, end)
         with raising_disk_full():
             self._file.write(self.end, data + bytes(self._dirty_end - end))
-        self.end, self._dirty_end = end, 0
+        self.end = end
+        self._dirty_end = 0
 
     def rewrite_end(self, data: bytes, zeros: int) -> None:
         """Durably store `data` before `end`, where it was read, and only zeros after it.

@@ -98,7 +98,8 @@ def write_founder(
     members: Members | None,
 ) -> None:
     """Write the metadata and the snapshot of a voter of the new cluster."""
-    head, added_index = [], 0
+    head = []
+    added_index = 0
     if members is not None:
         added_index = position.index
         nodes = [replace(one, votes=True, added_index=added_index) for one in members.nodes]

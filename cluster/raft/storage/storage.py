@@ -158,7 +158,8 @@ class Storage:
             raise corruptions[0]
 
     def _join_journal_to_snapshot(self) -> None:
-        position, log = self.position, self.log
+        position = self.position
+        log = self.log
         if self.journal.empty:
             nothing = position == NOTHING and self.metadata.standing == VOTER
             if nothing or position.index < self.metadata.acked_index:
@@ -299,7 +300,8 @@ class Storage:
     def write(self, batch: JournalBatch) -> None:
         """Do the I/O of `sync`. May run in the I/O thread."""
         self.journal.write(batch)
-        durable, metadata = self.journal.durable_index, self.metadata
+        durable = self.journal.durable_index
+        metadata = self.metadata
         cut_is_over = 0 < metadata.truncating_from <= durable
         if cut_is_over or metadata.acked_index < self.journal.newest_segment <= durable:
             # So that a missing segment is detected, and a finished truncation is not repeated.
@@ -383,7 +385,8 @@ class Storage:
 
     def forget_some(self, retained: int | None = None) -> bool:
         """Drop a batch of entries that the snapshot covers. Return whether more remain."""
-        log, target = self.log, self.position.index - self._settings.trailing_entries
+        log = self.log
+        target = self.position.index - self._settings.trailing_entries
         if retained is not None:
             target = min(target, retained)
         log.forget_to(min(target, max(log.base_index, log.held_index) + _FORGET_BATCH))

@@ -264,7 +264,8 @@ class PeerConnection(asyncio.Protocol):
         if self._dialled is None and self._hello is None:
             hello = self._network.check_hello(_decode(content, Hello))
             challenge = Challenge(secrets.token_bytes(NONCE_BYTES))
-            self._hello, self.founding = hello, hello.founding
+            self._hello = hello
+            self.founding = hello.founding
             self._transcript = self._network.transcript(hello, challenge)
             self._send_handshake(challenge)
         elif self._dialled is None:
@@ -290,7 +291,8 @@ class PeerConnection(asyncio.Protocol):
 
     def send(self, message: Encoded) -> bool:
         """Send a frame. Return False if it was dropped because the send buffer is full."""
-        transport, content = self._transport, message.content
+        transport = self._transport
+        content = message.content
         assert transport is not None
         if self.closed or transport.is_closing():
             return False

@@ -203,7 +203,8 @@ class TcpNetwork:
         return hello
 
     def _may_be_member(self, hello: Hello) -> bool:
-        name, members = hello.sender, self._members
+        name = hello.sender
+        members = self._members
         known = name in members or members.removal(name) is not None
         return name != self.name and (known or hello.members_changed)
 
@@ -283,7 +284,8 @@ class TcpNetwork:
 
     def lost(self, connection: PeerConnection) -> None:
         self._unauthenticated.pop(connection, None)
-        peer, dialler = connection.peer, connection.dialler
+        peer = connection.peer
+        dialler = connection.dialler
         if peer is None or dialler is None:
             return
         by_dialler = self._connections[peer]
@@ -305,7 +307,8 @@ class TcpNetwork:
         use_file = False
         while True:
             if self._connections[peer]:
-                wait, use_file = low, False
+                wait = low
+                use_file = False
                 self._disconnected[peer].clear()
                 await self._disconnected[peer].wait()
             else:

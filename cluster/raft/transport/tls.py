@@ -47,7 +47,8 @@ class TlsStream:
     def __init__(self, tls: PeerTls, write: Callable[[bytes], None], *, server_side: bool) -> None:
         self._tls = tls
         self._write = write
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         context = tls.raft_context(server_side=server_side)
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
         self.established = False

@@ -83,7 +83,8 @@ def _numbered(unit: str, values: Sequence[int]) -> str:
 
 def _days(fields: CronFields) -> str:
     """Describe both day fields; "" if every day matches."""
-    of_month, of_week = _days_of_month(fields.days_of_month), _days_of_week(fields.days_of_week)
+    of_month = _days_of_month(fields.days_of_month)
+    of_week = _days_of_week(fields.days_of_week)
     if of_month and of_week:
         return f"on {of_month}{' if it is' if fields.both_days else ', and also on'} {of_week}"
     only = of_month or of_week

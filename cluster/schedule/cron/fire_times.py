@@ -64,7 +64,8 @@ def times_from(expression: CronExpression, tz: Zone, instant_s: int) -> Iterator
 
 def count(expression: CronExpression, tz: Zone, from_s: int, to_s: int) -> int:
     """Count the fires in `from_s` <= t < `to_s`. Takes one step per month."""
-    total, instant = 0, from_s
+    total = 0
+    instant = from_s
     while instant < to_s:
         period = tz.period(instant)
         end = min(period.end_s, to_s)

@@ -112,7 +112,8 @@ def refusal_of_all(
     if store.level < feature_levels.MEMORY_BUDGET:
         return None
     memory = store.memory
-    free_jobs, free = store.settings.max_pending - store.backlog, memory.free
+    free_jobs = store.settings.max_pending - store.backlog
+    free = memory.free
     if with_margin:
         free_jobs += store.settings.max_pending // _MARGIN_PART
         free += memory.new_work_limit // _MARGIN_PART
@@ -120,9 +121,11 @@ def refusal_of_all(
         free_jobs -= more.jobs
         free -= more.size
     for queue, more in sorted(demand.items()):
-        counts, configured = store.queues.get(queue), store.configured.get(queue)
+        counts = store.queues.get(queue)
+        configured = store.configured.get(queue)
         own = memory.of_queue(queue, counts)
-        jobs, size = own.jobs + more.jobs, own.size + more.size
+        jobs = own.jobs + more.jobs
+        size = own.size + more.size
         max_jobs = 0 if configured is None else configured.settings.max_pending
         max_bytes = 0 if configured is None else configured.settings.max_bytes
         if is_let_through:
@@ -158,7 +161,8 @@ def quota_bytes(store: Store, queue: str) -> int:
 def free_bytes(store: Store, queue: str) -> int:
     """Return how far a queue is below its limit: its quota or share, and the room for new work."""
     memory = store.memory
-    free, own = memory.free, memory.of_queue(queue, store.queues.get(queue)).size
+    free = memory.free
+    own = memory.of_queue(queue, store.queues.get(queue)).size
     limit = quota_bytes(store, queue)
     if limit == bounds.MAX_SETTING:
         limit = (own + free) * memory.share_pct // 100
@@ -167,7 +171,8 @@ def free_bytes(store: Store, queue: str) -> int:
 
 def margin_bytes(store: Store, queue: str) -> int:
     """Return how far work in progress may exceed the limit of its queue."""
-    memory, limit = store.memory, quota_bytes(store, queue)
+    memory = store.memory
+    limit = quota_bytes(store, queue)
     if limit == bounds.MAX_SETTING:
         limit = memory.new_work_limit * memory.share_pct // 100
     return min(limit, memory.new_work_limit) // _MARGIN_PART

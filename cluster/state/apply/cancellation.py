@@ -33,7 +33,8 @@ _SKIPPED: Final = "a forced cancellation skipped its clean-up, or the rest of it
 
 def cancel(store: Store, execution: Execution, why: str = "", *, force: bool = False) -> None:
     """Cancel an unfinished execution that was looked up for a change. `why` is for its event."""
-    table, waits = execution.table, execution.state is ExecutionState.SCHEDULED
+    table = execution.table
+    waits = execution.state is ExecutionState.SCHEDULED
     timeout_ms = execution.job.options.cleanup_timeout_ms
     has_begun = not waits or (table is not None and bool(table.checkpoints.keys() - {PREDECESSOR}))
     tables.end_pause(store, execution)

@@ -37,7 +37,8 @@ def refusal_of_merge(
     store: Store, execution: Execution, new: NewJob, policy: RetryPolicy
 ) -> CreateStatus | None:
     """Return why a submit is refused. It adds no job, so it needs room only for what grows."""
-    job, options = execution.job, new.options
+    job = execution.job
+    options = new.options
     assert options is not None
     if is_draining(store, job.queue):
         return CreateStatus.DRAINING
@@ -51,7 +52,8 @@ def refusal_of_merge(
 
 def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) -> None:
     """Give a job that was never leased the submit's definition, and start its delay again."""
-    job, options = execution.job, new.options
+    job = execution.job
+    options = new.options
     assert options is not None
     assert options.debounce is not None
     store.will_change(execution)

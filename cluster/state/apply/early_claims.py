@@ -19,11 +19,13 @@ from timeball.cluster.state.store import Store
 
 def claim_early(store: Store, operation: EarlyClaim) -> int:
     """Lease the expected execution if it is due and needs no decision. Return the token, or 0."""
-    claim, woken = operation.claim, operation.woken
+    claim = operation.claim
+    woken = operation.woken
     execution = _only_created(store) if woken is None else _resumed(store, *woken)
     if execution is None or execution.job.queue != operation.queue or store.durable.shortages:
         return 0
-    job, now_ms = execution.job, store.log_time_ms
+    job = execution.job
+    now_ms = store.log_time_ms
     if (
         execution.due_ms > now_ms
         or job.options.batch is not None

@@ -266,12 +266,14 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
     recurrence.live.remove(execution)
     if store.level >= feature_levels.SCHEDULE_HEALTH:
         if execution.state is _SUCCEEDED:
-            recurrence.succeeded_ms, recurrence.failures = store.log_time_ms, 0
+            recurrence.succeeded_ms = store.log_time_ms
+            recurrence.failures = 0
         elif has_failed(execution):
             recurrence.failures += 1
     if execution.state is _SUCCEEDED and store.level >= PREVIOUS_SUCCESS:
         add_success(recurrence, execution.nominal_ms)
-    table, job = execution.table, execution.job
+    table = execution.table
+    job = execution.job
     if table is not None and table.checkpoints and store.level >= feature_levels.KEPT_ARGUMENTS:
         ran = run_definitions.present_definition(job, store.level)
         recurrence.keep_definition(execution.nominal_ms, ran)
@@ -286,7 +288,8 @@ def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> N
 
     The end of a triggered or replayed run also postpones a planned occurrence that has not begun.
     """
-    job, planned = ended.job, recurrence.live.get(recurrence.planned_ms)
+    job = ended.job
+    planned = recurrence.live.get(recurrence.planned_ms)
     if recurrence.ended or recurrence.skipping_ms > store.log_time_ms - recurrence.offset_ms:
         return
     earliest_ms = recurrence.planned_ms
@@ -409,7 +412,8 @@ def withdraw(store: Store, execution: Execution) -> None:
     """Remove an occurrence that is not yet due, as if it had never been created."""
     store.will_change(execution)
     job = execution.job
-    recurrence, executions = job.recurrence, job.executions
+    recurrence = job.recurrence
+    executions = job.executions
     assert recurrence is not None
     assert isinstance(executions, Runs)
     counts = store.queues[job.queue]

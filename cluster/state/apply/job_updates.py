@@ -73,7 +73,8 @@ def update_job(store: Store, operation: UpdateJob) -> Changed:
 
 def put_job(store: Store, operation: PutJob) -> Changed:
     """Replace the definition of the named job, or create the job."""
-    name, new = operation.name, operation.job
+    name = operation.name
+    new = operation.job
     keyed = new.idempotency_key or new.key_rule is not None
     if not 0 < len(name) <= bounds.MAX_QUEUE_CHARS or new.timetable is None or keyed:
         return Changed(ChangeStatus.INVALID)
@@ -92,7 +93,8 @@ def put_job(store: Store, operation: PutJob) -> Changed:
 
 def _put_without_job(store: Store, operation: PutJob) -> Changed:
     """Take up the record that the name's last job has left, or begin a new one."""
-    name, new = operation.name, operation.job
+    name = operation.name
+    new = operation.job
     finished = store.ended_schedules.by_name.get(name)
     if finished is None:
         return _create(store, new, name, None)
@@ -146,7 +148,8 @@ def _create(store: Store, new: NewJob, name: str, record: Recurrence | None) -> 
 
 
 def _change(store: Store, job: Job, change: Change, new_options: Options) -> Changed:
-    definition, options = _definition(store, job, change), _shared_options(job, new_options)
+    definition = _definition(store, job, change)
+    options = _shared_options(job, new_options)
     if definition is None or options is None:
         return Changed(ChangeStatus.INVALID, job.id, job.version)
     if (options.workflow is None) != (job.options.workflow is None):
@@ -357,7 +360,8 @@ def _define(store: Store, job: Job, definition: Definition, options: Options) ->
     job.priority = definition.priority
     job.timeout_ms = definition.timeout_ms
     store.recurring.count_home(job, -1)
-    former_ms, job.options = job.options.deadline_ms, options
+    former_ms = job.options.deadline_ms
+    job.options = options
     store.recurring.count_home(job, 1)
     store.index_pause(job)
     if options.deadline_ms != former_ms:

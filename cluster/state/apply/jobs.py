@@ -385,7 +385,8 @@ def _add_job(
 def _new_recurrence(
     store: Store, job: Job, timetable: Timetable, first_ms: int, record: Recurrence | None
 ) -> Recurrence:
-    now_ms, made = store.log_time_ms, 1 if record is None else 0
+    now_ms = store.log_time_ms
+    made = 1 if record is None else 0
     recurrence = Recurrence(store.share_timetable(timetable), first_ms, made, job.id)
     if record is not None:
         copy_record(record, recurrence)

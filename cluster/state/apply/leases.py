@@ -115,7 +115,8 @@ def claim(store: Store, operation: Claim) -> list[int]:
             return [tokens_by_hold.get(hold, 0) for hold in wanted]
     if store.cluster_paused_ms:
         return [0] * len(wanted)
-    worker, lease_ms = operation.worker[: bounds.MAX_WORKER_CHARS], operation.lease_ms
+    worker = operation.worker[: bounds.MAX_WORKER_CHARS]
+    lease_ms = operation.lease_ms
     reserve = operation.reserve
     token = store.number_tokens(len(wanted))
     tokens: list[int] = []
@@ -193,7 +194,8 @@ def _lease(
             streams.discard_unkept(store, execution)
     if options is not NO_OPTIONS and options.pin:
         pins.begin(store, execution, operation.offered)
-    job, due_ms = execution.job, execution.due_ms
+    job = execution.job
+    due_ms = execution.due_ms
     store.events.add(
         _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
     )
@@ -227,7 +229,9 @@ def _can_run(operation: Claim, options: Options) -> bool:
     """Whether a claim has the tags and the task that a job needs."""
     if options.workflow is not None:
         return False
-    requires, tasks, task = options.requires, operation.tasks, options.task
+    requires = options.requires
+    tasks = operation.tasks
+    task = options.task
     if requires and not set(requires).issubset(operation.offered):
         return False
     return tasks is None or not task or task in tasks

@@ -38,7 +38,8 @@ from timeball.cluster.state.store import Store
 
 def uses_of(execution: Execution, now_ms: int, level: int) -> Uses:
     """Return what the next lease of a scheduled execution needs, if it is granted at `now_ms`."""
-    uses, table = limits_of(execution), execution.table
+    uses = limits_of(execution)
+    table = execution.table
     if table is None or not (uses or table.places or table.waiting_for):
         return uses
     costs = {(use.limit, use.key): 0 if table.continues else use.cost for use in uses}
@@ -67,7 +68,8 @@ def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bo
     """Return whether all limits allow this lease now. If so, take its share of each."""
     if execution.table is None and not store.configured and not limits_of(execution):
         return True
-    limits, now_ms = store.limits, store.log_time_ms
+    limits = store.limits
+    now_ms = store.log_time_ms
     uses = uses_of(execution, now_ms, store.level)
     for use in uses:
         if limits.obstacle(use, now_ms) is not None:
@@ -88,14 +90,17 @@ def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bo
         places = _places(execution, own)
         if _is_exempt(execution, store.level):
             admitted = [(use.limit, use.key) for use in uses]
-            paid, places = (), tuple([place for place in places if place in admitted])
+            paid = ()
+            places = tuple([place for place in places if place in admitted])
         limits.set_share(token, LeaseShare(token, places, paid, name), True)
     return True
 
 
 def note_start(store: Store, execution: Execution, attempt: Attempt) -> None:
     """Tell the rate limits when an attempt started, according to its worker."""
-    now_ms, claimed_ms, started_ms = store.log_time_ms, attempt.claimed_ms, attempt.started_ms
+    now_ms = store.log_time_ms
+    claimed_ms = attempt.claimed_ms
+    started_ms = attempt.started_ms
     if (meter := queues.charged_meter(store, execution)) is not None:
         meter.note_start(now_ms, claimed_ms, started_ms, 1)
     if (share := store.limits.shares.get(attempt.token)) is not None:
@@ -107,10 +112,12 @@ def give_back(store: Store, execution: Execution) -> None:
     """Return the costs of a lease that is about to end without having started."""
     if store.level < feature_levels.UNUSED_LEASES or execution.token not in store.leased:
         return
-    now_ms, claimed_ms = store.log_time_ms, execution.latest.claimed_ms
+    now_ms = store.log_time_ms
+    claimed_ms = execution.latest.claimed_ms
     if (meter := queues.charged_meter(store, execution)) is not None:
         meter.give_back(now_ms, claimed_ms, 1)
-    share, table = store.limits.shares.get(execution.token), execution.table
+    share = store.limits.shares.get(execution.token)
+    table = execution.table
     if share is None:
         return
     uses = share.paid
@@ -126,7 +133,9 @@ def try_acquire(store: Store, execution: Execution, checkpoint: Checkpoint) -> C
     """Grant a pending `ACQUIRE` to the running lease, if all its uses fit. Return it as stored."""
     if checkpoint.status is not CheckpointStatus.PENDING or checkpoint.acquisition is None:
         return checkpoint
-    limits, now_ms, uses = store.limits, store.log_time_ms, checkpoint.acquisition.uses
+    limits = store.limits
+    now_ms = store.log_time_ms
+    uses = checkpoint.acquisition.uses
     for use in uses:
         own_places = int(limits.has_place(execution, use.limit, use.key))
         if limits.obstacle(use, now_ms, -own_places) is not None:
@@ -159,7 +168,8 @@ def settle(store: Store, execution: Execution, name: str, real: Uses) -> WriteSt
 
     An excess is charged even beyond the rate, because it has been spent.
     """
-    table, now_ms = execution.table, store.log_time_ms
+    table = execution.table
+    now_ms = store.log_time_ms
     known = None if table is None else table.checkpoints.get(name)
     if table is None or known is None or known.status is not CheckpointStatus.DONE:
         return WriteStatus.INVALID

@@ -172,7 +172,8 @@ def workflow_failed(store: Store, workflow: Workflow) -> None:
 
 def _count(store: Store, rule: NotificationRule, event: Example) -> None:
     """A flood of one kind takes only some examples, so that it cannot hide another failure."""
-    examples, kind = list(rule.examples), (event.queue, event.name, event.error_type)
+    examples = list(rule.examples)
+    kind = (event.queue, event.name, event.error_type)
     similar = [n for n, one in enumerate(examples) if (one.queue, one.name, one.error_type) == kind]
     room = MAX_EXAMPLES - len(examples)
     if similar and (len(similar) >= MAX_SIMILAR_EXAMPLES or room <= MAX_EXAMPLES // 2):

@@ -60,7 +60,8 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
 
 def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution) -> None:
     """Skip or buffer an occurrence that meets other runs, or supersede the earlier ones."""
-    rule, place = recurrence.timetable.overlap, place_in_line(execution, store.level)
+    rule = recurrence.timetable.overlap
+    place = place_in_line(execution, store.level)
     runs = line_of(recurrence, store.level) if rule == CANCEL_RUNNING else recurrence.live.values()
     line = sorted(runs, key=lambda one: place_in_line(one, store.level))
     ahead = [other for other in line if place_in_line(other, store.level) < place]

@@ -27,7 +27,8 @@ def set_paused(store: Store, operation: SetPaused) -> Changed:
     execution = store.execution_to_change(operation.job, operation.nominal_ms)
     if execution is None:
         return Changed(ChangeStatus.UNKNOWN)
-    job, reason = execution.job, operation.reason[: bounds.MAX_REASON_CHARS]
+    job = execution.job
+    reason = operation.reason[: bounds.MAX_REASON_CHARS]
     if job.options.workflow is not None:  # no worker holds it
         return Changed(ChangeStatus.INVALID, job.id, job.version)
     if execution.state in TERMINAL or execution.cancel_requested:

@@ -186,12 +186,14 @@ def admit(store: Store, execution: Execution, claimed_ms: int) -> bool:
     configured = store.configured.get(job.queue)
     if configured is None:
         return True
-    settings, counts = configured.settings, store.queues[job.queue]
+    settings = configured.settings
+    counts = store.queues[job.queue]
     if settings.state == PAUSED:
         return False
     if settings.max_concurrency and counts.leased_to_workers >= settings.max_concurrency:
         return False
-    per_key, key = settings.max_concurrency_per_key, job.options.concurrency_key
+    per_key = settings.max_concurrency_per_key
+    key = job.options.concurrency_key
     if per_key and key:
         leased = counts.leased_by_key.get(key, 0)
         right = key_right(execution, store.level)

@@ -147,14 +147,16 @@ def has_spare_schedules(store: Store) -> bool:
 
 def _trim_ended_schedules(store: Store, steps: int) -> bool:
     """Return whether any was removed, and more can follow."""
-    ended, size = store.ended_schedules, store.ended_schedules.size
+    ended = store.ended_schedules
+    size = store.ended_schedules.size
     ended.shrink(allowed_bytes(store, size, _ENDED_SCHEDULES_PART), steps, store.log_time_ms)
     store.count_other_bytes()
     return ended.size < size and has_spare_schedules(store)
 
 
 def _trim_finished(store: Store, steps: int) -> None:
-    finished, settings = store.finished, store.settings
+    finished = store.finished
+    settings = store.settings
     newest_gone_ms = store.log_time_ms - settings.keep_finished_ms
     too_many = min(max(len(finished) - settings.keep_finished, 0), steps)
     _drop(store, finished.take_many(too_many))
@@ -189,7 +191,8 @@ def _trim_instructions(store: Store, steps: int) -> None:
 
 
 def _trim_dead(store: Store, steps: int) -> None:
-    dead, settings = store.dead, store.settings
+    dead = store.dead
+    settings = store.settings
     for _ in range(min(steps, len(dead))):
         if len(dead) <= settings.keep_dead and store.dead_bytes <= settings.keep_dead_bytes:
             return
@@ -278,7 +281,8 @@ def _drop_execution(store: Store, execution: Execution) -> None:
         counts.skipped -= 1
     else:
         counts.cancelled -= 1
-    executions, recurrence = job.executions, job.recurrence
+    executions = job.executions
+    recurrence = job.recurrence
     if recurrence is None:
         job.executions = executions = NO_EXECUTIONS
     else:

@@ -34,7 +34,8 @@ from timeball.cluster.state.store import Store
 
 def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
     """Apply the operation. Returns the milliseconds by which log time went back."""
-    from_ms, now_ms = store.log_time_ms, operation.to_ms
+    from_ms = store.log_time_ms
+    now_ms = operation.to_ms
     if not 0 < now_ms < from_ms:
         return 0
     if store.dump is not None:
@@ -59,7 +60,8 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
 
 
 def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
-    now_ms, job = store.log_time_ms, execution.job
+    now_ms = store.log_time_ms
+    job = execution.job
     delay_ms = _delay_while_ahead(execution, now_ms, from_ms)
     table = execution.table
     turn_ms = 0 if table is None else table.expiry_from_ms
@@ -73,7 +75,8 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
             store.pending.add(due_ms, execution)
             store.touched.append(execution)
         execution.due_ms = due_ms
-    options, next_ms = job.options, max(execution.due_ms, now_ms)
+    options = job.options
+    next_ms = max(execution.due_ms, now_ms)
     if delay_ms >= 0 and execution.suspended and not execution.token:
         next_ms = now_ms + delay_ms  # it has no due time while it waits for its predecessor
     has_turn = turn_ms > 0 or waits.delays_expiry(store, execution)
@@ -105,7 +108,8 @@ def _delay_while_ahead(execution: Execution, now_ms: int, from_ms: int) -> int:
 
 def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
     """When an execution is due by the corrected time; its attempts are not corrected yet."""
-    job, recurrence = execution.job, execution.job.recurrence
+    job = execution.job
+    recurrence = execution.job.recurrence
     if execution.suspended and not execution.token:
         return execution.due_ms  # it waits for the job that had its key
     if not execution.token:
@@ -130,7 +134,8 @@ def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
 
 
 def _rewind_workflows(store: Store) -> None:
-    now_ms, drafts = store.log_time_ms, store.workflows.drafts
+    now_ms = store.log_time_ms
+    drafts = store.workflows.drafts
     for graph_id, since_ms in drafts.items():
         drafts[graph_id] = min(since_ms, now_ms)
     for workflow in store.workflows.by_id.values():

@@ -45,7 +45,8 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
 
     Records of skipped occurrences that are taken back are added to `forgotten`.
     """
-    recurrence, now_ms = job.recurrence, store.log_time_ms
+    recurrence = job.recurrence
+    now_ms = store.log_time_ms
     assert recurrence is not None
     present_ms = now_ms - recurrence.offset_ms
     recurrence.skip_to_ms = min(recurrence.skip_to_ms, max(present_ms, 0))
@@ -59,7 +60,8 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     resume_ms = _resume_point(store, job, recurrence, present_ms)
     ran = _runs_in_history(store, job, recurrence, resume_ms)
     for execution in store.executions_of(job):
-        nominal_ms, origin = execution.nominal_ms, origin_of(execution)
+        nominal_ms = execution.nominal_ms
+        origin = origin_of(execution)
         if nominal_ms <= resume_ms or origin is Origin.TRIGGER:
             continue
         if execution.token or origin is Origin.BACKFILL:
@@ -139,7 +141,8 @@ def _resume_point(store: Store, job: Job, recurrence: Recurrence, present_ms: in
     It is just before the first time that catch-up dropped because of the jump, but never before a
     past time that has a run.
     """
-    resume_ms, last_run_ms = present_ms, 0
+    resume_ms = present_ms
+    last_run_ms = 0
     for outcome in recurrence.history:
         if outcome.kind == OutcomeKind.FIRED and outcome.first_ms <= present_ms:
             last_run_ms = max(last_run_ms, min(outcome.last_ms, present_ms))
@@ -208,7 +211,8 @@ def forget_skipped(store: Store, forgotten: list[Execution], reopened: list[Job]
     """Drop the records that `rewind_timetable` took back, and keep reopened jobs from retention."""
     if not forgotten and not reopened:
         return
-    executions, jobs = set(forgotten), set(reopened)
+    executions = set(forgotten)
+    jobs = set(reopened)
     kept: Fifo[Execution | EndedJob] = Fifo()
     for ended in store.finished:
         if isinstance(ended, EndedJob) and ended.job in jobs:

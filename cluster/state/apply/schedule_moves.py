@@ -58,7 +58,8 @@ def move_schedule(store: Store, old_id: int, name: str, new: NewJob) -> Changed:
 
 
 def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
-    source, target = old.recurrence, job.recurrence
+    source = old.recurrence
+    target = job.recurrence
     assert source is not None
     assert target is not None
     if not source.ended and source.planned_ms > store.log_time_ms:
@@ -68,7 +69,8 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
     store.unplan(job)
     if is_new:
         copy_record(source, target)
-        target.skip_to_ms, target.skipping_ms = source.skip_to_ms, source.skipping_ms
+        target.skip_to_ms = source.skip_to_ms
+        target.skipping_ms = source.skipping_ms
         if source.ended:
             go_on_from(target, store.log_time_ms, keeps_last_end=target.after_end)
         elif not (source.after_end or target.after_end):  # jitter may still delay the planned run
@@ -80,7 +82,8 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
         target.skips = max(target.skips, source.skips)
         target.successes = sorted({*target.successes, *source.successes[-1:]})
         if source.paused_ms and not target.paused_ms:
-            target.paused_ms, target.pause_reason = source.paused_ms, source.pause_reason
+            target.paused_ms = source.paused_ms
+            target.pause_reason = source.pause_reason
             target.resume_ms = source.resume_ms
     target.succeeded_ms = max(target.succeeded_ms, source.succeeded_ms)
     store.plan(job)
@@ -89,14 +92,16 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
 
 def _take_waiting_runs(store: Store, old: Job, job: Job, covered_ms: int) -> None:
     """End the old job. A finished job of the new name has had the times up to `covered_ms`."""
-    source, target = old.recurrence, job.recurrence
+    source = old.recurrence
+    target = job.recurrence
     assert source is not None
     assert target is not None
     store.end_timetable(old)
     source.deleted = True
     passed_over = _times_passed_over(store, job, target)
     for run in filter(is_movable, store.executions_of(old)):
-        origin, at_ms = origin_of(run), run.nominal_ms
+        origin = origin_of(run)
+        at_ms = run.nominal_ms
         is_missing = covered_ms < at_ms <= job.created_ms or at_ms in passed_over
         is_owed = origin is not Origin.TIMETABLE or is_missing
         if is_owed and store.execution(job.id, run.nominal_ms) is None:

@@ -194,7 +194,8 @@ def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution
 
 def _create_occurrences(store: Store, job: Job, item: _Step) -> list[Execution]:
     """Create a step's occurrences. Returns those that are due, including the planned one."""
-    recurrence, executions = job.recurrence, job.executions
+    recurrence = job.recurrence
+    executions = job.executions
     assert recurrence is not None
     assert isinstance(executions, Runs)
     made: list[Execution] = []
@@ -411,7 +412,8 @@ def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str, until_ms
     reset_to_present(store, recurrence, recurrence.offset_ms)
     recurrence.paused_ms = recurrence.paused_ms or max(store.log_time_ms, 1)
     recurrence.pause_reason = reason or recurrence.pause_reason
-    recurrence.resume_ms, recurrence.resumed_ms = until_ms, 0
+    recurrence.resume_ms = until_ms
+    recurrence.resumed_ms = 0
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_PAUSED, reason)

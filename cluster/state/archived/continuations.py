@@ -24,7 +24,8 @@ from timeball.cluster.state.store import Store
 
 def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
     """Create a job that begins with a table. All of it is new work."""
-    new, encoded = operation.job, take_staged(store, operation.table)
+    new = operation.job
+    encoded = take_staged(store, operation.table)
     if not encoded:
         return Continued(ChangeStatus.OUTDATED)
     family = Family(encoded, []) if operation.moved is None else decode_family(encoded)

@@ -84,7 +84,8 @@ def _reference_to(record: bytes) -> bytes:
 
 def stage_letter(store: Store, operation: StageLetter) -> bool:
     """Add a part, if it is the first or the next."""
-    number, staged = operation.number, store.staged_letter
+    number = operation.number
+    staged = store.staged_letter
     fits = number < max_parts(store.level) and len(operation.part) <= PART_BYTES
     if number not in (0, len(staged)) or not fits:
         return False
@@ -120,7 +121,9 @@ def purge_archived(store: Store, operation: PurgeArchived) -> LettersMoved:
             continue
         result = dead_letters.purge_dead(store, PurgeDead([(job_id, nominal_ms, token)]))[0]
         if result is ItemResult.UNKNOWN and queue and (job_id, nominal_ms) not in purged:
-            what, dead, why = EventKind.PURGED, ExecutionState.DEAD, dead_letters.REQUESTED
+            what = EventKind.PURGED
+            dead = ExecutionState.DEAD
+            why = dead_letters.REQUESTED
             store.events.add(what, dead, queue, job_id, nominal_ms, token, 0, nominal_ms, "", why)
             store.counters.purged += 1
             result = ItemResult.ACCEPTED
@@ -301,7 +304,8 @@ def _replay_all(
 ) -> list[ItemResult]:
     names = [(job_id, nominal_ms) for job_id, nominal_ms, _, _ in operation.executions]
     found = [letters[one].execution if one in letters else store.execution(*one) for one in names]
-    results, from_checkpoint = [ItemResult.UNKNOWN] * len(names), operation.from_checkpoint
+    results = [ItemResult.UNKNOWN] * len(names)
+    from_checkpoint = operation.from_checkpoint
     _accept_results(store, related)
     for place in replays.children_first(found):
         letter = letters.pop(names[place], None)
@@ -388,7 +392,8 @@ def _put_job_back(store: Store, job: Job, key: IdempotencyKey | None) -> None:
 
 
 def _attach(store: Store, job: Job, letter: DeadLetter) -> None:
-    execution, recurrence = letter.execution, job.recurrence
+    execution = letter.execution
+    recurrence = job.recurrence
     if recurrence is None:
         job.executions = execution
         return

@@ -18,7 +18,8 @@ from timeball.cluster.state.store import Store
 
 def create_api_key(store: Store, operation: CreateApiKey) -> ApiKeyChanged:
     """Store a key, unless an active key has its name or any stored key has its digest."""
-    keys, now_ms = store.api_keys, store.log_time_ms
+    keys = store.api_keys
+    now_ms = store.log_time_ms
     key = replace(operation.key, created_ms=now_ms, revoked_ms=0)
     if not is_valid_api_key(key):
         return ApiKeyChanged(ChangeStatus.INVALID)
@@ -50,7 +51,9 @@ def revoke_api_key(store: Store, operation: RevokeApiKey) -> ApiKeyChanged:
 
 def record_key_use(store: Store, operation: RecordKeyUse) -> None:
     """Record the present log time as a use, unless the key is gone."""
-    keys, digest, now_ms = store.api_keys, operation.digest, store.log_time_ms
+    keys = store.api_keys
+    digest = operation.digest
+    now_ms = store.log_time_ms
     if keys.with_digest(digest) is not None:
         old = keys.uses.get(digest)
         pause_ms = 0 if old is None else max(old.longest_pause_ms, now_ms - old.last_ms)
@@ -85,7 +88,8 @@ def _load(store: Store, key: ApiKey) -> str | None:
 def _rewind(store: Store, _from_ms: int) -> None:
     now_ms = store.log_time_ms
     for key in store.api_keys:  # an expiry is an absolute time, and stays
-        created_ms, revoked_ms = min(key.created_ms, now_ms), min(key.revoked_ms, now_ms)
+        created_ms = min(key.created_ms, now_ms)
+        revoked_ms = min(key.revoked_ms, now_ms)
         store.api_keys.put(replace(key, created_ms=created_ms, revoked_ms=revoked_ms))
     for digest, use in store.api_keys.uses.items():
         if use.last_ms > now_ms:  # its longest pause was the leap

@@ -67,7 +67,8 @@ def has_room_for_version(store: Store) -> bool:
 
 def _make_room(store: Store, app: str, size: int, rank: int) -> bool:
     """Forget the app's oldest versions if necessary, but never the one directly before `rank`."""
-    known, max_size = store.declarations.versions, store.memory.limit // _PART - size
+    known = store.declarations.versions
+    max_size = store.memory.limit // _PART - size
     if max_size < 0 or not fits_control(store, size):
         return False
     for version in reversed(known.order.get(app, ())[rank + 2 : MAX_RECORDED_VERSIONS]):

@@ -72,7 +72,8 @@ _OF_LIMITS = (
 
 def apply_audited(rules: Rules, store: Store, operation: Audited) -> object:
     """Apply the wrapped operation by its rule, then emit the event unless nothing changed."""
-    wrapped, note = operation.operation, operation.note
+    wrapped = operation.operation
+    note = operation.note
     if note is None:
         result = None if wrapped is None else rules[type(wrapped)](store, wrapped)
     else:

@@ -47,10 +47,12 @@ _TASKS_PART = 8
 
 def declare_job(store: Store, operation: DeclareJob) -> Changed:
     """Change the job and its declaration together, or neither."""
-    new, definition = operation.declaration, operation.job
+    new = operation.declaration
+    definition = operation.job
     if not new.is_valid() or (definition is None) != (new.fingerprint == REMOVED):
         return Changed(ChangeStatus.INVALID)
-    before, job = store.declarations.get(new.name), store.names.get(new.name)
+    before = store.declarations.get(new.name)
+    job = store.names.get(new.name)
     current = None if before is None else before.fingerprint
     job_id = 0 if job is None else job.id
     if (current, job_id) != (operation.expected, operation.expected_job):
@@ -96,7 +98,9 @@ def _with_kept_pause(store: Store, removal: Declaration) -> Declaration:
 
 def declare_queue(store: Store, operation: DeclareQueue) -> ChangeStatus:
     """Change a queue's limits and its declaration together, or neither. Its state never changes."""
-    name, limits, declared = operation.queue, operation.limits, store.declarations.queues
+    name = operation.queue
+    limits = operation.limits
+    declared = store.declarations.queues
     before = declared.get(name) or QueueDeclaration(name)
     if before.limits != operation.expected:
         return ChangeStatus.UNCHANGED if before.limits == limits else ChangeStatus.OTHER_VERSION
@@ -128,11 +132,13 @@ def declare_queue(store: Store, operation: DeclareQueue) -> ChangeStatus:
 
 def declare_task(store: Store, operation: DeclareTask) -> ChangeStatus:
     """Replace or remove a task's declaration, which may move to another queue."""
-    new, tasks = operation.declaration, store.declarations.tasks
+    new = operation.declaration
+    tasks = store.declarations.tasks
     if not new.is_valid():
         return ChangeStatus.INVALID
     named = tasks.named(new.name)
-    before, present = named.get(operation.former_queue), named.get(new.queue)
+    before = named.get(operation.former_queue)
+    present = named.get(new.queue)
     sets_lineage = new.lineage is not None and operation.expected == new.fingerprint
     if (
         REMOVED if present is None else present.fingerprint

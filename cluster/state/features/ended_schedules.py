@@ -10,7 +10,8 @@ from timeball.cluster.state.store import Store
 
 
 def _load(store: Store, record: JobRecord) -> str | None:
-    ended, name = store.ended_schedules, record.recurrence and record.recurrence.name
+    ended = store.ended_schedules
+    name = record.recurrence and record.recurrence.name
     if not name or name in store.names or name in ended.by_name or record.id in ended.by_id:
         return f"the ended schedule {record.id} is invalid or appears twice"
     ended.add(Job.from_record(record))

@@ -38,7 +38,8 @@ from timeball.cluster.state.store import Store
 def declare_limit(store: Store, operation: DeclareLimit) -> ChangeStatus:
     """Record what the code declares, if the leader's decision was based on the current state."""
     before = store.limits.definitions.get(operation.name) or LimitDefinition(operation.name)
-    old, new = before.declared, operation.allowance
+    old = before.declared
+    new = operation.allowance
     if old != operation.expected:
         return ChangeStatus.UNCHANGED if old == new else ChangeStatus.OTHER_VERSION
     earlier = [each for each in (old, *before.superseded) if each is not None and each != new]
@@ -49,7 +50,8 @@ def declare_limit(store: Store, operation: DeclareLimit) -> ChangeStatus:
 
 def configure_limit(store: Store, operation: ConfigureLimit) -> ChangeStatus:
     """Change the override of a whole limit, or of one key."""
-    status, paused = _configure(store, operation), operation.paused
+    status = _configure(store, operation)
+    paused = operation.paused
     is_applied = status in (ChangeStatus.CREATED, ChangeStatus.CHANGED)
     sets_pause = operation.reset or paused is not None
     if is_applied and sets_pause and store.level >= feature_levels.PAUSE_TIMES:
@@ -58,7 +60,9 @@ def configure_limit(store: Store, operation: ConfigureLimit) -> ChangeStatus:
 
 
 def _configure(store: Store, operation: ConfigureLimit) -> ChangeStatus:
-    limits, name, key = store.limits, operation.name, operation.key
+    limits = store.limits
+    name = operation.name
+    key = operation.key
     definition = limits.definitions.get(name)
     has_allowance = operation.max_concurrency != -1 or operation.rate_limit is not None
     if definition is None and (key is not None or not has_allowance):
@@ -94,7 +98,10 @@ def _changed(before: Override, operation: ConfigureLimit) -> Override:
 
 def hold_limit(store: Store, operation: HoldLimit) -> ChangeStatus:
     """Set the time before which a limit, or one key of it, grants nothing."""
-    limits, name, key, now_ms = store.limits, operation.name, operation.key, store.log_time_ms
+    limits = store.limits
+    name = operation.name
+    key = operation.key
+    now_ms = store.log_time_ms
     definition = limits.definitions.get(name)
     if definition is None:
         return ChangeStatus.UNKNOWN

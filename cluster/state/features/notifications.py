@@ -23,7 +23,8 @@ from timeball.cluster.state.store import Store, is_idle
 
 def is_valid_rule(store: Store, definition: RuleDefinition) -> bool:
     """Check what the state machine relies on."""
-    job, options = definition.job, definition.job.options
+    job = definition.job
+    options = definition.job.options
     return (
         re.fullmatch(r"[\w.-]{1,64}", definition.name, re.ASCII) is not None
         and definition.condition.kind in (*notifications.COUNTED, *notifications.OBSERVED)
@@ -46,7 +47,8 @@ def is_on_its_way(sent: Sent | None, find_job: Callable[[int], Job | None]) -> b
 
 def put_rule(store: Store, operation: operations.PutNotificationRule) -> ChangeStatus:
     """Create or replace a rule. It keeps its state, unless the kind of condition changes."""
-    definition, rules = operation.definition, store.notification_rules
+    definition = operation.definition
+    rules = store.notification_rules
     if not is_valid_rule(store, definition):
         return ChangeStatus.INVALID
     old = rules.get(definition.name)
@@ -78,7 +80,8 @@ def _has_room_for_a_rule(store: Store) -> bool:
 
 def _take_back(store: Store, rule: NotificationRule) -> NotificationRule:
     """Cancel a notification to the previous receiver, so that the new one gets its content."""
-    sent, incident = rule.last, rule.incident
+    sent = rule.last
+    incident = rule.incident
     assert sent is not None
     _cancel(store, sent)
     if incident is None or not sent.count:

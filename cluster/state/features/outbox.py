@@ -64,7 +64,9 @@ def send_row(
     store: Store, operation: SendRow
 ) -> RowReceipt | Created | WorkflowResult | Changed | Written | None:
     """Return the row's receipt, or the refusal of its content; None if it is stale."""
-    key, work, receipts = operation.key, operation.workflow or operation.job, store.outbox
+    key = operation.key
+    work = operation.workflow or operation.job
+    receipts = store.outbox
     known = receipts.find(key)
     is_current = receipts.forgotten_index() <= operation.seen_index < store.applied_index
     if operation.after and receipts.find(operation.after) is None:
@@ -113,7 +115,8 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
     What rows last made of a name is kept among the released receipts, under a key that is too long
     for a row: the job's id, and in `status` its version, or 0 if it was cancelled.
     """
-    named, key = store.names.get(change.name), change.name.ljust(MAX_KEY_CHARS + 1)
+    named = store.names.get(change.name)
+    key = change.name.ljust(MAX_KEY_CHARS + 1)
     ended = store.ended_schedules.by_name.get(change.name)
     if named is None and job is None:
         if (latest := store.latest_round(change.name)) is not None:

@@ -36,7 +36,8 @@ def follow_tasks(store: Store, operation: FollowTasks) -> list[ChangeStatus]:
 
 
 def _follow(store: Store, item: Redefinition) -> ChangeStatus:
-    job, options = store.job_to_change(item.job), item.change.options
+    job = store.job_to_change(item.job)
+    options = item.change.options
     if job is None or job.recurrence is None or not can_follow(job):
         return ChangeStatus.UNKNOWN
     if options is None or not _is_valid(item, options):
@@ -76,7 +77,8 @@ def _refusal(store: Store, job: Job, queue: str) -> ChangeStatus | None:
 def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
     """Change the queue and the keys of a schedule. The counts of all its runs go with it."""
     assert job.recurrence is not None
-    source, live = store.queues[job.queue], list(job.recurrence.live.values())
+    source = store.queues[job.queue]
+    live = list(job.recurrence.live.values())
     if (target := store.queues.get(item.queue)) is None:
         target = store.queues[item.queue] = QueueCounts(item.queue)
         store.queue_names.add(item.queue)
@@ -92,7 +94,8 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
         store.recurring.count(job, -1)
     _count(store, source, job, -1)
 
-    job.queue, job.partition_key = target.name, item.partition_key
+    job.queue = target.name
+    job.partition_key = item.partition_key
     job.options = replace(job.options, concurrency_key=options.concurrency_key, put=options.put)
 
     _count(store, target, job, 1)

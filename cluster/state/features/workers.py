@@ -28,7 +28,8 @@ from timeball.cluster.state.store import Store
 
 def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
     """Set or clear a worker's instruction."""
-    name, instructions = operation.worker, store.instructions
+    name = operation.worker
+    instructions = store.instructions
     if not operation.instruction:
         if instructions.pop(name, None) is None:
             return ChangeStatus.UNCHANGED
@@ -83,7 +84,8 @@ def drain_version(store: Store, operation: DrainVersion) -> ChangeStatus:
 
     Beyond the limit, the oldest mark is dropped.
     """
-    draining, version = store.draining_versions, operation.version
+    draining = store.draining_versions
+    version = operation.version
     if not is_version(version):
         return ChangeStatus.INVALID
     takes_charge = not operation.draining and store.declarations.versions.rank(version) > 0

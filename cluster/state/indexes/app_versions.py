@@ -85,10 +85,8 @@ class AppVersions:
             self._put(app, own.subject, [_without(one, [version]) for one in variants])
 
     def _put(self, app: str, subject: Subject, variants: Iterable[Variant]) -> None:
-        kept, by_subject = (
-            tuple(x for x in variants if x.versions),
-            self._variants.setdefault(app, {}),
-        )
+        kept = tuple(x for x in variants if x.versions)
+        by_subject = self._variants.setdefault(app, {})
         self.size += sum(map(variant_size, kept)) - sum(
             map(variant_size, by_subject.get(subject, ()))
         )

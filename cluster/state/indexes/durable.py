@@ -112,7 +112,8 @@ class DurableIndex:
         for key in table.requests:
             self.add_asker(execution, key)
         self.add_pinned(execution)
-        debt, table.debt = table.debt, 0
+        debt = table.debt
+        table.debt = 0
         self.add_debt(execution, debt)
 
     def add_awaiting(self, execution: Execution) -> None:
@@ -189,7 +190,8 @@ class DurableIndex:
 
     def discard_pinned(self, execution: Execution) -> None:
         """Undo `add_pinned`, before the execution ends or changes its version or its queue."""
-        by_queue, queue = self.pinned.get(execution.version), execution.job.queue
+        by_queue = self.pinned.get(execution.version)
+        queue = execution.job.queue
         if by_queue is not None and execution in by_queue.get(queue, ()):
             del by_queue[queue][execution]
             if not by_queue[queue]:
@@ -199,7 +201,8 @@ class DurableIndex:
 
     def add_debt(self, execution: Execution, size: int) -> None:
         """Raise or lower the debt of an execution that has a table."""
-        table, queue = execution.table, execution.job.queue
+        table = execution.table
+        queue = execution.job.queue
         assert table is not None
         if not size:
             return

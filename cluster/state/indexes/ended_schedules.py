@@ -39,7 +39,8 @@ class EndedSchedules:
 
     def remember(self, job: Job, level: int, now_ms: int) -> None:
         """Keep a copy of a job whose timetable has just ended, if a later put may need it."""
-        recurrence, has_records = job.recurrence, level >= SCHEDULE_RECORDS
+        recurrence = job.recurrence
+        has_records = level >= SCHEDULE_RECORDS
         assert recurrence is not None
         is_needed = owner_tag(job.options) or (has_records and not has_ended(job, now_ms))
         if recurrence.name and is_needed:
@@ -50,7 +51,8 @@ class EndedSchedules:
         """Update the copy of a job whose last run has ended."""
         if (before := self.by_id.get(job.id)) is not None:
             copy = _copy(before, before.payload, True)
-            record, own = copy.recurrence, job.recurrence
+            record = copy.recurrence
+            own = job.recurrence
             assert record is not None
             assert own is not None
             record.successes = max(record.successes, own.successes[-1:])
@@ -66,7 +68,8 @@ class EndedSchedules:
 
     def _drop_ownerless(self, now_ms: int) -> None:
         """Drop two that have ended for each copy that is added."""
-        heap, keep = self._ownerless, len(self.by_id) - 2
+        heap = self._ownerless
+        keep = len(self.by_id) - 2
         while heap and heap[0][0] < now_ms and len(self.by_id) > keep:
             until_ms, job_id = heappop(heap)
             copy = self.by_id.get(job_id)
@@ -107,7 +110,8 @@ class EndedSchedules:
 def _copy(job: Job, payload: bytes, with_record: bool) -> Job:
     assert job.recurrence is not None
     ended = Recurrence(job.recurrence.timetable, 0, 0, job.id)
-    ended.name, ended.ended = job.recurrence.name, True
+    ended.name = job.recurrence.name
+    ended.ended = True
     if with_record:
         copy_record(job.recurrence, ended)
     head = job.id, job.queue, payload, 0, job.retry, job.priority, job.partition_key
@@ -118,7 +122,8 @@ def _copy(job: Job, payload: bytes, with_record: bool) -> Job:
 
 def is_repeat(ended: Job, new: NewJob) -> bool:
     """Return whether a put defines what has ended. Options that follow its task do not count."""
-    before, options = ended.options, new.options or NO_OPTIONS
+    before = ended.options
+    options = new.options or NO_OPTIONS
     changed = differences(settings_of(ended), settings_of(new))
     if options.put is not None:
         changed &= {*options.put.given, *(() if before.put is None else before.put.given)}

@@ -177,7 +177,8 @@ class IdempotencyKeys:
     def with_id(self, key_id: int) -> IdempotencyKey | None:
         """Return the key with a window whose `job` is this id."""
         for order in self._orders.values():
-            low, high = 0, len(order)
+            low = 0
+            high = len(order)
             while low < high:
                 middle = (low + high) // 2
                 if order.at(middle).job < key_id:

@@ -100,7 +100,8 @@ class JobMap:
         if found is None:
             return None
         if isinstance(found, _Row):
-            self._entry, self._cached_row = entry, found
+            self._entry = entry
+            self._cached_row = found
             return found.get(job_id)
         return found if found.id == job_id else None
 
@@ -127,7 +128,8 @@ class JobMap:
             row = shard[entry] = _Row()
             row.add(found)
             row.add(job)
-            self._entry, self._cached_row = entry, row
+            self._entry = entry
+            self._cached_row = row
 
     def remove(self, job: Job) -> None:
         """Remove a job, which must be present."""

@@ -53,7 +53,8 @@ class KeyHolders:
 
     def add(self, execution: Execution) -> None:
         """Let a scheduled execution that has a table hold its key."""
-        job, table = execution.job, execution.table
+        job = execution.job
+        table = execution.table
         assert table is not None
         table.holds_key = True
         holders = self._by_key.setdefault((job.queue, job.options.concurrency_key), {})
@@ -61,7 +62,8 @@ class KeyHolders:
 
     def discard(self, execution: Execution) -> None:
         """End the hold of an execution that is leased or ends, if it has one."""
-        job, table = execution.job, execution.table
+        job = execution.job
+        table = execution.table
         if table is None or not table.holds_key:
             return
         table.holds_key = False
@@ -72,7 +74,8 @@ class KeyHolders:
 
     def add_lease(self, execution: Execution) -> None:
         """Note that an execution is leased. It may be using its lender's place."""
-        job, table = execution.job, execution.table
+        job = execution.job
+        table = execution.table
         if table is not None and table.key_lender is not None:
             name = (job.queue, job.options.concurrency_key)
             self._borrowers.setdefault(name, {})[execution] = table.key_lender
@@ -105,7 +108,8 @@ class KeyHolders:
 
     def capacity(self, queue: str, key: str, right: KeyRight, limit: int, leased: int) -> int:
         """Return how many executions with this right may be leased. It may be negative."""
-        holders, free = self._by_key.get((queue, key)), limit - leased
+        holders = self._by_key.get((queue, key))
+        free = limit - leased
         if holders is None or right == OWN:
             return free
         rivals = self.rivals(queue, key, right)

@@ -117,5 +117,6 @@ class RecurringJobs:
         jobs: list[Job] = []
         while number < len(self._chunks) and len(jobs) < limit:
             jobs += self._chunks[number][start : start + limit - len(jobs)]
-            number, start = number + 1, 0
+            number = number + 1
+            start = 0
         return jobs

@@ -211,7 +211,8 @@ class NamedLimits:
 
     def usage(self, limit: str, key: str, now_ms: int) -> KeyUsage:
         """Describe one key. That of a limit that is not declared has no allowance."""
-        rule, state = self._rule(limit, key) or _NO_RULE, self.state(limit, key)
+        rule = self._rule(limit, key) or _NO_RULE
+        state = self.state(limit, key)
         meter = None if state is None else state.meter_for(rule.rate)
         held_until_ms = max(rule.held_until_ms, 0 if state is None else state.held_until_ms)
         return KeyUsage(
@@ -229,7 +230,9 @@ class NamedLimits:
 
         `more_places` and `more_cost` count as if they had been granted.
         """
-        limit, key, cost = use.limit, use.key, use.cost
+        limit = use.limit
+        key = use.key
+        cost = use.cost
         rule = self._rule(limit, key)
         if rule is None:
             return Obstacle(limit, key, UNDECLARED)
@@ -276,7 +279,8 @@ class NamedLimits:
 
     def lacks_memory(self, use: LimitUse, more_keys: int = 0) -> bool:
         """Return whether a use needs a new key, for which there is no memory after `more_keys`."""
-        limit, key = use.limit, use.key
+        limit = use.limit
+        key = use.key
         if not self.is_bounded or self.free_keys(limit) > more_keys or self._is_stored(limit, key):
             return False
         return use.cost > 0 and self.rate(limit, key) is not None
@@ -311,7 +315,8 @@ class NamedLimits:
         name = definition.name
         self.size += 0 if name in self.definitions else LIMIT_BYTES
         self.definitions[name] = definition
-        paused, held_until_ms = definition.override.paused, definition.held_until_ms
+        paused = definition.override.paused
+        held_until_ms = definition.held_until_ms
         self._rules[name] = _Rule(definition.allowance, paused, held_until_ms)
         self.changed.append((name, None))
 
@@ -358,24 +363,31 @@ class NamedLimits:
 
     def charge(self, use: LimitUse, now_ms: int, claimed_ms: int) -> None:
         """Count the cost of work that may start from `claimed_ms` on, if its key has a rate."""
-        limit, key, cost = use.limit, use.key, use.cost
+        limit = use.limit
+        key = use.key
+        cost = use.cost
         rate = self.rate(limit, key)
         if rate is not None and cost:
             idle_ms = now_ms + (0 if rate.burst else rate.per_ms)
             state = self._take(limit, key, self._check_ms(now_ms, idle_ms))
-            slots, meter = state.slots, state.meter_for(rate) or RateMeter(rate)
+            slots = state.slots
+            meter = state.meter_for(rate) or RateMeter(rate)
             meter.add(now_ms, claimed_ms, cost)
-            state.meter, state.changed_ms = meter, now_ms
+            state.meter = meter
+            state.changed_ms = now_ms
             self._bound_growth(limit, key, meter, slots)
             self._put(limit, key, state)
 
     def correct(self, use: LimitUse, now_ms: int, charged_ms: int, started_ms: int = 0) -> None:
         """Move a cost that was charged at `charged_ms` to its start. Without one, give it back."""
-        limit, key, cost = use.limit, use.key, use.cost
+        limit = use.limit
+        key = use.key
+        cost = use.cost
         if not cost or not self._is_stored(limit, key):
             return
         state = self._take(limit, key, now_ms)
-        slots, meter = state.slots, state.meter
+        slots = state.slots
+        meter = state.meter
         if meter is not None:
             if started_ms:
                 meter.note_start(now_ms, charged_ms, started_ms, cost)
@@ -458,7 +470,8 @@ class NamedLimits:
         for limit, keys in self._keys.items():
             for key in keys.states:
                 state = self._take(limit, key, now_ms)
-                state.changed_ms, state.check_ms = min(state.changed_ms, now_ms), now_ms
+                state.changed_ms = min(state.changed_ms, now_ms)
+                state.check_ms = now_ms
                 state.held_until_ms = rewound(state.held_until_ms)
                 if state.meter is not None:
                     state.meter.rewind(now_ms)

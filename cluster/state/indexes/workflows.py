@@ -178,7 +178,9 @@ class Workflows:
 
     def _count(self, subgraph: Subgraph, one: int) -> None:
         self._oldest.clear()
-        workflow, graph, states = subgraph.workflow, subgraph.graph, subgraph.states
+        workflow = subgraph.workflow
+        graph = subgraph.graph
+        states = subgraph.states
         for state in range(STEP_STATES):
             workflow.counts[state] += one * states.count(state)
         if workflow.state is _RUNNING:
@@ -195,7 +197,9 @@ class Workflows:
 
     def _charge_step(self, subgraph: Subgraph, place: int, one: int) -> None:
         """Add (1) or remove (-1) the difference between a step and one that waits."""
-        state, end, graph = subgraph.states[place], subgraph.ends[place], subgraph.graph
+        state = subgraph.states[place]
+        end = subgraph.ends[place]
+        graph = subgraph.graph
         if state != WAITING:
             size = -graph.job_sizes[place]
             if end is not None:
@@ -217,7 +221,9 @@ class Workflows:
 
     def set_step(self, subgraph: Subgraph, place: int, state: int, end: StepEnd | None) -> None:
         """Set the state of a step of a running workflow. `end` is None unless it has ended."""
-        workflow, before, former = subgraph.workflow, subgraph.states[place], subgraph.ends[place]
+        workflow = subgraph.workflow
+        before = subgraph.states[place]
+        former = subgraph.ends[place]
         workflow.counts[before] -= 1
         workflow.counts[state] += 1
         self.held += int(before == ACTIVE) - int(state == ACTIVE)
@@ -248,7 +254,8 @@ class Workflows:
         assert subgraph.states[place] == ACTIVE, "only an active step has an unfinished job"
         self.will_change(subgraph.workflow, subgraph)
         state = _ENDED_AS[execution.state]
-        started_ms, error = 0, ""
+        started_ms = 0
+        error = ""
         if execution.tries is not None:
             attempt = execution.latest
             started_ms = attempt.started_ms or attempt.claimed_ms
@@ -297,8 +304,10 @@ def step_event(
     why: str = "",
 ) -> None:
     """Record an event of a step. Call it after the change."""
-    queue, name = subgraph.graph.steps[place].job.queue, subgraph.name_of(place)
-    state, workflow_id = subgraph.states[place], subgraph.workflow.id
+    queue = subgraph.graph.steps[place].job.queue
+    name = subgraph.name_of(place)
+    state = subgraph.states[place]
+    workflow_id = subgraph.workflow.id
     events.add(kind, state, queue, job_id, nominal_ms, workflow_id, 0, 0, name, why)
 
 

@@ -48,7 +48,10 @@ _PIN_BYTES: Final = 250
 _AWAITED_BYTES: Final = 800
 """Includes the waiter's place in `DurableIndex`."""
 _USE_BYTES: Final = 250
-_LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS, _LEVEL_12_FIELDS = 11, 14, 20, 21
+_LEVEL_7_FIELDS = 11
+_LEVEL_9_FIELDS = 14
+_LEVEL_10_FIELDS = 20
+_LEVEL_12_FIELDS = 21
 _LEVEL_13_FIELDS: Final = 23
 _LEVEL_14_FIELDS: Final = 26
 _LEVEL_7_CHECKPOINT_FIELDS: Final = 12
@@ -222,16 +225,20 @@ class ExecutionTable:
         table.abandoned = record.abandoned
         table.overdraws = record.overdraws
         table.debt = record.debt
-        table.queues, table.scope = dict(record.queues), record.scope
+        table.queues = dict(record.queues)
+        table.scope = record.scope
         for warning in record.warnings:
             table.warn(warning)
-        table.cleanup, table.skips_cleanup = record.cleanup, record.skips_cleanup
-        table.holds_key, table.key_lender = record.holds_key, record.key_lender
+        table.cleanup = record.cleanup
+        table.skips_cleanup = record.skips_cleanup
+        table.holds_key = record.holds_key
+        table.key_lender = record.key_lender
         table.failure_reported = record.failure_reported
         table.streams = None if record.streams is None else Streams(record.streams)
         table.continues = record.continues
         table.activity = record.activity
-        table.deadline_from_ms, table.pause = record.deadline_from_ms, record.pause
+        table.deadline_from_ms = record.deadline_from_ms
+        table.pause = record.pause
         table.pin = record.pin
         table.expiry_from_ms = record.expiry_from_ms
         for request in record.requests:
@@ -334,7 +341,8 @@ class ExecutionTable:
 
         The total is limited too, because a replay may return more messages than a mailbox accepts.
         """
-        grown, limit = self.checkpoint_bytes + self.stream_bytes + size, max_table_bytes(level)
+        grown = self.checkpoint_bytes + self.stream_bytes + size
+        limit = max_table_bytes(level)
         total = grown + self.mailbox_bytes - from_mailbox
         return grown <= limit and total <= limit + MAX_MAILBOX_BYTES
 
@@ -468,12 +476,16 @@ class ExecutionTable:
         gone = {one.child[0] for one in self.checkpoints.values() if one.child}
         for child_id in gone - {one.child[0] for one in checkpoints if one.child}:
             self.queues.pop(child_id, None)
-        self.checkpoints, self.children, self._mailbox, self._receivers = {}, {}, {}, {}
+        self.checkpoints = {}
+        self.children = {}
+        self._mailbox = {}
+        self._receivers = {}
         self.awaited = {}
         self.places = {}
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = self.internal_records = 0
         self._past_message_ids, self._message_ids = past_ids, set(past_ids)
-        self._replies, self.is_closed = {}, False
+        self._replies = {}
+        self.is_closed = False
         self._past_bytes = sum(_ID_BYTES + _text_bytes(one) for one in past_ids)
         for checkpoint in checkpoints:
             self.put(checkpoint)
@@ -536,7 +548,8 @@ def _text_bytes(text: str) -> int:
 
 
 def _rewound(checkpoint: Checkpoint, now_ms: int) -> Checkpoint:
-    ahead_ms, until_ms = max(checkpoint.created_ms - now_ms, 0), checkpoint.until_ms
+    ahead_ms = max(checkpoint.created_ms - now_ms, 0)
+    until_ms = checkpoint.until_ms
     return replace(
         checkpoint,
         created_ms=checkpoint.created_ms - ahead_ms,

@@ -208,7 +208,8 @@ class EventBatch:
     def moved(self, execution: Execution, event: TransitionEvent, why: str) -> None:
         """Record a transition that ends an attempt, the execution, or both."""
         if event is _SUCCEED:  # the common case avoids hashing an enum
-            kind, error = _SUCCEEDED, ""
+            kind = _SUCCEEDED
+            error = ""
         else:
             kind = _BY_EVENT[event]
             error = error_type_of(execution) if event is TransitionEvent.FAIL else ""
@@ -242,14 +243,17 @@ class EventBatch:
         self, execution: Execution, what: EventKind, who: str = "", why: str = ""
     ) -> None:
         """Record an event of an execution. Call it after the change."""
-        job, tries = execution.job, execution.tries
+        job = execution.job
+        tries = execution.tries
         retried = execution.state is _SCHEDULED and execution.attempts_used
         state: int = RETRY if retried and not execution.resumes else execution.state
         number = token = 0
         if tries is not None:
             latest = tries if isinstance(tries, Attempt) else tries[-1]
-            number, token = latest.number, latest.token
-        nominal_ms, due_ms = execution.nominal_ms, execution.due_ms
+            number = latest.number
+            token = latest.token
+        nominal_ms = execution.nominal_ms
+        due_ms = execution.due_ms
         self.add(what, state, job.queue, job.id, nominal_ms, token, number, due_ms, who, why)
         if job.options is not NO_OPTIONS:
             self.note_task(job)
@@ -274,7 +278,8 @@ class EventBatch:
         self, job: Job, kind: OutcomeKind, count: int, first_ms: int, last_ms: int, why: str
     ) -> None:
         """Record that `count` nominal times of a job get no execution."""
-        what, name = _BY_OUTCOME[kind], _name_of(job)
+        what = _BY_OUTCOME[kind]
+        name = _name_of(job)
         self.add(what, 0, job.queue, job.id, last_ms, 0, count, first_ms, name, why)
         self.note_task(job)
 
@@ -287,7 +292,9 @@ class EventBatch:
             raise IndexError(place)
         if len(self._read) < len(self._written):
             self._read = self._written.getvalue()
-        read, texts, at = self._read, self._texts, place * _WIDTH
+        read = self._read
+        texts = self._texts
+        at = place * _WIDTH
         return (
             read[at],
             read[at + 1],

@@ -32,14 +32,16 @@ _GRACE_MS: Final = 10_000
 
 def expires_ms(execution: Execution) -> int:
     """Return an execution's expiry in epoch milliseconds, or `NEVER_MS`."""
-    options, table = execution.job.options, execution.table
+    options = execution.job.options
+    table = execution.table
     if table is not None and table.cleanup is not None:
         return table.cleanup.deadline_ms
     if options is NO_OPTIONS:
         return NEVER_MS
     if table is not None and table.has_suspended:
         return NEVER_MS  # it started in time, and chose to wait
-    at_ms, after_ms = options.expires_ms, options.expires_after_ms
+    at_ms = options.expires_ms
+    after_ms = options.expires_after_ms
     # A backfill is requested long after its nominal time.
     if after_ms and origin_of(execution) is not Origin.BACKFILL:
         from_ms = 0 if table is None else table.expiry_from_ms

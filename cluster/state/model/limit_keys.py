@@ -68,7 +68,9 @@ class KeyState:
 
     def record(self, limit: str, key: str) -> KeyRecord:
         """Return it as a snapshot stores it."""
-        meter, check_ms, until_ms = self.meter, self.check_ms, self.held_until_ms
+        meter = self.meter
+        check_ms = self.check_ms
+        until_ms = self.held_until_ms
         if meter is None:
             return KeyRecord(limit, key, check_ms, until_ms)
         return KeyRecord(
@@ -83,7 +85,8 @@ class KeyState:
 def from_record(record: KeyRecord, epoch: int) -> KeyState:
     """Undo `KeyState.record`."""
     state = KeyState(epoch, record.check_ms)
-    state.changed_ms, state.held_until_ms = record.changed_ms, record.held_until_ms
+    state.changed_ms = record.changed_ms
+    state.held_until_ms = record.held_until_ms
     if record.rate is not None:
         state.meter = RateMeter(record.rate, record.charged, record.charged_ms, record.starts)
     return state

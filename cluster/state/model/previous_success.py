@@ -57,7 +57,8 @@ def add_success(recurrence: Recurrence, nominal_ms: int) -> None:
 
 def recall_successes(job: Job) -> None:
     """Add the successes that the job's kept runs and its history show, where they are needed."""
-    recurrence, executions = job.recurrence, job.executions
+    recurrence = job.recurrence
+    executions = job.executions
     assert recurrence is not None
     assert isinstance(executions, Runs)
     known = [one.nominal_ms for one in executions.values() if one.state is _SUCCEEDED]

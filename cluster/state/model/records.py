@@ -394,7 +394,8 @@ class Runs:
 
     def get(self, nominal_ms: int) -> Execution | None:
         """Return the execution with a nominal time; None if there is none."""
-        first, second = self._first, self._second
+        first = self._first
+        second = self._second
         if first is None:
             return None if self._many is None else self._many.get(nominal_ms)
         if first.nominal_ms == nominal_ms:
@@ -411,7 +412,8 @@ class Runs:
 
     def add(self, execution: Execution) -> None:
         """Append an execution whose nominal time is not there."""
-        first, second = self._first, self._second
+        first = self._first
+        second = self._second
         if self._many is not None:
             self._many[execution.nominal_ms] = execution
         elif first is None:
@@ -447,7 +449,8 @@ class Runs:
         if many is not None:
             del many[execution.nominal_ms]
             if len(many) == 1:
-                self._first, self._many = many.popitem()[1], None
+                self._first = many.popitem()[1]
+                self._many = None
             return
         if execution is self._first:
             self._first = self._second
@@ -894,7 +897,8 @@ class Job:
 
         `schedule` replaces the fields of its `RecurrenceRecord`.
         """
-        executions, recurrence = self.executions, self.recurrence
+        executions = self.executions
+        recurrence = self.recurrence
         if recurrence is not None and schedule is None:
             schedule = recurrence.stored()
         fields: tuple[Any, ...] = (
@@ -1001,7 +1005,9 @@ def run_details(execution: Execution) -> RunDetails:
     recurrence = execution.job.recurrence
     if recurrence is None:
         return None, None, None
-    at_ms, asked, begun = execution.nominal_ms, recurrence.asked, recurrence.begun
+    at_ms = execution.nominal_ms
+    asked = recurrence.asked
+    begun = recurrence.begun
     return (
         asked.get(at_ms) if asked else None,
         begun.get(at_ms) if begun else None,
@@ -1038,7 +1044,8 @@ def retry_of(execution: Execution) -> RetryPolicy:
 
 def options_of(execution: Execution) -> Options:
     """Return its job's options, with the limits, batch key, task and tags that it started with."""
-    options, recurrence = execution.job.options, execution.job.recurrence
+    options = execution.job.options
+    recurrence = execution.job.recurrence
     if recurrence is None or not recurrence.begun:
         return options
     kept = recurrence.begun.get(execution.nominal_ms)

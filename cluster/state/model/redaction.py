@@ -31,7 +31,8 @@ def redact_calls(parent: Execution, children: Container[int]) -> None:
         if call.child is not None and call.child[0] in children and call.error != ERASED
     }
     for call in calls.values():
-        finished_ms, failed = call.finished_ms or parent.finished_ms, CheckpointStatus.FAILED
+        finished_ms = call.finished_ms or parent.finished_ms
+        failed = CheckpointStatus.FAILED
         table.put(replace(call, status=failed, finished_ms=finished_ms, value=b"", error=ERASED))
     table.recent_failures = [name for name in table.recent_failures if name not in calls]
     if table.streams is not None:

@@ -35,7 +35,8 @@ def status_of(execution: Execution, message_id: str) -> RequestStatus:
 
 def kept_replies(replies: Sequence[tuple[str, Checkpoint]]) -> list[Checkpoint]:
     """Return what a restart keeps of these replies, which have their request's id, oldest first."""
-    kept, free_bytes = [], KEPT_REPLY_BYTES
+    kept = []
+    free_bytes = KEPT_REPLY_BYTES
     for message_id, reply in reversed(replies[-KEPT_REPLIES:]):
         if len(reply.value) > free_bytes:
             reply = replace(reply, value=b"", message=RequestStatus.EXPIRED.value + message_id)

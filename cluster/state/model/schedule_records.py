@@ -47,7 +47,8 @@ def takes_up(new: NewJob, finished: Job, now_ms: int, own_job: int) -> bool:
 
     `own_job` is as in `PutJob`.
     """
-    options, former = new.options or NO_OPTIONS, finished.timetable
+    options = new.options or NO_OPTIONS
+    former = finished.timetable
     assert former is not None
     assert new.timetable is not None
     owners = {owner_tag(options), owner_tag(finished.options)} - {""}
@@ -70,8 +71,10 @@ def copy_record(source: Recurrence, target: Recurrence) -> None:
         target.ran_early = list(source.ran_early)
     target.made = migration.runs_of(source)
     target.immediate_ms = NO_IMMEDIATE_RUN
-    target.paused_ms, target.pause_reason = source.paused_ms, source.pause_reason
-    target.resume_ms, target.skips = source.resume_ms, source.skips
+    target.paused_ms = source.paused_ms
+    target.pause_reason = source.pause_reason
+    target.resume_ms = source.resume_ms
+    target.skips = source.skips
     target.successes = source.successes[-1:]
 
 
@@ -79,7 +82,8 @@ def rewind_record(record: Recurrence, now_ms: int) -> None:
     """Bring a finished job's record back to the present. Its last success does not run again."""
     record.planned_ms = record.passed_ms = min(record.planned_ms, now_ms)
     if record.successes and (ran_ms := record.successes[-1]) > now_ms:
-        record.ran_early, record.successes = sorted([*record.ran_early, (ran_ms, ran_ms)]), []
+        record.ran_early = sorted([*record.ran_early, (ran_ms, ran_ms)])
+        record.successes = []
 
 
 def go_on_from(record: Recurrence, now_ms: int, *, keeps_last_end: bool) -> None:

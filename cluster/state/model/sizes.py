@@ -224,7 +224,8 @@ def execution_bytes(execution: Execution) -> int:
     It includes the job, because the execution keeps the job in memory. Only the unfinished
     occurrences of a schedule that goes on leave the job out: the schedule is charged for it.
     """
-    job, tries = execution.job, execution.tries
+    job = execution.job
+    tries = execution.tries
     recurrence = job.recurrence
     size = EXECUTION_BYTES + len(execution.result)
     if recurrence is None or recurrence.ended or execution.state in TERMINAL:
@@ -250,7 +251,8 @@ def execution_bytes(execution: Execution) -> int:
 
 def delivery_bytes(execution: Execution) -> int:
     """Return what an execution counts toward the size of a claim: payload and checkpoints."""
-    size, table = len(payload_of(execution)), execution.table
+    size = len(payload_of(execution))
+    table = execution.table
     if table is None:
         return size
     size += table.stream_bytes  # more than the list of their sources
@@ -258,7 +260,8 @@ def delivery_bytes(execution: Execution) -> int:
 
 
 def _details_bytes(attempt: Attempt) -> int:
-    size, error = len(attempt.progress) + len(attempt.output), attempt.error
+    size = len(attempt.progress) + len(attempt.output)
+    error = attempt.error
     if error is not None:
         size += _STRING + string_bytes(error.error_type) + string_bytes(error.message)
         size += string_bytes(error.backtrace)

@@ -57,7 +57,8 @@ class StartWindow:
 
     def available_at_ms(self, rate: RateLimit, wanted: int) -> int:
         """Return when `wanted` further starts fit, which must not be more than the limit."""
-        excess, at_ms = self._total + wanted - rate.executions, 0
+        excess = self._total + wanted - rate.executions
+        at_ms = 0
         for place, count in enumerate(self._counts):
             if excess <= 0:
                 break

@@ -70,7 +70,8 @@ class Stream:
             return
         self.last_id += items.count
         self.size += len(items.data)
-        count, end = last.count + items.count, last.end + items.count
+        count = last.count + items.count
+        end = last.end + items.count
         self.chunks[-1] = Chunk(last.source, count, last.data + items.data, self.last_id, end)
 
     def _add(self, source: str, count: int, data: bytes) -> None:
@@ -91,7 +92,8 @@ class Stream:
         """Remove the items of some sources, from the chunk at the place `start` on."""
         chunks = enumerate(self.chunks[start:], start)
         places = (place for place, one in chunks if is_discarded(one.source))
-        first, kept = next(places, len(self.chunks)), self.kept
+        first = next(places, len(self.chunks))
+        kept = self.kept
         for place, chunk in enumerate(self.cut(first), first):
             if not is_discarded(chunk.source):
                 self._add(chunk.source, chunk.count, chunk.data)
@@ -102,14 +104,17 @@ class Stream:
 
         Return the rest of that stream, as the count and data of each chunk.
         """
-        data, offset, count = b"".join(chunk.data for chunk in original), 0, 0
+        data = b"".join(chunk.data for chunk in original)
+        offset = 0
+        count = 0
         for place, chunk in enumerate(self.chunks):
             if chunk.source != source:
                 continue
             if not data.startswith(chunk.data, offset):
                 self.discard(source.__eq__, place)
                 break
-            offset, count = offset + len(chunk.data), count + chunk.count
+            offset = offset + len(chunk.data)
+            count = count + chunk.count
         rest = []
         for chunk in original:
             if chunk.end > count:

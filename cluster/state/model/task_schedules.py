@@ -37,7 +37,8 @@ def is_paused_by_hand(job: Job) -> bool:
 
 def home_of(job: Job) -> str:
     """Return the queue with which the name of a task's schedule begins; "" for any other job."""
-    recurrence, put = job.recurrence, job.options.put
+    recurrence = job.recurrence
+    put = job.options.put
     if recurrence is None or not recurrence.name or not has_task_owner(job.options):
         return ""
     return job.queue if put is None else put.home
@@ -53,7 +54,8 @@ def name_given(job: Job) -> str:
 def shown_name(job: Job) -> str:
     """Return a recurring job's name, or the put's if that had to be rewritten; "" without one."""
     assert job.recurrence is not None
-    name, given = job.recurrence.name, name_given(job)
+    name = job.recurrence.name
+    given = name_given(job)
     return name if name.endswith(f".{given}") else given
 
 

@@ -99,7 +99,8 @@ def is_ahead(one: Execution, other: Execution, level: int) -> bool:
     """Return whether an execution is ahead of another in their line."""
     if one is other:
         return False
-    place, other_place = place_in_line(one, level), place_in_line(other, level)
+    place = place_in_line(one, level)
+    other_place = place_in_line(other, level)
     if place[0] != other_place[0]:  # compiled code compares numbers much faster than tuples
         return place[0] < other_place[0]
     return place[1] < other_place[1] if place[1] != other_place[1] else place < other_place
@@ -145,10 +146,12 @@ def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bo
 
 def outcome_of(execution: Execution) -> OccurrenceOutcome:
     """Return the history entry for an execution that has ended."""
-    kind, reason = _FIRED, _STATE_NAMES[execution.state]
+    kind = _FIRED
+    reason = _STATE_NAMES[execution.state]
     if execution.state is _SKIPPED:
         if execution.reason == EXPIRED:
-            kind, reason = OutcomeKind.SKIPPED, EXPIRED
+            kind = OutcomeKind.SKIPPED
+            reason = EXPIRED
         else:
             name, _, reason = execution.reason.partition(":")
             kind = OutcomeKind[name.upper()]

@@ -104,7 +104,9 @@ class Graph:
 
     def append(self, step: StepDefinition) -> None:
         """Add a step whose parents are present."""
-        place, job, after = len(self.steps), step.job, step.after
+        place = len(self.steps)
+        job = step.job
+        after = step.after
         self.steps.append(step)
         self.places[step.name] = place
         self.children.append([])
@@ -165,7 +167,8 @@ class Subgraph:
 
     def has_failed(self, place: int) -> bool:
         """Return whether an ended step has failed, or one of the steps that it added."""
-        end, added = self.ends[place], self.added.get(place)
+        end = self.ends[place]
+        added = self.added.get(place)
         assert end is not None
         return end.failed or (added is not None and added.failed)
 
@@ -175,7 +178,8 @@ class Subgraph:
         twin.states, twin.open = bytearray(self.states), bytearray(self.open)
         twin.unmet, twin.causes = self.unmet.copy(), self.causes.copy()
         twin.jobs, twin.ends, twin.added = self.jobs.copy(), self.ends.copy(), self.added.copy()
-        twin.open_steps, twin.failed = self.open_steps, self.failed
+        twin.open_steps = self.open_steps
+        twin.failed = self.failed
         twin.result_bytes = self.result_bytes
         return twin
 
@@ -257,11 +261,18 @@ class Workflow:
     def copy(self) -> Workflow:
         """Return a copy that shares only the subgraphs with this record."""
         twin = Workflow(self.id, self.name, self.created_ms)
-        twin.finished_ms, twin.state, twin.cancel = self.finished_ms, self.state, self.cancel
-        twin.retries, twin.started_by, twin.dropping = self.retries, self.started_by, self.dropping
-        twin.subgraphs, twin.subgraphs_made = self.subgraphs.copy(), self.subgraphs_made
-        twin.schedule_queue, twin.scope = self.schedule_queue, self.scope
-        twin.time_zone, twin.previous_success_ms = self.time_zone, self.previous_success_ms
+        twin.finished_ms = self.finished_ms
+        twin.state = self.state
+        twin.cancel = self.cancel
+        twin.retries = self.retries
+        twin.started_by = self.started_by
+        twin.dropping = self.dropping
+        twin.subgraphs = self.subgraphs.copy()
+        twin.subgraphs_made = self.subgraphs_made
+        twin.schedule_queue = self.schedule_queue
+        twin.scope = self.scope
+        twin.time_zone = self.time_zone
+        twin.previous_success_ms = self.previous_success_ms
         twin.agenda, twin.counts = self.agenda.copy(), self.counts.copy()
         twin.queues, twin.edges, twin.size = self.queues.copy(), self.edges, self.size
         return twin

@@ -7,7 +7,8 @@ import msgspec
 
 ROLES = ("submit", "work", "read", "operate", "backup", "admin")
 DIGEST_BYTES = 32
-_MIN_USE_STEP_MS, _MAX_USE_STEP_MS = 10_000, 6 * 3_600_000
+_MIN_USE_STEP_MS = 10_000
+_MAX_USE_STEP_MS = 6 * 3_600_000
 
 Scope = tuple[str, ...]
 """Queue names, and prefixes that end in `*`. Empty means all queues."""

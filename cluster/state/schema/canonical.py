@@ -23,7 +23,8 @@ def canonical_settings(value: Any) -> Any:
     """Replace each struct with a list of its fields, without later ones that have defaults."""
     fields = value
     if isinstance(value, msgspec.Struct):
-        fields, defaults = list(msgspec.structs.astuple(value)), list(value.__struct_defaults__)
+        fields = list(msgspec.structs.astuple(value))
+        defaults = list(value.__struct_defaults__)
         always = _ALWAYS.get(type(value).__name__, 0)
         while len(fields) > always and defaults and fields[-1] == defaults.pop():
             fields.pop()

@@ -409,6 +409,7 @@ class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def required_level(self) -> int:
         """Return the feature level that its options and its timetable need."""
-        options, timetable = self.options, self.timetable
+        options = self.options
+        timetable = self.timetable
         level = feature_levels.FIRST_LEVEL if options is None else options.required_level()
         return level if timetable is None else max(level, timetable.required_level())

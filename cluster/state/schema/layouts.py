@@ -29,7 +29,8 @@ class NamedFields:
 
     def __init__(self, struct: type[msgspec.Struct], *computed: str) -> None:
         """The caller handles the fields in `computed`, which are given in the layout's order."""
-        fields, tag = struct.__struct_fields__, struct.__struct_config__.tag
+        fields = struct.__struct_fields__
+        tag = struct.__struct_config__.tag
         self._names = [name for name in fields if name not in computed]
         self._read = attrgetter(*self._names)
         self._places = [fields.index(name) for name in computed]

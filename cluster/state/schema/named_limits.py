@@ -61,7 +61,8 @@ class Override(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def over(self, allowance: Allowance) -> Allowance:
         """Return an allowance with these values in place of its own."""
-        places, rate = self.max_concurrency, self.rate_limit or allowance.rate_limit
+        places = self.max_concurrency
+        rate = self.rate_limit or allowance.rate_limit
         return Allowance(
             allowance.max_concurrency if places == -1 else places,
             rate if rate is not None and rate.executions else None,

@@ -160,7 +160,8 @@ def are_valid_uses(uses: Uses) -> bool:
 
 def is_valid_allowance(allowance: Allowance) -> bool:
     """Check the allowance of a named limit."""
-    rate, places = allowance.rate_limit, allowance.max_concurrency
+    rate = allowance.rate_limit
+    places = allowance.max_concurrency
     return 0 <= places <= bounds.MAX_CONCURRENCY and (rate is None or _is_rate(rate, MAX_COST))
 
 

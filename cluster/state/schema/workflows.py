@@ -117,7 +117,8 @@ class StepEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return it with the log times that are later than `now_ms` set back to that."""
         if max(self.started_ms, self.finished_ms) <= now_ms:
             return self
-        started_ms, finished_ms = min(self.started_ms, now_ms), min(self.finished_ms, now_ms)
+        started_ms = min(self.started_ms, now_ms)
+        finished_ms = min(self.finished_ms, now_ms)
         return msgspec.structs.replace(self, started_ms=started_ms, finished_ms=finished_ms)
 
 

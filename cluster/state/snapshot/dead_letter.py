@@ -120,7 +120,8 @@ def decode_letter(
     states = (ExecutionState.DEAD, *(STOPPED if or_stopped else ()))
     try:
         record = _decode(encoded)
-        job, dead = record.job, record.job.execution
+        job = record.job
+        dead = record.job.execution
         if (
             dead is None
             or (job.id, dead.job, dead.nominal_ms) != (job_id, job_id, nominal_ms)

@@ -87,7 +87,8 @@ class JobLoader:
         return execution, self._store.keys.kept(job.id)
 
     def _job(self, record: JobRecord) -> None:
-        job, execution = Job.from_record(record), record.execution
+        job = Job.from_record(record)
+        execution = record.execution
         if (job.recurrence is None) is (execution is None):
             refuse(f"job {job.id} is neither one-shot nor recurring")
         self._check_job(job)

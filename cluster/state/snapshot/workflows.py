@@ -171,10 +171,12 @@ class WorkflowLoader:
         self._unlisted += not (running or record.dropping)
 
     def _begin_subgraph(self, record: SubgraphRecord) -> None:
-        workflow, graph = self._workflow, self._index.graphs.get(record.graph)
+        workflow = self._workflow
+        graph = self._index.graphs.get(record.graph)
         if workflow is None or graph is None or not graph.steps or graph.id in self._index.drafts:
             refuse(f"a workflow refers to the unknown graph {record.graph}")
-        owner, place = workflow.subgraphs.get(record.owner), record.owner_place
+        owner = workflow.subgraphs.get(record.owner)
+        place = record.owner_place
         if owner is None:
             valid = record.number == 0
         else:
@@ -182,11 +184,14 @@ class WorkflowLoader:
         if not valid or record.number in workflow.subgraphs:
             refuse(f"added steps of workflow {workflow.id} belong to no step")
         subgraph = self._subgraph = Subgraph(workflow, record.number, graph, owner, place)
-        subgraph.failed, subgraph.result_bytes = record.failed, record.result_bytes
+        subgraph.failed = record.failed
+        subgraph.result_bytes = record.result_bytes
         self._place = 0
 
     def _step(self, record: StepRecord) -> None:
-        subgraph, place, state = self._subgraph, self._place, record.state
+        subgraph = self._subgraph
+        place = self._place
+        state = record.state
         if subgraph is None:
             refuse("a step belongs to no workflow")
         job = self._store.jobs.get(record.job)
@@ -202,9 +207,11 @@ class WorkflowLoader:
         ):
             name = subgraph.name_of(place)
             refuse(f"step {name!r} of workflow {subgraph.workflow.id} does not match its job")
-        subgraph.states[place], subgraph.open[place] = state, record.open
+        subgraph.states[place] = state
+        subgraph.open[place] = record.open
         subgraph.open_steps -= 1 - record.open
-        subgraph.unmet[place], subgraph.causes[place] = record.unmet, record.cause
+        subgraph.unmet[place] = record.unmet
+        subgraph.causes[place] = record.cause
         subgraph.jobs[place], subgraph.ends[place] = record.job, record.end
         if record.job:
             self._index.steps_by_job[record.job] = (subgraph, place)

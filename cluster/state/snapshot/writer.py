@@ -260,7 +260,8 @@ class SnapshotWriter(ChangeListener):
 
     def attach(self) -> None:
         """Receive the store's change notifications until `close`."""
-        self.older, self._store.dump = self._store.dump, self
+        self.older = self._store.dump
+        self._store.dump = self
         self._store.workflows.views.append(self._workflows)
 
     def reads(self, store: Store) -> bool:
@@ -316,7 +317,8 @@ class SnapshotWriter(ChangeListener):
         for batch in _batches(self._sections()):
             for kind, records in batch.items():
                 counts[kind] += len(records)
-                data, at = b"".join(records), 0
+                data = b"".join(records)
+                at = 0
                 while len(data) - at > BYTES_PER_PIECE and self._level >= LARGE_VALUES:
                     head = CHUNK_HEAD.pack(_PAIR, sections.PIECE, _BINARY_32, BYTES_PER_PIECE)
                     yield head + data[at : at + BYTES_PER_PIECE]

@@ -113,8 +113,8 @@ RULES = (
         "limited-cancel-reaches-every-descendant",
         "A child inherits the scope of the cancel that has reached it.",
         f"{APPLY}/durable/endings.py::abandon",
-        "True, scope",
-        "True, ()",
+        "child.table.scope = scope",
+        "child.table.scope = ()",
         [CANCEL],
     ),
     Mutant(

@@ -93,8 +93,8 @@ RULES = (
         "sign-on-user-name-unverified",
         "A user name that is an unverified address gets no grant by name.",
         f"{SIGN_ON}._verify",
-        'names, hint = ["*"]',
-        "names, hint = names",
+        'names = ["*"]',
+        "pass",
         ["test_unverified_address_as_a_user_name_gets_no_grant_by_name"],
     ),
     Mutant(

@@ -212,8 +212,8 @@ RULES = (
         "next-disk-inherits-the-entry",
         "Each new disk has its own catch-up entry.",
         f"{PROGRESS}::FollowerProgress.recognise",
-        "self.incarnation, self.votes, self.join_index = incarnation, votes, None",
-        "self.incarnation, self.votes = incarnation, votes",
+        "self.join_index = None",
+        "pass",
         ["test_each_new_disk_gets_its_own_catch_up_entry"],
     ),
     Mutant(

@@ -36,8 +36,8 @@ RULES = (
         "archive-claims-replayed-entries",
         "A write does not claim entries whose rows were left out as already stored.",
         f"{FEED}._capture",
-        "self.bytes, self._taken = 0, (index, time_ms)",
-        "self.bytes = 0",
+        "self._taken = (index, time_ms)",
+        "pass",
         ["test_archive_lost_during_log_replay_is_refilled_completely"],
     ),
     Mutant(

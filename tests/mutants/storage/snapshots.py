@@ -17,8 +17,8 @@ RULES = (
         "older-snapshots-see-changes",
         "Every snapshot in progress keeps a job as it was, not only the newest snapshot.",
         "cluster/state/snapshot/writer.py::SnapshotWriter.attach",
-        "self._store.dump, self\n",
-        "None, self\n",
+        "self.older = self._store.dump\n",
+        "self.older = None\n",
         ["test_overlapping_snapshots_each_show_the_state_at_their_own_start"],
     ),
     Mutant(

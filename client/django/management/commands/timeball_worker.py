@@ -32,7 +32,8 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        add, context = parser.add_argument, click.Context(worker)
+        add = parser.add_argument
+        context = click.Context(worker)
         add("modules", nargs="*", metavar="MODULE", help="More modules that define tasks.")
         add("--backend", help="Alias in TASKS. [default: default]")
         for option in _OPTIONS:

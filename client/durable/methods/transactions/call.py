@@ -119,7 +119,8 @@ class TransactionCall(ValueCall):
         return running.result()
 
     async def _apply(self, transaction: Transaction) -> Fields:
-        row, self._is_committing = self._row(), False
+        row = self._row()
+        self._is_committing = False
         if (fields := await row.take(transaction, "open")) is None:
             self._raise_if_stopped()
             warn_of_changes = self._watch_data(with_shared=lambda: False)

@@ -105,7 +105,8 @@ async def _begin_scoped(scoped: Any, is_async: bool, stack: AsyncExitStack) -> T
 
     # In Flask, the threads of a task's concurrent calls have the same scope.
     with _creating_session:
-        is_new, session = not scoped.registry.has(), scoped()
+        is_new = not scoped.registry.has()
+        session = scoped()
         turn = session.info.setdefault(__name__, threading.RLock())
     stack.enter_context(turn)
     if is_new and is_async:  # its scope may be the asyncio task of this call, which now ends

@@ -22,12 +22,21 @@ if sys.platform == "win32":
     RETRY_S = 2.0
     """How long a busy file is waited for. The lock of a node's data allows a write 3 s to end."""
     _RETRY_PAUSE_S = 0.01
-    _ACCESS_DENIED, _SHARING_VIOLATION, _LOCK_VIOLATION = 5, 32, 33
-    _READ, _WRITE = 0x8000_0000, 0x4000_0000
-    _SHARE_WRITE, _SHARE_ALL = 2, 7
-    _CREATE_NEW, _CREATE_ALWAYS, _OPEN_EXISTING, _OPEN_ALWAYS = 1, 2, 3, 4
-    _REPLACE_EXISTING, _WRITE_THROUGH = 1, 8
-    _FAIL_IMMEDIATELY, _EXCLUSIVE = 1, 2
+    _ACCESS_DENIED = 5
+    _SHARING_VIOLATION = 32
+    _LOCK_VIOLATION = 33
+    _READ = 0x8000_0000
+    _WRITE = 0x4000_0000
+    _SHARE_WRITE = 2
+    _SHARE_ALL = 7
+    _CREATE_NEW = 1
+    _CREATE_ALWAYS = 2
+    _OPEN_EXISTING = 3
+    _OPEN_ALWAYS = 4
+    _REPLACE_EXISTING = 1
+    _WRITE_THROUGH = 8
+    _FAIL_IMMEDIATELY = 1
+    _EXCLUSIVE = 2
     _LOCKED_BYTE = 2**30
     """A lock also blocks reads and writes, so it covers one byte that no locked file has."""
     _seeking = threading.Lock()

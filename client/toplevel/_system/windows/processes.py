@@ -25,8 +25,10 @@ if sys.platform == "win32":
     PARENT_VARIABLE = "_TIMEBALL_PARENT"
     """The id of a process whose end is a request to stop."""
     _INFINITE = 0xFFFF_FFFF
-    _EVENT_MODIFY_STATE, _SYNCHRONIZE = 2, 0x10_0000
-    _DUPLICATE_HANDLE, _SAME_ACCESS = 0x40, 2
+    _EVENT_MODIFY_STATE = 2
+    _SYNCHRONIZE = 0x10_0000
+    _DUPLICATE_HANDLE = 0x40
+    _SAME_ACCESS = 2
     _INPUT_POLL_S = 0.2
     _TICK = signal.SIGFPE
     """Windows has no signal for timers, and Python's arithmetic never raises this one."""

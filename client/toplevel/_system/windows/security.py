@@ -17,13 +17,19 @@ if sys.platform == "win32":
 
     from timeball._system.windows.api import check, error_of, kernel, security
 
-    _SYSTEM, _ADMINISTRATORS, _EVERYONE = "S-1-5-18", "S-1-5-32-544", "S-1-1-0"
+    _SYSTEM = "S-1-5-18"
+    _ADMINISTRATORS = "S-1-5-32-544"
+    _EVERYONE = "S-1-1-0"
     _NO_OTHER_USER = ("S-1-3-", "S-1-15-")
     """These stand for a file's owner, and for sandboxes, whose user must have access too."""
     _FILE = 1
-    _OWNER, _ACCESS_LIST, _NOT_INHERITED = 1, 4, 0x8000_0000
-    _TOKEN_QUERY, _TOKEN_USER = 8, 1
-    _ALLOWS, _DENIES = 0, 1
+    _OWNER = 1
+    _ACCESS_LIST = 4
+    _NOT_INHERITED = 0x8000_0000
+    _TOKEN_QUERY = 8
+    _TOKEN_USER = 1
+    _ALLOWS = 0
+    _DENIES = 1
     _SID_OFFSET = 8
     """An entry of an access list has its type, flags, size and rights, and then its SID."""
     _ALREADY_EXISTS = 183
@@ -85,7 +91,9 @@ if sys.platform == "win32":
 
     def _read(path: Path) -> tuple[str, set[str]]:
         """Return the owner, and those whom the access list grants any right."""
-        sid, entries, descriptor = c_void_p(), c_void_p(), c_void_p()
+        sid = c_void_p()
+        entries = c_void_p()
+        descriptor = c_void_p()
         results = (byref(sid), None, byref(entries), None, byref(descriptor))
         parts = _OWNER | _ACCESS_LIST
         if code := security.GetNamedSecurityInfoW(os.fspath(path), _FILE, parts, *results):

@@ -100,7 +100,8 @@ class Probe:
 
     def report(self) -> Report:
         with self._lock:
-            counters, self._counters = self._counters, ProcessCounters()
+            counters = self._counters
+            self._counters = ProcessCounters()
         if (session := self._session) is None:
             return Report(counters=counters)
         slots = {

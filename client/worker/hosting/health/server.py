@@ -38,9 +38,11 @@ class HealthServer:
         self._supervised: tuple[Sequence[ProcessCondition], Sequence[Report]] | None = None
         self._lock = threading.Lock()
         if isinstance(source, str):
-            listener, self._totals = _listen(source), ProcessCounters()
+            listener = _listen(source)
+            self._totals = ProcessCounters()
         else:
-            listener, self._totals = socket.socket(fileno=source[0]), source[1]
+            listener = socket.socket(fileno=source[0])
+            self._totals = source[1]
             listener.set_inheritable(False)
         self._http = _Server(listener, self)
         threading.Thread(
@@ -98,7 +100,8 @@ class HealthServer:
 
 
 def _render_gauges(live: bool, ready: int, reports: Sequence[Report]) -> str:
-    busy, capacity = Counter[str](), Counter[str]()
+    busy = Counter[str]()
+    capacity = Counter[str]()
     for report in reports:
         for queue, slots in report.slots.items():
             busy[queue] += slots[0]
@@ -124,7 +127,8 @@ def _listen(address: str) -> socket.socket:
             f"the health address must be HOST:PORT, such as 127.0.0.1:9400, or :9400 for all "
             f"interfaces; got {address!r}"
         )
-    host, port = found[1] or found[2], int(found[3])
+    host = found[1] or found[2]
+    port = int(found[3])
     both = not host and socket.has_dualstack_ipv6()
     kind = socket.AF_INET6 if both or found[1] else socket.AF_INET
     try:
@@ -139,7 +143,8 @@ class _Server(ThreadingTCPServer):
     def __init__(self, listener: socket.socket, health: HealthServer) -> None:
         super().__init__(listener.getsockname(), _Handler, bind_and_activate=False)
         self.socket.close()
-        self.socket, self.health = listener, health
+        self.socket = listener
+        self.health = health
 
     def handle_error(self, *_: Any) -> None:
         log.debug("a health request failed", exc_info=True)

@@ -34,7 +34,8 @@ async def check_schedules(call: ApiCall) -> messages.ScheduleChecked:
     for named in body.jobs:
         call.require_access(named.job.queue)
     await call.wait_until_fresh()
-    applied_index, reconciler = call.services.applied_index, Reconciler(call, body.reserved)
+    applied_index = call.services.applied_index
+    reconciler = Reconciler(call, body.reserved)
     results = [(await reconciler.plan(named)).checked for named in body.jobs]
     return messages.ScheduleChecked(results, applied_index)
 

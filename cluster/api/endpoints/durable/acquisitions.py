@@ -36,8 +36,10 @@ def parse_acquire(
     rest = replace(item, limits=None, settle=False, call_hash=0)
     if not limits or astuple(rest) != astuple(bare):  # the items of a large body are of a subclass
         raise InvalidRequest.at("limits", "needs the kind 'sleep', at least one limit, and no time")
-    services, identity = call.services, call.identity(item.execution_id)
-    execution, known = services.state.execution(*identity), _stored(call, item)
+    services = call.services
+    identity = call.identity(item.execution_id)
+    execution = services.state.execution(*identity)
+    known = _stored(call, item)
     renews = item.name.startswith(OWN_PREFIX)
     # Work that was accepted waits if its limit is lowered, as a job does.
     uses = parse_uses(call, limits, "limits", must_fit=not (known or renews or item.settle))

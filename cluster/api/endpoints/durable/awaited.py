@@ -56,7 +56,8 @@ def parse_wait(
     """Add the awaited job to a write. Also return the size of the outcome that it then carries."""
     if item.job is not None or item.inherit or item.streams:
         raise InvalidRequest.at("awaited_id", "not allowed with `job`, `inherit` or `streams`")
-    state, other = call.services.state, found[item.awaited_id or ""]
+    state = call.services.state
+    other = found[item.awaited_id or ""]
     if isinstance(other, TimeballError):
         raise other
     if other is None:  # a job that is hidden from the caller looks the same

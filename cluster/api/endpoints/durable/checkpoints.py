@@ -134,7 +134,8 @@ async def _propose(
     operation: Callable[[list[Any]], operations.AnyOperation],
 ) -> list[Any]:
     """Return each item's result, or the error that `parse` raised. `parse` also gives a size."""
-    services, time_slice = call.services, call.services.time_slice
+    services = call.services
+    time_slice = call.services.time_slice
     require_durable_tasks(services)
     known: dict[int, TimeballError | Written] = {}
     parts: list[list[Any]] = []
@@ -260,7 +261,8 @@ def _parse_append(
     head = item.execution_id, item.token, messages.STREAMS_CHECKPOINT
     if astuple(item) != astuple(messages.CheckpointWrite(*head, append=given)):
         raise InvalidRequest.at("append", f"needs the name {head[2]!r}, and no other field")
-    items, size = [], _OVERHEAD_BYTES + 4 * sum(map(len, given.discard))
+    items = []
+    size = _OVERHEAD_BYTES + 4 * sum(map(len, given.discard))
     for (stream, source), group in groupby(given.items, attrgetter("stream", "source")):
         values = [pack_value(one.value, "value") for one in group]
         items.append(Items(stream, source, len(values), b"".join(values)))

@@ -98,13 +98,15 @@ async def _propose(
     ended = await _find_original(call)
     rewind = parse_rewind(body)
     rewind = rewind._replace(checkpoint=_checkpoint_named(call, ended, rewind.checkpoint))
-    job, options = ended.job, options_of(ended)
+    job = ended.job
+    options = options_of(ended)
     call.require_limits_of(job, options)
     payload = edited_payload(job, payload_of(ended), messages.RerunRequest())
     copy = copy_of(call, job, options, payload)
     new = JobParser(call).build(copy, "", app=options.app).job
     await services.time_slice.wait_for_time()
-    moved, keeps_version = letters_moved(services.state.counters), body.version is None
+    moved = letters_moved(services.state.counters)
+    keeps_version = body.version is None
     record, related = await continued_table(call, ended, rewind, keeps_version=keeps_version)
     table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))
     if _may_have_other_arguments(ended) and not all(

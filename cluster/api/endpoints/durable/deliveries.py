@@ -38,7 +38,9 @@ endpoints = Endpoints("durable tasks")
 async def get_delivery(call: ApiCall) -> messages.Delivery:
     await call.wait_until_fresh()
     execution = await require_execution(call, call.request.parameters["execution_id"])
-    state, form, job = call.services.state, call.request.response_format, execution.job
+    state = call.services.state
+    form = call.request.response_format
+    job = execution.job
     durable = None
     if execution.table is not None:
         if hides_outcomes(call, execution.table):

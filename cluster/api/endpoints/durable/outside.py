@@ -112,7 +112,8 @@ async def deliver(
         execution = await _recipient(call, body)
     if (earlier := await earlier_recipient(call, body)) is not None:
         return _sent(call, _id_of(earlier), message_id, duplicate=True)
-    job, execution_id = execution.job, _id_of(execution)
+    job = execution.job
+    execution_id = _id_of(execution)
     if job.options.workflow is not None:
         raise Conflict(f"execution {execution_id} runs a workflow: send to one of its steps")
     if is_planned(execution, services.now_ms()):
@@ -148,7 +149,8 @@ async def deliver(
 
 def _refuse_deadlock(call: ApiCall, asked: Execution) -> None:
     """A task waits for room in an inbox, unless the error lacks the reason `INBOX_FULL`."""
-    state, waits = call.services.state, call.services.inbox_waits
+    state = call.services.state
+    waits = call.services.inbox_waits
     asker_id, token = preferred_asker(call.request)
     if (asker := state.execution(*call.identity(asker_id))) is None:
         return
@@ -260,7 +262,8 @@ async def _latest_with(call: ApiCall, key: str, queue: str | None) -> Execution 
     problems=(Conflict,),
 )
 async def end_sleep(call: ApiCall) -> messages.SleepEnded:
-    services, text = call.services, call.request.parameters["execution_id"]
+    services = call.services
+    text = call.request.parameters["execution_id"]
     name: str = call.body().name or ""
     require_durable_tasks(services)
     write = Write(call, ChangeStatus)

@@ -92,7 +92,8 @@ async def _expect_reply(call: ApiCall, sent: messages.MessageSent) -> None:
     replies={200: _OUTCOME},
 )
 async def get_reply(call: ApiCall) -> HandlerResult:
-    execution_id, message_id = call.request.parameters["execution_id"], call.query.get("message_id")
+    execution_id = call.request.parameters["execution_id"]
+    message_id = call.query.get("message_id")
     await call.wait_until_fresh()
     if not message_id:
         await require_execution(call, execution_id)
@@ -106,7 +107,8 @@ async def get_reply(call: ApiCall) -> HandlerResult:
 async def _outcome(
     call: ApiCall, execution_id: str, message_id: str, *, duplicate: bool
 ) -> HandlerResult:
-    waiters, clock = call.services.completion_waiters, asyncio.get_running_loop().time
+    waiters = call.services.completion_waiters
+    clock = asyncio.get_running_loop().time
     if (copied := _copied_outcome(call, execution_id, message_id, duplicate)) is not None:
         return HandlerResult(copied)
     execution = await require_execution(call, execution_id)
@@ -164,7 +166,8 @@ def _render(
     if reply is not None and status is not RequestStatus.EXPIRED:
         fields = _reply_fields(call, status, reply.value)
     elif status is RequestStatus.UNANSWERED and execution.state is ExecutionState.DEAD:
-        last, limit = execution.latest.error, messages.MAX_REPLY_ERROR_CHARS
+        last = execution.latest.error
+        limit = messages.MAX_REPLY_ERROR_CHARS
         if last is not None:
             fields["error"] = messages.ReplyError(last.error_type[:limit], last.message[:limit])
     return messages.RequestView(

@@ -136,9 +136,11 @@ async def _open(call: ApiCall, follow: bool) -> Body | None:
     if not re.fullmatch(messages.STREAM_NAME, call.request.parameters["stream"]):
         raise NotFound.at("stream", "a name has 1 to 100 letters, digits and characters of `_.:-`")
     last = call.request.headers.get(events.LAST_EVENT_ID, "")
-    field, text = "after", call.query.get("after", "")
+    field = "after"
+    text = call.query.get("after", "")
     if last not in ("", _END):
-        field, text = events.LAST_EVENT_ID, last
+        field = events.LAST_EVENT_ID
+        text = last
     position = None if text == messages.STREAM_END else _parse_position(field, text)
     is_packed = call.query.choice("encoding", ("json", "msgpack")) == "msgpack"
     reader = _Reader(call, position, base64.b64encode if is_packed else _as_json)
@@ -168,7 +170,8 @@ async def _with_index(
     async with aclosing(parts):
         async for part in parts:
             if part.startswith(b"id: ") and (index := call.services.applied_index) != sent:
-                part, sent = b"index: %d\n%b" % (index, part), index
+                part = b"index: %d\n%b" % (index, part)
+                sent = index
             yield part
 
 
@@ -201,7 +204,8 @@ class _Reader:
         return execution, by_name.get(parameters["stream"], _NO_STREAM)
 
     async def _load(self, execution_id: str) -> Execution:
-        services, identity = self._call.services, (0, 0)
+        services = self._call.services
+        identity = (0, 0)
         with suppress(ValueError):  # `require_execution` explains what is wrong
             identity = decode_execution_id(execution_id)
         is_quick = self._is_small or services.state.execution(*identity) is not None
@@ -222,16 +226,19 @@ class _Reader:
     async def parts(self, follow: bool) -> AsyncGenerator[bytes, None]:
         """Yield the stream in parts of bounded size, each produced in bounded time."""
         services = self._call.services
-        waiters, clock = services.completion_waiters, asyncio.get_running_loop().time
+        waiters = services.completion_waiters
+        clock = asyncio.get_running_loop().time
         idle_s = events.KEEP_ALIVE_S if self._call.principal is None else CHECK_INTERVAL_S
-        sent_s, has_waited = -events.KEEP_ALIVE_S, False
+        sent_s = -events.KEEP_ALIVE_S
+        has_waited = False
         waiters.readers += 1
         try:
             if self._starts_at_end:  # so that the client has a position before the first item
                 yield self._discard_frame()
             while True:
                 execution, stream = await self._find_again()
-                discard, chunks = self._discard(stream), self._window(stream, waiters.sending)
+                discard = self._discard(stream)
+                chunks = self._window(stream, waiters.sending)
                 if discard or chunks:
                     del execution, stream  # a slow client must not keep a whole archived record
                     waiters.sending += 1
@@ -295,14 +302,17 @@ class _Reader:
 
     def _window(self, stream: Stream, readers: int) -> list[Chunk]:
         """Return the next chunks, at least one if there is any."""
-        place, limit = stream.place_after(self._position.last_id), _WINDOW_BYTES // max(readers, 8)
+        place = stream.place_after(self._position.last_id)
+        limit = _WINDOW_BYTES // max(readers, 8)
         chunks = stream.chunks[place : place + _MAX_WINDOW_CHUNKS]
         sizes = takewhile(lambda size: size < limit, accumulate(map(chunk_bytes, chunks)))
         return chunks[: 1 + len(list(sizes))]
 
     def _frames(self, chunk: Chunk) -> bytes:
-        values, suffix = split_items(chunk), self._position.suffix
-        first, offset = self._position.length + 1, chunk.last_id - chunk.end
+        values = split_items(chunk)
+        suffix = self._position.suffix
+        first = self._position.length + 1
+        offset = chunk.last_id - chunk.end
         self._position = StreamPosition(chunk.last_id, chunk.end, self._position.skipped)
         return b"".join(
             b"id: %d-%d%b\ndata: %b\n\n" % (offset + length, length, suffix, self._encode(value))

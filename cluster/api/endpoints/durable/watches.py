@@ -30,10 +30,12 @@ def parse_watch(
     head = item.execution_id, item.token, messages.WATCH_CHECKPOINT
     if astuple(item) != astuple(messages.CheckpointWrite(*head, watch=watch)):
         raise InvalidRequest.at("watch", f"needs the name {head[2]!r}, and no other field")
-    state, identity = call.services.state, call.identity(item.execution_id)
+    state = call.services.state
+    identity = call.identity(item.execution_id)
     if watch.activity is None or state.level < feature_levels.IDLE_LEASES:
         return Written(WriteStatus.DUPLICATE)
-    execution, activity = state.execution(*identity), Activity[watch.activity.upper()]
+    execution = state.execution(*identity)
+    activity = Activity[watch.activity.upper()]
     if activity is Activity.IDLE and execution is not None and execution.is_idle:
         return Written(WriteStatus.DUPLICATE, activity=activity)
     heeds_pause = prefers_heeding_pause(call.request)

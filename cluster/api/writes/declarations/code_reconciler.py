@@ -142,7 +142,8 @@ class CodeReconciler:
 
     def plan(self, declared: DeclaredJob, prefix: str) -> Step:
         """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
-        step, job = self._plan(declared, prefix), self._state.named(declared.name)
+        step = self._plan(declared, prefix)
+        job = self._state.named(declared.name)
         if self._moves_schedules and step.result.status in ("superseded", "refused"):
             self._moves.postpone(declared.name)
         if (former := self._former(declared, step.result)) is None:
@@ -182,7 +183,8 @@ class CodeReconciler:
         return job is not None and any(map(is_movable, self._state.executions_of(job)))
 
     def _plan_move(self, declared: DeclaredJob, known: Declaration, old: Job, prefix: str) -> Step:
-        own, job = self._state.declarations.get(declared.name), self._state.named(declared.name)
+        own = self._state.declarations.get(declared.name)
+        job = self._state.named(declared.name)
         result, put, wanted = self._plan_put(declared, own, job, prefix, old)
         if put is None:
             return Step(result, None, wanted)
@@ -196,8 +198,10 @@ class CodeReconciler:
         return Step(result, msgspec.structs.replace(put, moved_job=old.id), wanted)
 
     def _plan(self, declared: DeclaredJob, prefix: str) -> Step:
-        name, force = declared.name, self._body.force
-        known, job = self._state.declarations.get(name), self._state.named(name)
+        name = declared.name
+        force = self._body.force
+        known = self._state.declarations.get(name)
+        job = self._state.named(name)
         hidden = job is not None and self._call.named_job(name) is None
         if hidden or any(each and each.queue != declared.job.queue for each in (known, job)):
             return Step(DeclarationResult(name, "refused", detail="another queue uses this name"))
@@ -218,7 +222,8 @@ class CodeReconciler:
         return self._plan_put(declared, known, job, prefix)
 
     def _is_past_until(self, declared: DeclaredJob) -> bool:
-        until, now_ms = declared.job.schedule.until, self._call.services.now_ms()
+        until = declared.job.schedule.until
+        now_ms = self._call.services.now_ms()
         return until is not None and parse_timestamp(until, "schedule.until") <= now_ms
 
     def _plan_unchanged(self, declared: DeclaredJob, job: Job | None, wanted: Wanted) -> Step:
@@ -237,7 +242,8 @@ class CodeReconciler:
         prefix: str,
         moved: Job | None = None,
     ) -> Step:
-        name, definition = declared.name, _definition_of(declared, prefix)
+        name = declared.name
+        definition = _definition_of(declared, prefix)
         app = app_of_module(declared.module)[:MAX_QUEUE_CHARS]
         parsed = self._reconciler.parser.parse(
             name, definition, None, restarts=True, prefix=prefix, app=app, moved=moved
@@ -333,7 +339,8 @@ class CodeReconciler:
             return result
         if job is None or job.recurrence is None or job.queue != queue:
             return result
-        is_new, job_id = result.status == "created", str(job.id)
+        is_new = result.status == "created"
+        job_id = str(job.id)
         nominals = (each.nominal_ms for each in self._state.executions_of(job))
         created = messages.JobCreated(
             "created" if is_new else "duplicate",

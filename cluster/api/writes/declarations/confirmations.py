@@ -21,7 +21,8 @@ async def declare(
     reads_jobs: bool = False,
 ) -> Reconciled:
     """Both functions get the decoded body. With `reads_jobs`, results describe recurring jobs."""
-    services, request = call.services, call.request
+    services = call.services
+    request = call.request
     key = call.principal, request.path, request.body_format, request.body
     recent = services.recent_declarations.find(key)
     if recent is not None and recent.changes == _changes(services, reads_jobs):

@@ -48,7 +48,8 @@ async def after_resume(call: ApiCall, version: str) -> _Outcome:
 
 async def after_drain(call: ApiCall, version: str) -> _Outcome:
     """Replace what is in effect of a version's declarations with those of its successor."""
-    state, app = call.services.state, app_of(version)
+    state = call.services.state
+    app = app_of(version)
     known = state.declarations.versions
     if known.rank(version) < 0 or version not in state.draining_versions:
         return [], []
@@ -76,7 +77,8 @@ def _no_record(version: str) -> str:
 
 def _successor(call: ApiCall, drained: str) -> str | None:
     """Return the latest active version, but not an old one that stopped without a drain."""
-    state, served = call.services.state, call.services.dispatcher.workers().queues_by_version()
+    state = call.services.state
+    served = call.services.dispatcher.workers().queues_by_version()
     known = state.declarations.versions
     for version in known.order[app_of(drained)]:
         is_recent = known.rank(version) <= known.rank(drained) + 1
@@ -86,10 +88,13 @@ def _successor(call: ApiCall, drained: str) -> str | None:
 
 
 async def _restore(call: ApiCall, version: str, variants: list[Variant]) -> _Outcome:
-    rule, app, results = Precedence(call, [version], force=True), app_of(version), []
+    rule = Precedence(call, [version], force=True)
+    app = app_of(version)
+    results = []
     for variant in sorted(variants, key=_place_in_handover):
         await call.services.time_slice.begin()
-        (kind, name, _), current = variant.subject, in_effect(call.services.state, variant.subject)
+        (kind, name, _) = variant.subject
+        current = in_effect(call.services.state, variant.subject)
         if current.fingerprint == variant.fingerprint or (
             current.fingerprint and current.app != app
         ):
@@ -112,7 +117,9 @@ def _place_in_handover(variant: Variant) -> tuple[int, bool]:
 
 
 async def _apply(rule: Precedence, app: str, variant: Variant) -> DeclarationResult | None:
-    (kind, name, queue), content, decode = variant.subject, variant.content, msgspec.msgpack.decode
+    (kind, name, queue) = variant.subject
+    content = variant.content
+    decode = msgspec.msgpack.decode
     if kind == "limit":  # none is removed, because jobs may still name it
         return (
             await declare_limit(rule, name, app, decode(content, type=Allowance))

@@ -88,7 +88,8 @@ async def declare_queue(
     rule: Precedence, queue: str, app: str, limits: QueueSettings
 ) -> DeclarationResult:
     """Reconcile one queue. The default settings remove its declaration."""
-    services, state = rule.call.services, rule.call.services.state
+    services = rule.call.services
+    state = rule.call.services.state
     wanted = Wanted(("queue", queue, queue), app, fingerprint_of(limits), lambda: limits)
     known = state.declarations.queues.get(queue) or QueueDeclaration(queue)
     if limits == known.limits:

@@ -46,15 +46,20 @@ class Moves:
         names: Collection[str],
         queues: Collection[str],
     ) -> None:
-        self._rule, self._body, self._names, self._queues = rule, body, names, queues
-        self._call, self._state = rule.call, rule.call.services.state
+        self._rule = rule
+        self._body = body
+        self._names = names
+        self._queues = queues
+        self._call = rule.call
+        self._state = rule.call.services.state
         self._left: dict[str, dict[str, list[tuple[Declaration, Job]]]] = {}
         self._postponed: dict[str, list[tuple[str, str]]] = {}
         """Names with their queues, by `_start`."""
 
     def former(self, declared: messages.DeclaredJob) -> tuple[Declaration, Job] | None:
         """Return a schedule's declaration and job in its former queue. Each is found once."""
-        left, app = self._left_by(declared.module), app_of_module(declared.module)
+        left = self._left_by(declared.module)
+        app = app_of_module(declared.module)
         if not left or self._body.submit or self._rule.drains(app):
             return None
         payload = decode_value(declared.job.payload, "payload")
@@ -127,7 +132,8 @@ class Moves:
         return found
 
     def _is_of_deployment(self, known: Declaration, name: str) -> bool:
-        app, app_queues = app_of_module(known.module), self._body.app_queues or {}
+        app = app_of_module(known.module)
+        app_queues = self._body.app_queues or {}
         task = lookups.declared(self._state, name, app, known.queue)
         return task is not None and app_queues.get(app) == lookups.app_queue_of(task)
 

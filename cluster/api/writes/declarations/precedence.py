@@ -45,7 +45,8 @@ from timeball.cluster.wire.query import checked_version
 
 Declarations = messages.ScheduleDeclaration | messages.QueueDeclarations | messages.TaskDeclarations
 
-_BYTES_PER_OPERATION, _BYTES_PER_SUBJECT = 64 * 1024, 512
+_BYTES_PER_OPERATION = 64 * 1024
+_BYTES_PER_SUBJECT = 512
 _UNTIL_RELEASED = f"this code takes effect {HOLD_S // 60} minutes after its last worker has stopped"
 _CONTESTED = {
     "queue": "declares other limits",
@@ -80,9 +81,12 @@ class Precedence:
         dry_run: bool = False,
         preview: bool = False,
     ) -> None:
-        self.call, self.force, self.preview = call, force, preview
+        self.call = call
+        self.force = force
+        self.preview = preview
         self.dry_run = dry_run or preview
-        self._state, self._holds = call.services.state, call.services.declaration_holds
+        self._state = call.services.state
+        self._holds = call.services.declaration_holds
         self._versions = {app_of(version): version for version in versions}
         self._unsaved: dict[str, list[Variant]] = {}
         self._holds.enter(call.services.replica.term)
@@ -93,12 +97,15 @@ class Precedence:
 
     def rejection(self, wanted: Wanted, name: str) -> messages.DeclarationResult | None:
         """Return the result, under `name`, if a declaration must not replace the one in effect."""
-        subject, app, version = wanted.subject, wanted.app, self._versions.get(wanted.app, "")
+        subject = wanted.subject
+        app = wanted.app
+        version = self._versions.get(wanted.app, "")
         if self._is_draining(version):
             return messages.DeclarationResult(name, "superseded", detail=_why_draining(version))
         if self.force:
             return None
-        current, is_held = in_effect(self._state, subject), self.is_held(subject)
+        current = in_effect(self._state, subject)
+        is_held = self.is_held(subject)
         if (
             subject[0] in _CONTESTED
             and current.fingerprint
@@ -111,7 +118,8 @@ class Precedence:
         owners = known.declaring(app, subject, current.fingerprint) if version else ()
         later = self._later_owners(subject, app)
         if later:
-            author, waits = f"version {min(later, key=known.rank)}", is_held
+            author = f"version {min(later, key=known.rank)}"
+            waits = is_held
         elif (
             owners and version not in owners and (known.rank(version) >= 0 or self._is_new(version))
         ):
@@ -135,7 +143,8 @@ class Precedence:
 
     def _later_owners(self, subject: Subject, app: str) -> list[str]:
         """Return the active versions after the request's that declare what is in effect."""
-        known, version = self._state.declarations.versions, self._versions.get(app, "")
+        known = self._state.declarations.versions
+        version = self._versions.get(app, "")
         owners = known.declaring(app, subject, in_effect(self._state, subject).fingerprint)
         return [
             x for x in owners if known.rank(x) < known.rank(version) and not self._is_draining(x)
@@ -177,7 +186,8 @@ class Precedence:
         Call both before proposing a change. Then no other request finds the subject abandoned, and
         no failover leaves a change that a rollback does not know of.
         """
-        version, known = self._versions.get(wanted.app, ""), self._state.declarations.versions
+        version = self._versions.get(wanted.app, "")
+        known = self._state.declarations.versions
         if self.dry_run or self._is_draining(version):
             return
         self._holds.confirm(wanted.subject)
@@ -256,4 +266,5 @@ def _parts(variants: list[Variant]) -> Iterator[list[Variant]]:
         size += _BYTES_PER_SUBJECT + len(variant.content)
         if size >= _BYTES_PER_OPERATION or end == len(variants):
             yield variants[start:end]
-            start, size = end, 0
+            start = end
+            size = 0

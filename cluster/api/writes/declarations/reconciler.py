@@ -118,7 +118,8 @@ class Reconciler:
             parsed = self.parser.parse(named.name, named.job, workflow, restarts=False)
             if parsed.is_repeat:
                 return Put(CheckedJob("ended"))
-            checked, new = self.compare(job, parsed), parsed.job
+            checked = self.compare(job, parsed)
+            new = parsed.job
         except TimeballError as error:
             checked = CheckedJob("refused", problem=error.problem())
         if job is not None:
@@ -184,7 +185,8 @@ class Reconciler:
         return operations.UpdateJob(int(checked.job_id), checked.version, change)
 
     async def _propose(self, planned: Sequence[operations.AnyOperation]) -> list[Any]:
-        results, propose = [], self._call.proposer
+        results = []
+        propose = self._call.proposer
         for start in range(0, len(planned), _PROPOSED_AT_ONCE):
             batch = planned[start : start + _PROPOSED_AT_ONCE]
             results += await all_results([propose(one) for one in batch])

@@ -36,12 +36,15 @@ class TaskOptions:
     """Completes one named job, and collects the `warnings` about it."""
 
     def __init__(self, call: ApiCall, named: messages.NamedJob) -> None:
-        self._call, self._job, self._given = call, named.job, named.task_options or {}
+        self._call = call
+        self._job = named.job
+        self._given = named.task_options or {}
         self.warnings: list[str] = []
 
     async def completed(self) -> messages.JobPut:
         """Return the job to put. Raises InvalidRequest."""
-        job, owner = self._job, messages.owner_of(self._job.tags)
+        job = self._job
+        owner = messages.owner_of(self._job.tags)
         if owner == messages.CODE_OWNER or owner.startswith(TASK_OWNER_PREFIX):
             return job  # an export of what the task's own code has defined
         if job.steps is None:
@@ -53,7 +56,8 @@ class TaskOptions:
         return replace(job, steps=steps)
 
     def _complete(self, work: Work, given: tuple[str, ...] | None, prefix: str) -> Work:
-        field, payload = f"{prefix}task_options", decode_value(work.payload, f"{prefix}payload")
+        field = f"{prefix}task_options"
+        payload = decode_value(work.payload, f"{prefix}payload")
         if not (name := called_task(payload)):
             return work
         has_queue = given is None or "queue" in given

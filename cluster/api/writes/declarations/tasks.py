@@ -85,7 +85,8 @@ def _plan(
     if rule.call.services.state.level >= feature_levels.TASK_SCHEDULES:
         new = replace(new, lineage=Lineage(is_copy=is_copy, app_queue=app_queue))
     known = predecessor(rule.call, new)
-    services, is_worker = rule.call.services, not (rule.dry_run or rule.force)
+    services = rule.call.services
+    is_worker = not (rule.dry_run or rule.force)
     if known is not None and (known.queue, known.fingerprint) == (new.queue, new.fingerprint):
         rule.confirm(_wanted(known))
         warning = rivalry(services, known) if is_worker else ""
@@ -187,12 +188,14 @@ async def _leave_former_queues(rule: Precedence, body: messages.TaskDeclarations
     That is not known of a task without an app, of one whose app has another default queue now, or
     of one whose worker's key lacks the old queue.
     """
-    call, tasks = rule.call, rule.call.services.state.declarations.tasks
+    call = rule.call
+    tasks = rule.call.services.state.declarations.tasks
     call.services.require_level(feature_levels.TASK_SCHEDULES, "moving a task's schedules")
     used = {(one.name, one.queue) for one in body.tasks}
     for name, queue in (body.own_queues or {}).items():
         for former in body.former_queues or ():
-            old, new = tasks.named(name).get(former), tasks.named(name).get(queue)
+            old = tasks.named(name).get(former)
+            new = tasks.named(name).get(queue)
             if new is None or (name, former) in used or (name, queue) not in used:
                 continue
             if call.may_use(former) and (lineage := _as_heir(call, old, new, former, body)):
@@ -212,7 +215,8 @@ def _as_heir(
     body: messages.TaskDeclarations,
 ) -> Lineage | None:
     """Return the lineage with which a task gets the schedules in `former`; None if it may not."""
-    before, own = lineage_of(new), _lineage(call, None, new, ())
+    before = lineage_of(new)
+    own = _lineage(call, None, new, ())
     if old is not None:
         if old.app not in ("", new.app):
             return None
@@ -242,8 +246,10 @@ def predecessor(call: ApiCall, new: TaskDeclaration) -> TaskDeclaration | None:
 
 def _plan_prune(rule: Precedence, body: messages.TaskDeclarations) -> list[_Step]:
     """A task without an app may be another program's, so it stays while a worker has it."""
-    names, apps = {one.name for one in body.tasks}, {one.app for one in body.tasks}
-    queues, steps = {one.queue for one in body.tasks}, list[_Step]()
+    names = {one.name for one in body.tasks}
+    apps = {one.app for one in body.tasks}
+    queues = {one.queue for one in body.tasks}
+    steps = list[_Step]()
     for known in rule.call.services.state.declarations.tasks:
         if known.app not in apps or known.name in names or not rule.call.may_use(known.queue):
             continue

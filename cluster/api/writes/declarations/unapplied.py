@@ -53,7 +53,8 @@ async def noting_unapplied(
 
 
 def _note(call: ApiCall, subject: Subject, status: str, detail: str) -> None:
-    (kind, name, _), known = subject, call.services.unapplied
+    (kind, name, _) = subject
+    known = call.services.unapplied
     if status == "ended" and not detail:  # as it is declared
         known.pop(subject, None)
     elif status in _SEVERITIES:

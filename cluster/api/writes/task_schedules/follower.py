@@ -111,7 +111,9 @@ class ScheduleFollower:
             self._after = listing_key(jobs[-1]) if jobs else None
             # The pass ends with the schedules that have ended, whose last runs may be waiting.
             self._due.update(dict.fromkeys([x.id for x in jobs] or state.finishing_schedules()))
-        changes, runs, size = [], 0, 0
+        changes = []
+        runs = 0
+        size = 0
         for _ in range(min(STEP_SCHEDULES, len(self._due))):
             job = state.job(self._due.popitem()[0])
             if job is None or not can_follow(job) or (new := self._wanted(job)) is None:
@@ -124,7 +126,8 @@ class ScheduleFollower:
                 self._waiting.add(job.id)
                 continue
             changes.append((job, new))
-            runs, size = runs + len(state.executions_of(job)), size + job.size
+            runs = runs + len(state.executions_of(job))
+            size = size + job.size
             if runs >= STEP_RUNS or size >= STEP_BYTES:
                 break
         return changes
@@ -138,7 +141,9 @@ class ScheduleFollower:
 
     async def _apply(self, changes: list[tuple[Job, NewJob]]) -> None:
         """Keep the runs that move from claims, or a worker of the old queue could get one later."""
-        dispatcher, items, withheld = self._services.dispatcher, [], []
+        dispatcher = self._services.dispatcher
+        items = []
+        withheld = []
         for job, new in changes:
             assert job.recurrence is not None
             assert new.options is not None

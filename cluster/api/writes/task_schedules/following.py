@@ -61,7 +61,8 @@ class Following:
 
     def wanted(self, job: Job) -> NewJob | None:
         """Return the definition that a task's schedule should have; None if it has it."""
-        options, task = job.options, followed_by(self._services.state, job)
+        options = job.options
+        task = followed_by(self._services.state, job)
         if task is None or (put := options.put or self._presumed_put(job)) is None:
             return None
         new = self._defined(job, task, put)
@@ -73,7 +74,8 @@ class Following:
         self, call: ScopedCall, name: str, new: NewJob, of_task: messages.OfTask | None
     ) -> NewJob:
         """Return what to put under a job's name, so that old code does not undo a deploy."""
-        job, options = call.named_job(name), new.options or NO_OPTIONS
+        job = call.named_job(name)
+        options = new.options or NO_OPTIONS
         if of_task is not None:
             call.services.require_level(feature_levels.TASK_SCHEDULES, "`of_task`")
             if of_task.queue != new.queue:
@@ -98,7 +100,8 @@ class Following:
         return defined if call.may_use(defined.queue) else replace(defined, queue=new.queue)
 
     def _presumed_put(self, job: Job) -> TaskPut | None:
-        state, options = self._services.state, job.options
+        state = self._services.state
+        options = job.options
         task = declared(state, options.task, options.app, job.queue)
         if task is None or lineage_of(task).baseline is None:
             return None
@@ -109,7 +112,8 @@ class Following:
 
     def _unlike_baseline(self, job: Job | NewJob) -> set[str]:
         """Return the settings that an older client's put cannot have taken from its task."""
-        options, own = job.options or NO_OPTIONS, settings_of(job)
+        options = job.options or NO_OPTIONS
+        own = settings_of(job)
         task = declared(self._services.state, options.task, options.app, job.queue)
         if task is None or (baseline := lineage_of(task).baseline) is None:
             return set(own)
@@ -117,7 +121,8 @@ class Following:
         return {name for name in own if name not in former or former[name] != own[name]}
 
     def _defined(self, job: Job | NewJob, task: TaskDeclaration, put: TaskPut) -> NewJob:
-        options, payload = job.options or NO_OPTIONS, job.payload
+        options = job.options or NO_OPTIONS
+        payload = job.payload
         taken = {k: v for k, v in self._settings(job, task).items() if k not in put.given}
         settings = settings_of(job) | taken
         of_job = {name: settings.pop(name) for name in _OF_JOB}
@@ -137,7 +142,8 @@ class Following:
         key = task.name, task.queue, task.definition
         if (template := self._templates.get(key)) is None:
             template = self._templates[key] = self._template(task)
-        settings, definition = dict(template), definition_in(task.definition)
+        settings = dict(template)
+        definition = definition_in(task.definition)
         if "limits" in settings and (definition.limits or definition.batch_per):
             del settings["limits"]
             options = job.options or NO_OPTIONS
@@ -153,7 +159,8 @@ class Following:
         return settings
 
     def _template(self, task: TaskDeclaration) -> dict[str, Any]:
-        definition, call = definition_in(task.definition), self._declarer(task)
+        definition = definition_in(task.definition)
+        call = self._declarer(task)
         spec = replace(definition.options, queue=task.queue, limits=(), **_OF_ONE_JOB)
         try:
             self._services.require_queue(task.queue, "")

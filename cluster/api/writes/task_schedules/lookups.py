@@ -127,7 +127,9 @@ class CallersTask:
     """A task as one request describes it, which may be older or newer than its declaration."""
 
     def __init__(self, call: ScopedCall, of_task: OfTask) -> None:
-        self._call, self._state, self._of_task = call, call.services.state, of_task
+        self._call = call
+        self._state = call.services.state
+        self._of_task = of_task
         self._own_queue = of_task.task_queue or of_task.queue
         self.declaration = next(filter(None, self._declarations()), None)
         self.names = {of_task.task, *of_task.aliases}
@@ -137,7 +139,9 @@ class CallersTask:
 
     def _declarations(self) -> Iterator[TaskDeclaration | None]:
         """The caller may run new code before any worker has declared it."""
-        call, app, app_queue = self._call, self._of_task.app, self._of_task.app_queue
+        call = self._call
+        app = self._of_task.app
+        app_queue = self._of_task.app_queue
         for name in (self._of_task.task, *self._of_task.aliases):
             named = self._state.declarations.tasks.named(name)
             queues = [x for x in sorted(named) if app and app_queue_of(named[x]) == app_queue]
@@ -146,7 +150,9 @@ class CallersTask:
 
     def owns(self, job: Job) -> bool:
         """Return whether a job is a schedule of this task. Other programs may use its name."""
-        of_task, task, app = self._of_task, self.declaration, job.options.app
+        of_task = self._of_task
+        task = self.declaration
+        app = job.options.app
         if job.timetable_ended and task is not None and followed_by(self._state, job) is task:
             return bool(home_of(job))  # no deploy renames it, so it may have any former name
         return owner_of(job.options.tags) in self._owners and (
@@ -156,7 +162,8 @@ class CallersTask:
         )
 
     def _is_of_deployment(self, job: Job) -> bool:
-        app, put = job.options.app, job.options.put
+        app = job.options.app
+        put = job.options.put
         deployment = (app, put.app_queue) if app and put is not None else None
         return deployment == (self._of_task.app, self._of_task.app_queue)
 
@@ -173,7 +180,9 @@ class CallersTask:
         Old and new code get the same, so that they do not each create a schedule. A caller who
         states a queue means a schedule of that queue.
         """
-        call, queue, task = self._call, self._of_task.queue, self.declaration
+        call = self._call
+        queue = self._of_task.queue
+        task = self.declaration
         follows = "queue" not in self._of_task.given
         for job in self.namesakes():
             has_moved = follows and self._follows(job, task)
@@ -196,7 +205,8 @@ class CallersTask:
 
         A script may move a schedule by a put in the task's new queue, and a delete in the old one.
         """
-        queue, put = self._of_task.queue, job.options.put
+        queue = self._of_task.queue
+        put = job.options.put
         if put is None or "queue" not in self._of_task.given or put.put_in in ("", queue):
             return False
         return not queue == job.queue == self._own_queue

@@ -63,11 +63,13 @@ def overshoot(store: Store, execution: Execution, size: int) -> bool:
     """
     if store.level < feature_levels.UNINTERRUPTED_STREAMS or not store.memory.fits(size):
         return False
-    queue, table = execution.job.queue, execution.table
+    queue = execution.job.queue
+    table = execution.table
     is_small = size + (0 if table is None else table.stream_bytes) <= _SMALL_STREAMS_BYTES
     if is_small and store.level < feature_levels.BOUNDED_SMALL_STREAMS:
         return True
-    debts, overdraft_bytes = store.durable.debts.get(queue, 0), overdraft.limit_bytes(store)
+    debts = store.durable.debts.get(queue, 0)
+    overdraft_bytes = overdraft.limit_bytes(store)
     beyond = size - budget.free_bytes(store, queue) - debts
     if beyond <= max(store.memory.free, overdraft_bytes // 2):
         return True
@@ -150,7 +152,8 @@ def note_follow_ups(store: Store, execution: Execution, demand: dict[str, Usage]
 
 def should_suspend(store: Store, execution: Execution, size: int) -> bool:
     """After a write, return whether as much again from every running execution may be refused."""
-    queue, need = execution.job.queue, Need(size)
+    queue = execution.job.queue
+    need = Need(size)
     running = min(store.queues[queue].leased, AMPLE)
     if budget.free_bytes(store, queue) >= running * size:
         return False
@@ -165,7 +168,9 @@ def capacity(store: Store, execution: Execution, need: Need) -> int:
 
     An estimate never keeps an execution from the overdraft: it may need less.
     """
-    queue, size, table = execution.job.queue, need.size, execution.table
+    queue = execution.job.queue
+    size = need.size
+    table = execution.table
     if need.is_result and execution.job.id in store.workflows.steps_by_job:
         is_blocked = _step_verdict(store, execution, size) is ItemResult.NO_ROOM
         least = bounds.MAX_SETTING if table is not None and table.is_let_through else 1
@@ -201,7 +206,8 @@ def result_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
 
 def _step_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
     """The oldest workflow of a queue never waits. Its step fails if the workflow is too large."""
-    queue, index = execution.job.queue, store.workflows
+    queue = execution.job.queue
+    index = store.workflows
     freed = execution.size - (0 if execution.table is None else execution.table.debt)
     fits_budget = store.memory.fits(size)
     if size <= freed or (fits_budget and size <= budget.reserve_bytes(store, queue)):
@@ -231,7 +237,9 @@ def refusal_of_child(store: Store, parent: Execution, new: NewJob) -> ChangeStat
     One child at a time is work in progress: waiting parents may themselves be what fills the
     queue. Further children are new work, and get room at the latest when the others have ended.
     """
-    queue, counts, size = new.queue, store.queues.get(new.queue), child_bytes(new)
+    queue = new.queue
+    counts = store.queues.get(new.queue)
+    size = child_bytes(new)
     requires = () if new.options is None else new.options.requires
     if queue != parent.job.queue and is_draining(store, queue):
         return ChangeStatus.DRAINING

@@ -99,7 +99,8 @@ def _check_holders(store: Store, identities: list[tuple[int, int]]) -> None:
 
 
 def _rivals_of(store: Store, execution: Execution) -> list[tuple[int, int]]:
-    job, right = execution.job, key_right(execution, store.level)
+    job = execution.job
+    right = key_right(execution, store.level)
     return store.durable.keys.rivals(job.queue, job.options.concurrency_key, right)
 
 
@@ -124,7 +125,8 @@ def is_stuck_behind(store: Store, waiting: Execution, other: Execution, polled: 
 
 def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
     """Check an execution that has just suspended or become idle."""
-    search, index = _Search(store, execution), store.durable
+    search = _Search(store, execution)
+    index = store.durable
     may_be_stuck = index.keys.has_holders or index.waiters or store.level >= WAIT_RULES
     has_calls = execution.suspended or execution.is_idle
     if not (may_be_stuck and has_calls and search.has_stuck_waits(execution)):
@@ -147,7 +149,8 @@ class _Search:
     """A depth-first search. Beyond its bounds, an execution counts as not stuck."""
 
     def __init__(self, store: Store, start: Execution, polled: Polled = lambda _: None) -> None:
-        self._store, self._polled = store, polled
+        self._store = store
+        self._polled = polled
         self._assumed: dict[Execution, None] = {start: None}
         """Those on the path, and those that are stuck if the path is."""
         self._steps = self._depth = 0
@@ -156,7 +159,8 @@ class _Search:
     def has_stuck_waits(self, execution: Execution) -> bool:
         if (recipient := self._polled(execution)) is not None:
             return self.is_stuck(recipient)
-        is_waiting, timetable = False, execution.job.timetable
+        is_waiting = False
+        timetable = execution.job.timetable
         is_buffered = timetable is not None and timetable.overlap in (BUFFER_ONE, BUFFER_ALL)
         is_ahead = is_buffered and timetables.is_planned(execution, self._store.log_time_ms)
         if (
@@ -183,7 +187,8 @@ class _Search:
         return not waits.is_cancelling_steps(self._store, run) and any(map(self.is_stuck, steps))
 
     def _has_stuck_key(self, execution: Execution) -> bool:
-        store, job = self._store, execution.job
+        store = self._store
+        job = execution.job
         configured = store.configured.get(job.queue)
         limit = 0 if configured is None else configured.settings.max_concurrency_per_key
         rivals = _rivals_of(store, execution)

@@ -156,13 +156,15 @@ def abandon(store: Store, job_ids: Iterable[int], scope: Scope) -> None:
             continue
         if may_cancel(child.job.queue) and not (child.table.abandoned or child.cancel_requested):
             store.will_change(child)
-            child.table.abandoned, child.table.scope = True, scope
+            child.table.abandoned = True
+            child.table.scope = scope
             heappush(store.durable.abandoned, job_id)
 
 
 def skip_cleanups_of_children(store: Store, table: ExecutionTable) -> None:
     """Mark the unfinished descendants in the store's scope for a forced cancellation."""
-    may_cancel, parents = in_scope(store.scope), [table]
+    may_cancel = in_scope(store.scope)
+    parents = [table]
     while parents:
         for call in parents.pop().checkpoints.values():
             child = None if call.child is None else child_of(store, call.child[0])

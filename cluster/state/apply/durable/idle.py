@@ -41,7 +41,9 @@ def change(store: Store, execution: Execution, wanted: Activity, heeds_pause: bo
 
 def set_activity(store: Store, execution: Execution, activity: Activity) -> None:
     """Change the activity of a leased execution, and what it is counted in."""
-    table, job, index = table_of(store, execution), execution.job, store.durable
+    table = table_of(store, execution)
+    job = execution.job
+    index = store.durable
     counts = store.queues[job.queue]
     if table.activity is Activity.IDLE:
         counts.idle -= 1
@@ -66,11 +68,14 @@ def _admitted_as(store: Store, execution: Execution) -> Activity:
     """Return what the cluster's pause and the limits of its queue let an idle lease become."""
     if store.cluster_paused_ms:
         return Activity.IDLE
-    queue, key = execution.job.queue, execution.job.options.concurrency_key
+    queue = execution.job.queue
+    key = execution.job.options.concurrency_key
     configured = store.configured.get(queue)
     if configured is None:
         return Activity.ACTIVE
-    settings, counts, keys = configured.settings, store.queues[queue], store.durable.keys
+    settings = configured.settings
+    counts = store.queues[queue]
+    keys = store.durable.keys
     returning = [one.job for one in store.durable.returning if one.job.queue == queue]
     if key and (limit := settings.max_concurrency_per_key):
         right = key_right(execution, store.level)

@@ -142,7 +142,8 @@ def _left_in_cluster(store: Store, allowance: int) -> int:
 
 def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> bool:
     """Return whether an execution holds the overdraft or can take it, and may grow by `size`."""
-    holders, line = store.durable.holders, _with_ancestors(store, execution)
+    holders = store.durable.holders
+    line = _with_ancestors(store, execution)
     parents = {holder: parent_of(store, holder) for holder in holders}
     roots = [holder for holder, parent in parents.items() if parent not in holders]
     if any(_is_awaited(store, one) for one in line):  # holders that wait for jobs may need it
@@ -198,7 +199,8 @@ def _chain_bytes(store: Store, line: list[Execution], size: int) -> int:
 
 def charge(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> None:
     """Account for the bytes that an execution has been allowed to store, before it stores them."""
-    queue, index = execution.job.queue, store.durable
+    queue = execution.job.queue
+    index = store.durable
     if size <= budget.free_bytes(store, queue):
         if queue in index.debts:
             _forgive(store, queue)
@@ -320,7 +322,8 @@ def _waits_for_job(store: Store, execution: Execution) -> bool:
 
 def needed_by(store: Store, executions: list[Execution]) -> list[Execution]:
     """Return these executions, and all that they wait for through children, jobs and replies."""
-    found, seen = list(executions), set(executions)
+    found = list(executions)
+    seen = set(executions)
     for one in found:  # it grows
         if one.table is None or one.state in TERMINAL:
             continue

@@ -96,7 +96,9 @@ def uncancelled(cancelled: ExecutionTable) -> ExecutionTable:
     """Return a copy of a table, in which a replay tries all interrupted waits again."""
     table = ExecutionTable.from_record(cancelled.stored())
     table.drop(_cleanup_of(table))
-    table.cleanup, table.skips_cleanup, table.failure_reported = None, False, False
+    table.cleanup = None
+    table.skips_cleanup = False
+    table.failure_reported = False
     retried = dict.fromkeys(table.recent_failures)
     for one in list(table.checkpoints.values()):
         is_interrupted = one.error is not None and one.error.error_type == durable.INTERRUPTED

@@ -124,8 +124,11 @@ def _drop_from(store: Store, execution: Execution, name: str, drop_messages: boo
 
 def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Execution]:
     """Make each recent failure pending again, or drop it. Return the children that it replayed."""
-    table, replayed, dropped = table_of(store, parent), [], set()
-    failures, table.recent_failures = table.recent_failures, []
+    table = table_of(store, parent)
+    replayed = []
+    dropped = set()
+    failures = table.recent_failures
+    table.recent_failures = []
     for name in failures:
         failed = table.checkpoints[name]
         if not _may_change(store, table, failed):

@@ -30,7 +30,8 @@ _MAX_BYTES = 8 * 1024 * 1024
 
 def expect_reply(store: Store, operation: ExpectReply) -> bool:
     """Record that a leased execution has sent a request. Return whether it will get a copy."""
-    asker, key = store.held(*operation.asker), AwaitedReply(*operation.request)
+    asker = store.held(*operation.asker)
+    key = AwaitedReply(*operation.request)
     asked = store.execution(key.job, key.nominal_ms)
     if asker is None or asked is None or len(key.message_id) > MAX_NAME_CHARS:
         return False
@@ -68,7 +69,8 @@ def _askers_of(
 def _copy(
     store: Store, asker: Execution, asked: Execution, key: AwaitedReply, *, is_urgent: bool
 ) -> None:
-    request, queue = table_of(store, asker).requests[key], asked.job.queue
+    request = table_of(store, asker).requests[key]
+    queue = asked.job.queue
     reply = None if asked.table is None else asked.table.reply_to(key.message_id)
     if reply is None or request.queue or not in_scope(request.scope)(queue):
         return

@@ -80,7 +80,8 @@ def _make_way(store: Store, execution: Execution, streams: Streams, items: Seque
 def _add_if_room(
     store: Store, execution: Execution, streams: Streams, items: Sequence[Items]
 ) -> Sequence[Items]:
-    size, fits = _added_bytes(streams, items), _fits(store, execution, streams, items)
+    size = _added_bytes(streams, items)
+    fits = _fits(store, execution, streams, items)
     if fits and size and not backpressure.overshoot(store, execution, size):
         fits = backpressure.take_room(store, execution, size)
     return _add(store, execution, streams, items, fits)
@@ -111,7 +112,8 @@ def _added_bytes(streams: Streams, items: Sequence[Items]) -> int:
 
 
 def _fits(store: Store, execution: Execution, streams: Streams, items: Sequence[Items]) -> bool:
-    size, stored = _added_bytes(streams, items), sum(x.length for x in streams.by_name.values())
+    size = _added_bytes(streams, items)
+    stored = sum(x.length for x in streams.by_name.values())
     return (
         not streams.is_full
         and len({one.stream for one in items}.union(streams.by_name)) <= MAX_STREAMS
@@ -203,7 +205,8 @@ def _copy(
     assert table.parent is not None
     assert table.streams is not None
     store.will_change(parent)
-    source, original = table.parent.checkpoint, table.streams
+    source = table.parent.checkpoint
+    original = table.streams
     if added is None:
         items = _align(store, parent, source, original)
     else:
@@ -222,7 +225,8 @@ def _copy(
 
 def _align(store: Store, parent: Execution, source: str, original: Streams) -> list[Items]:
     """Remove the copies of items that the child has discarded. Return those that are missing."""
-    streams, missing = _streams_of(parent) or Streams(), []
+    streams = _streams_of(parent) or Streams()
+    missing = []
     size_before = streams.size
     for own_name, name in original.shared:
         chunks = original.by_name.get(own_name, Stream()).chunks

@@ -66,7 +66,8 @@ def begin(store: Store, successor: Execution) -> None:
     table.drop({PREDECESSOR})
     table.has_suspended = False  # it has not started, so it may still expire
     store.recharge(successor)
-    first_ms, delay_ms = successor.nominal_ms, successor.job.delay_ms
+    first_ms = successor.nominal_ms
+    delay_ms = successor.job.delay_ms
     if delay_ms != AT_INSTANT:  # `repair-time` leaves a nominal time where it is
         first_ms = min(first_ms, store.log_time_ms + max(delay_ms, 0))
     _set_due(store, successor, max(successor.due_ms, first_ms))
@@ -107,7 +108,8 @@ def _predecessor_of(
 
 
 def _key_for(execution: Execution, like: IdempotencyKey | None) -> IdempotencyKey:
-    job, within_queue = execution.job, like is None or isinstance(like.name, tuple)
+    job = execution.job
+    within_queue = like is None or isinstance(like.name, tuple)
     name = key_name(job.idempotency_key, job.queue, within_queue=within_queue)
     head = name, job.created_ms, 0 if like is None else like.fingerprint
     return IdempotencyKey(*head, job.id, execution.nominal_ms, UNTIL_ENDED)
@@ -115,7 +117,8 @@ def _key_for(execution: Execution, like: IdempotencyKey | None) -> IdempotencyKe
 
 def is_key_taken(store: Store, dead: Execution, key: IdempotencyKey | None) -> bool:
     """Return whether another job forbids the replay of one that held `key` until it died."""
-    job, text = dead.job, dead.job.idempotency_key
+    job = dead.job
+    text = dead.job.idempotency_key
     if text and store.level >= feature_levels.REPLAYED_KEYS and job.recurrence is None:
         held = held_key(store, job.queue, text, (job.queue, text) if key is None else key.name)
         if _is_addressed(dead):  # the window of an ended job's key does not matter then
@@ -128,7 +131,8 @@ def is_key_taken(store: Store, dead: Execution, key: IdempotencyKey | None) -> b
 
 def hold_key_again(store: Store, dead: Execution) -> bool:
     """Give a dead letter its key back for a replay. Return False if another job has taken it."""
-    keys, job = store.keys, dead.job
+    keys = store.keys
+    job = dead.job
     key = keys.kept(job.id)
     if is_key_taken(store, dead, key):
         return False

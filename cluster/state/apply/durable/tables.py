@@ -115,7 +115,8 @@ def end_suspension(store: Store, execution: Execution) -> None:
     table = execution.table
     if table is not None and table.suspended:
         store.durable.remove_awaiting(execution)
-        table.suspended, table.waiting_for = False, {}
+        table.suspended = False
+        table.waiting_for = {}
         store.queues[execution.job.queue].suspended -= 1
         store.durable.suspended -= 1
 

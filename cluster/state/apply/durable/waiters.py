@@ -50,7 +50,8 @@ def new_wait(
     if other is not None and other.state not in TERMINAL:
         return call
     if other is not None:
-        call, archived = _with_queue_of(call, other), endings.ending_of(other, "job")
+        call = _with_queue_of(call, other)
+        archived = endings.ending_of(other, "job")
     if archived is None:
         return None
     status = CheckpointStatus.DONE if archived.error is None else CheckpointStatus.FAILED
@@ -77,7 +78,8 @@ def note_wait(store: Store, waiter: Execution, call: Checkpoint) -> None:
 
 def execution_ended(store: Store, ended: Execution) -> None:
     """Give an execution's outcome to those that wait for it, and end its own waits."""
-    index, job_id = store.durable, ended.job.id
+    index = store.durable
+    job_id = ended.job.id
     index.forget_waits(ended)
     if job_id not in index.waiters:
         return
@@ -97,7 +99,8 @@ def execution_ended(store: Store, ended: Execution) -> None:
 def _deliver(store: Store, waiter: Execution, call: Checkpoint, ended: Execution) -> None:
     """Any number may wait for a large result. One without room asks again when it next runs."""
     assert call.awaited is not None
-    table, size = tables.table_of(store, waiter), len(ended.result)
+    table = tables.table_of(store, waiter)
+    size = len(ended.result)
     if size and not backpressure.take_room(store, waiter, size, is_woken=True):
         if waiter.state is ExecutionState.SCHEDULED and not call.awaited.was_called:
             if call.name in table.waiting_for:
@@ -110,7 +113,8 @@ def _deliver(store: Store, waiter: Execution, call: Checkpoint, ended: Execution
 
 
 def _settle(store: Store, waiter: Execution, call: Checkpoint, ending: Ending) -> None:
-    table, has_memory = tables.table_of(store, waiter), may_grow(store, waiter.job.queue, 0)
+    table = tables.table_of(store, waiter)
+    has_memory = may_grow(store, waiter.job.queue, 0)
     settled = endings.with_ending(store.level, table, call, ending, has_memory=has_memory)
     tables.settle(store, waiter, settled)
 

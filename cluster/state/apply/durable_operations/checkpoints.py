@@ -121,10 +121,12 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         return Written(WriteStatus.INVALID)
     if len(item.value) > durable.MAX_VALUE_BYTES:
         return Written(WriteStatus.TOO_LARGE)
-    table, checkpoint = execution.table or _NO_TABLE, _new_checkpoint(item, store.log_time_ms)
+    table = execution.table or _NO_TABLE
+    checkpoint = _new_checkpoint(item, store.log_time_ms)
     message = table.first_message(item.message) if item.kind is CheckpointKind.RECEIVE else None
     if item.message == CLOSE and store.level >= feature_levels.SEND_OR_START:
-        message, checkpoint = None, _closing(table, checkpoint)
+        message = None
+        checkpoint = _closing(table, checkpoint)
     elif message is not None:
         checkpoint = replace(_received(checkpoint, message), finished_ms=store.log_time_ms)
     if item.awaited is not None:
@@ -184,7 +186,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
 
 def _closing(table: ExecutionTable, receive: Checkpoint) -> Checkpoint:
     """The mailbox closes in the entry that finds it empty, so no message falls in between."""
-    value, status = IS_OPEN if table.unread else IS_CLOSED, CheckpointStatus.DONE
+    value = IS_OPEN if table.unread else IS_CLOSED
+    status = CheckpointStatus.DONE
     return replace(receive, status=status, finished_ms=receive.created_ms, until_ms=0, value=value)
 
 
@@ -235,7 +238,8 @@ def drop(store: Store, execution: Execution, names: Iterable[str]) -> None:
 
 
 def _is_valid(store: Store, item: CheckpointWrite) -> bool:
-    kind, has_deadline = item.kind, item.until_ms > 0 or item.delay_ms >= 0
+    kind = item.kind
+    has_deadline = item.until_ms > 0 or item.delay_ms >= 0
     return (
         _is_name(item.name)
         and 0 <= item.until_ms <= bounds.MAX_TIME_MS

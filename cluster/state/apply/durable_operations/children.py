@@ -65,7 +65,8 @@ def _key_lender(store: Store, child: Job, parent: Execution) -> tuple[int, int] 
 
     A dead ancestor counts, because it waits for its descendants again after a replay.
     """
-    key, dead_counts = child.options.concurrency_key, store.level >= feature_levels.DEAD_LENDERS
+    key = child.options.concurrency_key
+    dead_counts = store.level >= feature_levels.DEAD_LENDERS
     ancestor = parent if key else None
     while ancestor is not None:
         job = ancestor.job
@@ -88,7 +89,8 @@ def cancel_abandoned(store: Store) -> None:
 
     Ids that need no work are not counted, because a node that loaded a snapshot lacks them.
     """
-    waiting, budget = store.durable.abandoned, CANCELS_PER_ENTRY
+    waiting = store.durable.abandoned
+    budget = CANCELS_PER_ENTRY
     while waiting and budget > 0:
         child = child_of(store, heappop(waiting))
         if child is None or child.table is None or not child.table.abandoned:
@@ -98,7 +100,8 @@ def cancel_abandoned(store: Store) -> None:
         if child.state is ExecutionState.SCHEDULED and not child.missed_deadline:
             child.reason = PARENT_CANCELLED
         budget -= 1 + len(child.table.children) // 10
-        store.scope, child.table.scope = child.table.scope, ()
+        store.scope = child.table.scope
+        child.table.scope = ()
         jobs.cancel_job(store, child.job.id, child.table.skips_cleanup)
         store.scope = ()
 
@@ -108,7 +111,8 @@ def resume_stopped(store: Store) -> None:
 
     One whose clean-up has stored a step starts from the top, with new keys.
     """
-    stopped, store.durable.stopped = store.durable.stopped, []
+    stopped = store.durable.stopped
+    store.durable.stopped = []
     for parent, child, scope in stopped:
         table = tables.table_of(store, child)
         assert table.parent is not None

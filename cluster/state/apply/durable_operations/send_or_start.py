@@ -59,7 +59,8 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
     holder = child_of(store, key.covering_job())
     if holder is None or not _is_same_task(holder, operation):
         return Created(CreateStatus.KEY_REUSED, 0, 0, key.covering_job())
-    job, table = holder.job, holder.table
+    job = holder.job
+    table = holder.table
     if table is not None and table.has_message(message.id):
         return Created(CreateStatus.DUPLICATE, job.id, holder.nominal_ms)
     if holder.cancel_requested or (table is not None and table.is_closed):
@@ -77,7 +78,8 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
 
 
 def _is_same_task(holder: Execution, operation: SendOrStart) -> bool:
-    job, new = holder.job, operation.job
+    job = holder.job
+    new = operation.job
     task = "" if new.options is None else new.options.task
     is_same = not task or job.options.task in ("", task, *operation.aliases)
     return is_same and job.queue == new.queue and job.options.workflow is None

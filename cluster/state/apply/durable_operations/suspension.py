@@ -85,7 +85,8 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
 
 
 def _wait(store: Store, execution: Execution, item: Suspension) -> None:
-    now_ms, delay_ms = store.log_time_ms, min(max(item.delay_ms, 0), bounds.MAX_DURATION_MS)
+    now_ms = store.log_time_ms
+    delay_ms = min(max(item.delay_ms, 0), bounds.MAX_DURATION_MS)
     if item.restart is None and _does_without_table(store, execution):
         due_ms = min(now_ms + delay_ms, bounds.MAX_TIME_MS)
         reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
@@ -106,7 +107,8 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
         waits = all(one.status is CheckpointStatus.PENDING for one in settled)
         due_ms = table.resumes_ms(item.waiting_for, now_ms) if waits else now_ms
     else:
-        waits, due_ms = delay_ms > 0, min(now_ms + delay_ms, bounds.MAX_TIME_MS)
+        waits = delay_ms > 0
+        due_ms = min(now_ms + delay_ms, bounds.MAX_TIME_MS)
     if table.checkpoints and _loses_key_unawares(store, execution):
         warn(store, execution, _KEY_LAPSES)
     reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
@@ -155,7 +157,8 @@ def _check(store: Store, execution: Execution, item: Suspension) -> ItemResult:
 
 def _restart(store: Store, execution: Execution, value: bytes) -> None:
     """Begin the next generation, with a new attempt budget. Unfinished children go on."""
-    table, now_ms = tables.table_of(store, execution), store.log_time_ms
+    table = tables.table_of(store, execution)
+    now_ms = store.log_time_ms
     size_before = table.size
     kept = kept_replies(table.replies())
     reply_copies.forget(store, execution, table.requests.values())
@@ -167,7 +170,8 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     table.generation += 1
     pins.restart(store, execution)
     execution.attempts_used = 0
-    kind, status = CheckpointKind.VALUE, CheckpointStatus.DONE
+    kind = CheckpointKind.VALUE
+    status = CheckpointStatus.DONE
     tables.add(store, execution, Checkpoint(RESTART_NAME, kind, status, now_ms, now_ms, value))
     overdraft.repay(store, execution, size_before - table.size)
     announce(store, execution)
@@ -180,7 +184,8 @@ def end_sleep(store: Store, operation: EndSleep) -> ChangeStatus:
         return ChangeStatus.UNKNOWN
     if execution.state in TERMINAL:
         return ChangeStatus.ENDED
-    table, name = execution.table, operation.name
+    table = execution.table
+    name = operation.name
     if table is None:
         return ChangeStatus.INVALID if name else ChangeStatus.UNCHANGED
     if not name and table.suspended and not table.waiting_for:

@@ -113,8 +113,11 @@ def _start(store: Store, subgraph: Subgraph, done: int, budget: int) -> int:
 
 
 def _notify(store: Store, subgraph: Subgraph, place: int, done: int, budget: int) -> int:
-    children, unmet, causes = subgraph.graph.children[place], subgraph.unmet, subgraph.causes
-    failed, skipped = subgraph.has_failed(place), subgraph.states[place] == SKIPPED
+    children = subgraph.graph.children[place]
+    unmet = subgraph.unmet
+    causes = subgraph.causes
+    failed = subgraph.has_failed(place)
+    skipped = subgraph.states[place] == SKIPPED
     for at in range(done, len(children)):
         if budget <= 0:
             _postpone(subgraph, NOTIFY, at, place)
@@ -166,7 +169,8 @@ def _reset(store: Store, subgraph: Subgraph, done: int, budget: int) -> int:
             _postpone(subgraph, RESET, place)
             break
         budget -= 1 + subgraph.graph.parent_counts[place]
-        unmet, added = steps.open_parents(subgraph, place), subgraph.added.get(place)
+        unmet = steps.open_parents(subgraph, place)
+        added = subgraph.added.get(place)
         if unmet and added is not None:  # it will run again, and add its steps again
             _postpone(subgraph, RESET, place)
             _postpone(added, DROP, 0)

@@ -100,7 +100,8 @@ def _refusal_of_jobs(
             return WorkflowResult(ChangeStatus.INVALID)
         if not new.idempotency_key:
             continue
-        name, known = jobs.name_of_key(new), jobs.holder_of_key(store, new)
+        name = jobs.name_of_key(new)
+        known = jobs.holder_of_key(store, new)
         earlier = fingerprints.get(name) if known is None or known is freed else known.fingerprint
         if earlier is not None:
             if jobs.status_of_repeat(new, earlier) is not CreateStatus.DUPLICATE:

@@ -78,7 +78,9 @@ def take_draft(store: Store, graph_id: int) -> Graph | None:
 
 def is_valid_step(store: Store, graph: Graph, step: StepDefinition) -> bool:
     """Check the next step of a graph. Parents must come first, so no cycle can be written."""
-    name, after, job = step.name, step.after, step.job
+    name = step.name
+    after = step.after
+    job = step.job
     return (
         0 < len(name) <= workflows.MAX_NAME_CHARS
         and "/" not in name

@@ -63,7 +63,8 @@ _END_EVENTS: Final = {
 def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
     """Create a workflow, or return the one that holds its idempotency key."""
     graph = take_graph(store, operation.part)
-    key, fingerprint = operation.key, short_fingerprint(operation.fingerprint)
+    key = operation.key
+    fingerprint = short_fingerprint(operation.fingerprint)
     earlier = find_keyed(store, operation.key_scope, key, operation.fingerprint)
     if earlier is not None:
         return earlier
@@ -117,7 +118,8 @@ def start_workflow(
 def note_run(store: Store, workflow: Workflow, starter: Execution, previous_ms: int | None) -> None:
     """Let the steps of a new workflow know the run of a schedule that started it, if one did."""
     if starter.job.recurrence is not None and store.level >= feature_levels.PREVIOUS_SUCCESS:
-        workflow.time_zone, workflow.previous_success_ms = time_zone_of(starter), previous_ms
+        workflow.time_zone = time_zone_of(starter)
+        workflow.previous_success_ms = previous_ms
 
 
 def add_subgraph(
@@ -148,7 +150,8 @@ def cancel(store: Store, workflow: Workflow, degree: int, scope: Scope) -> bool:
     if scope and not all(map(in_scope(scope), workflow.queues)):  # a step has added others
         return False
     store.workflows.will_change(workflow)
-    workflow.cancel, workflow.scope = degree, scope
+    workflow.cancel = degree
+    workflow.scope = scope
     store.workflows.schedule(workflow, (CANCEL, 0, 0, 0))
     workflow_event(store.events, EventKind.WORKFLOW_CANCEL_REQUESTED, workflow)
     return True
@@ -202,7 +205,9 @@ def end_workflow(store: Store, workflow: Workflow) -> None:
 
 def trim_workflows(store: Store) -> None:
     """Delete an abandoned draft, and begin to drop ended workflows that exceed a limit."""
-    index, settings, now_ms = store.workflows, store.settings, store.log_time_ms
+    index = store.workflows
+    settings = store.settings
+    now_ms = store.log_time_ms
     if index.drafts:
         oldest = next(iter(index.drafts))
         if index.drafts[oldest] + workflows.DRAFT_KEPT_MS <= now_ms:

@@ -104,7 +104,8 @@ def _why_refused(result: WorkflowResult) -> str:
 
 def _hold(store: Store, execution: Execution, workflow: Workflow | None) -> None:
     """Lease an occurrence to its workflow. The lease needs no heartbeats."""
-    job, token = execution.job, store.number_tokens(1)
+    job = execution.job
+    token = store.number_tokens(1)
     holder = _NO_WORKFLOW if workflow is None else f"{ID_PREFIX}{workflow.id}"
     number = execution.latest.number + 1 if execution.token else 1
     lease_execution(store, execution, token)

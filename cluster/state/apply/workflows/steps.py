@@ -46,7 +46,8 @@ _RELEASED: Final = EventKind.WORKFLOW_STEP_RELEASED
 def decide(store: Store, subgraph: Subgraph, place: int) -> None:
     """Run, skip or cancel a waiting step whose parents have all ended."""
     assert subgraph.states[place] == WAITING
-    steps, cause = subgraph.graph.steps, subgraph.causes[place]
+    steps = subgraph.graph.steps
+    cause = subgraph.causes[place]
     when = steps[place].when
     if when == _ON_SUCCESS and cause < 0:
         reason = f"{PARENT_SKIPPED}:{steps[-cause - 1].name}"
@@ -149,7 +150,8 @@ def _note_overdue_run(store: Store, subgraph: Subgraph, place: int) -> None:
     started_by = subgraph.workflow.started_by
     if started_by is None or store.level < feature_levels.RESUMED_OVERDUE:
         return
-    run, step = store.execution(started_by[0], started_by[1]), child_of(store, subgraph.jobs[place])
+    run = store.execution(started_by[0], started_by[1])
+    step = child_of(store, subgraph.jobs[place])
     is_overdue = run is not None and run.missed_deadline and not run.finished_ms
     if is_overdue and step is not None and not step.cancel_requested:
         store.will_change(step)
@@ -169,7 +171,8 @@ def reset_step(store: Store, subgraph: Subgraph, place: int, unmet: int) -> None
         if not subgraph.open[parent] and subgraph.states[parent] == SKIPPED:
             cause = -parent - 1
             break
-    subgraph.unmet[place], subgraph.causes[place] = unmet, cause
+    subgraph.unmet[place] = unmet
+    subgraph.causes[place] = cause
     store.workflows.set_step(subgraph, place, WAITING, None)
     if unmet:  # its input will be new, so it will be a new job
         _unlink(store, subgraph, place, WORKFLOW_RETRIED)

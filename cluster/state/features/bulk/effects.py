@@ -67,7 +67,8 @@ def run_now(store: Store, execution: Execution, why: str) -> str:
 
 def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     """Move a waiting one-shot job to a queue that has room. It keeps its id and its due time."""
-    job, requires = execution.job, execution.job.options.requires
+    job = execution.job
+    requires = execution.job.options.requires
     if budget.capacity_refusal_of_all(store, 0, [queue], [(queue, requires)] if requires else []):
         return obstacles.NO_ROOM
     # The cluster does not grow, so the job is not counted twice.
@@ -78,7 +79,8 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     store.pending.add(execution.due_ms, execution)
     if refusal is not None:
         return obstacles.NO_ROOM
-    source, target = store.queues[job.queue], store.queues.get(queue)
+    source = store.queues[job.queue]
+    target = store.queues.get(queue)
     if target is None:
         target = store.queues[queue] = QueueCounts(queue)
         store.queue_names.add(queue)

@@ -121,7 +121,8 @@ def _end(store: Store, action: BulkAction, state: str) -> None:
     store.bulk_actions.put(action)
     request = action.request.masked() if store.level >= feature_levels.ERASURES else action.request
     what = f"{AUDITED_AS} {action.id} {summary(replace(action, request=request))}"
-    kind, who = EventKind.ADMIN_ACTION, request.key_name
+    kind = EventKind.ADMIN_ACTION
+    who = request.key_name
     store.events.add(kind, 0, request.queue, action.id, 0, 0, action.changed, 0, who, what)
     if request.to_queue:
         store.events.note_target(action.id, request.to_queue)
@@ -145,7 +146,8 @@ def _load(store: Store, action: BulkAction) -> str | None:
 def _rewind(store: Store, _from_ms: int) -> None:
     now_ms = store.log_time_ms
     for action in store.bulk_actions:
-        started_ms, finished_ms = min(action.started_ms, now_ms), min(action.finished_ms, now_ms)
+        started_ms = min(action.started_ms, now_ms)
+        finished_ms = min(action.finished_ms, now_ms)
         store.bulk_actions.put(replace(action, started_ms=started_ms, finished_ms=finished_ms))
 
 
