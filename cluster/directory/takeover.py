@@ -36,7 +36,7 @@ class HeldDisk(RealDisk):
         super().__init__()
         self.progress = StartProgress()
 
-    def hold(self) -> Lock:
+    def lock_data(self) -> Lock:
         """Lock the data. Raises Misconfigured."""
         return super().lock(Path(DATA), self.progress.note)
 
@@ -84,7 +84,7 @@ def taking_over(path: str) -> Iterator[HeldDisk]:
             file.write(_GITIGNORE)
     disk = HeldDisk()
     try:
-        held = disk.hold()
+        held = disk.lock_data()
     except HeldElsewhere as error:
         raise Misconfigured(os.path.join(path, str(error))) from error  # it begins with DATA
     except Misconfigured as error:

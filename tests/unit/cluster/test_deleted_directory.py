@@ -13,7 +13,7 @@ from timeball.cluster.directory.takeover import HeldDisk
 def test_sync_fails_as_soon_as_the_directory_is_deleted(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     disk = HeldDisk()
-    with closing(disk.hold()), closing(disk.create(Path(DATA, "journal"))) as journal:
+    with closing(disk.lock_data()), closing(disk.create(Path(DATA, "journal"))) as journal:
         journal.append(b"first")
         journal.sync()
         journal.append(b"second")
