@@ -9,8 +9,13 @@ from timeball.client.cron.errors import TimetableError
 from timeball.client.cron.parser import parse_fields
 
 _UNITS = {
-    **{"SECONDLY": "seconds", "MINUTELY": "minutes", "HOURLY": "hours"},
-    **{"DAILY": "days", "WEEKLY": "weeks", "MONTHLY": "months", "YEARLY": "months"},
+    "SECONDLY": "seconds",
+    "MINUTELY": "minutes",
+    "HOURLY": "hours",
+    "DAILY": "days",
+    "WEEKLY": "weeks",
+    "MONTHLY": "months",
+    "YEARLY": "months",
 }
 _SHORT = ("SECONDLY", "MINUTELY", "HOURLY")
 _WEEKDAYS = {name[:2].upper(): name[:3].lower() for name in WEEKDAYS}

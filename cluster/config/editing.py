@@ -90,5 +90,12 @@ def _set(table: str, key: str, value: str | None) -> str:
 def _split_after_keys(table: str) -> tuple[str, str]:
     """Split off the blank lines and comments at the end, which introduce the next table."""
     lines = table.splitlines(keepends=True)
-    end = max((n + 1 for n, line in enumerate(lines) if line.strip()[:1] not in "#"), default=0)
+    end = len(lines)
+    while end > 0 and _is_blank_or_comment(lines[end - 1]):
+        end -= 1
     return "".join(lines[:end]), "".join(lines[end:])
+
+
+def _is_blank_or_comment(line: str) -> bool:
+    text = line.strip()
+    return not text or text.startswith("#")

@@ -169,7 +169,7 @@ class Roster(Observer):
             return JoinProgress(stage="connecting", obstacle=obstacle)
         if peer.snapshot_share is not None:
             return JoinProgress(stage="snapshot", percent=int(100 * peer.snapshot_share))
-        if peer.waiting_for == "history" or peer.waiting_for == "upgrade":
+        if peer.waiting_for in ("history", "upgrade"):
             return JoinProgress(stage=peer.waiting_for)
         percent = 100 * (peer.match_index or 0) // max(1, self._replica.last_index)
         return JoinProgress(stage="log", percent=percent)

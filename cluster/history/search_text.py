@@ -174,7 +174,9 @@ def _tokens(name: str, text: str | None) -> Iterator[_Token]:
 
 
 def _unquote(text: str) -> str:
-    return re.sub(r'\\(["\\])', r"\1", text[1:-1]) if re.fullmatch(_QUOTED, text, re.S) else text
+    if not re.fullmatch(_QUOTED, text, re.DOTALL):
+        return text
+    return re.sub(r'\\(["\\])', r"\1", text[1:-1])
 
 
 def _spellings(text: str) -> tuple[str, ...]:
