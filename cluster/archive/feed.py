@@ -164,7 +164,7 @@ class Feed(StateObserver):
         for queue in {*self._queues, *state.configured}:
             self._read_limits(queue)
         self._in_memory = {}
-        self.hold_memory()
+        self.retain_for_salvage()
         self._due()
 
     def _read_limits(self, queue: str) -> None:
@@ -211,14 +211,14 @@ class Feed(StateObserver):
 
     # What memory still has of a gap that no peer can fill.
 
-    def hold_memory(self) -> None:
+    def retain_for_salvage(self) -> None:
         """Keep the finished executions that are in memory now, unless older ones are kept."""
         if not self._in_memory:
             oldest = self._state.oldest_finished(MAX_SALVAGED)
             self._in_memory = {one: run_details(one) for one in oldest}
 
-    def release_memory(self) -> None:
-        """Undo `hold_memory`, because no gap is left."""
+    def release_retained(self) -> None:
+        """Undo `retain_for_salvage`, because no gap is left."""
         self._in_memory = {}
 
     def salvage(self, gap: Gap) -> Iterator[bytes]:

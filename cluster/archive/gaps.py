@@ -113,7 +113,7 @@ class GapFiller:
     def _set_copying(self, is_copying: bool) -> None:
         if is_copying and not self.is_copying:
             self._began_at = self._progress_at = self._clock()
-            self._feed.hold_memory()
+            self._feed.retain_for_salvage()
             _log.info("the archive lacks some records, and asks its peers for them")
         elif self.is_copying and not is_copying:
             _log.info("the archive has no gap left to fill")
@@ -185,7 +185,7 @@ class GapFiller:
     async def _copy_back(self, evicted: Evicted) -> bool:
         storage = self._storage
         if storage.summary.index >= self._feed.skipped_index:
-            self._feed.release_memory()
+            self._feed.release_retained()
         if storage.summary.disk_low and self._clock() < self._no_space_until:
             raise ArchiveUnavailable("there is no room for more")
         pieces, all_answered = await self._ask_peers(evicted)

@@ -251,7 +251,7 @@ class ArchiveService(Archive):
         if self._filler.has_work and (self._filling is None or self._filling.done()):
             self._filling = asyncio.create_task(self._filler.run())
         if not self._lacks_records() and summary.index >= self.feed.skipped_index:
-            self.feed.release_memory()
+            self.feed.release_retained()
 
     def _is_filling(self) -> bool:
         return self._filler.is_copying and self._filling is not None and not self._filling.done()

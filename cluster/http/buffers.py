@@ -54,7 +54,7 @@ class BufferPool:
         """The buffers that depend on their clients, the longest stalled first."""
         self._next_check: asyncio.Handle | None = None
 
-    def hold(self, owner: object, size: int, drop: Callable[[], None] | None = None) -> bool:
+    def reserve(self, owner: object, size: int, drop: Callable[[], None] | None = None) -> bool:
         """Set the size of a buffer, whose client has just made progress.
 
         `drop` frees the buffer, and may be called before this returns. A buffer without it is not
@@ -78,7 +78,7 @@ class BufferPool:
             self._drop(self._least_deserving())
         return True
 
-    def may_hold(self, owner: object, size: int) -> bool:
+    def may_reserve(self, owner: object, size: int) -> bool:
         """Return whether `owner` may hold `size` bytes without waiting."""
         if size <= LARGE_BYTES or owner in self._admitted:
             return True
@@ -144,7 +144,7 @@ class BufferPool:
             owner, waiter = min(self._waiting.items(), key=lambda item: groups[item[1].group])
             if self._fits(waiter.size):
                 del self._waiting[owner]
-                has_room = self.hold(owner, waiter.size)
+                has_room = self.reserve(owner, waiter.size)
                 waiter.resume()
                 if not has_room:
                     break

@@ -326,7 +326,7 @@ def _render(
         case WorkflowResult():
             steps = row.workflow.steps.values() if row.workflow else ()
             error = refusal_error(services.state, outcome, [step.queue for step in steps])
-        case Created(status=CreateStatus.KEYS_FULL) if _holds_most_rows(services):
+        case Created(status=CreateStatus.KEYS_FULL) if _row_receipts_are_full(services):
             error = cluster_full(_ROWS_FULL)
         case Created():
             error = create_error(services, outcome, "", parsed.over if parsed else None)
@@ -339,7 +339,7 @@ def _render(
     return messages.RowResult("refused", problem=error.problem())
 
 
-def _holds_most_rows(services: Services) -> bool:
+def _row_receipts_are_full(services: Services) -> bool:
     state = services.state
     return len(state.row_receipts.held) >= state.settings.idempotency_keys_held
 

@@ -264,7 +264,7 @@ def _fail(call: ApiCall, ids: Ids, items: Items, prefix: str) -> PendingVerdicts
 
 
 def _start(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
-    return _report(call, ids, items, _hold, operations.Start)
+    return _report(call, ids, items, _lease_id, operations.Start)
 
 
 def _release(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
@@ -274,7 +274,7 @@ def _release(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerd
     def release(holds: list[tuple[int, int, int]]) -> operations.Release:
         return operations.Release(holds, [hold[2] for hold in holds if hold[2] in unstarted])
 
-    return _report(call, ids, items, _hold, release)
+    return _report(call, ids, items, _lease_id, release)
 
 
 _declare_report("start", "Report that work began", _start, messages.Holds, messages.SingleHold)
@@ -473,7 +473,7 @@ def _split(items: list[Any]) -> list[list[Any]]:
     return parts
 
 
-def _hold(job: int, nominal_ms: int, item: Any, _place: int) -> tuple[int, int, int]:
+def _lease_id(job: int, nominal_ms: int, item: Any, _place: int) -> tuple[int, int, int]:
     return job, nominal_ms, item.token
 
 

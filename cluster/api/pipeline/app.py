@@ -367,10 +367,10 @@ class RequestTask(PendingResponse, Watcher):
             return  # it has taken effect, so its response never waits
         pool = self._application.responses
         self._reserved = True
-        if not pool.may_hold(self, size):
+        if not pool.may_reserve(self, size):
             self._wanted_bytes = size
             raise _MustWait
-        if not pool.hold(self, size):
+        if not pool.reserve(self, size):
             raise _from_http_error(no_memory_error())
 
     def _repeat(self) -> None:

@@ -129,16 +129,16 @@ class Blocks:
         sql = "SELECT 1 FROM postings WHERE era = ? AND term = ? AND block = ?"
         return all(scalar(self.db, sql, era, term, block_id) for term in terms)
 
-    def holding(self, job: int, nominal_ms: int | None) -> list[int]:
+    def containing(self, job: int, nominal_ms: int | None) -> list[int]:
         """Return the blocks that may hold an execution or, if None, a job's latest row."""
         sql = "SELECT block FROM runs WHERE job = ?"
         if nominal_ms is None:
             run = scalar(self.db, f"{sql} ORDER BY nominal_ms DESC LIMIT 1", job)
         else:
             run = scalar(self.db, f"{sql} AND nominal_ms = ?", job, nominal_ms)
-        return [run] if run else self.holding_one_shot(job)
+        return [run] if run else self.containing_one_shot(job)
 
-    def holding_removed(self, removals: list[Row]) -> set[int]:
+    def containing_removed(self, removals: list[Row]) -> set[int]:
         """Return the blocks that may hold the dead letters that were replayed or purged.
 
         `runs` lists only the latest row of a run, which may have ended again since its replay.
@@ -147,7 +147,7 @@ class Blocks:
         ended_again: set[tuple[int, int]] = set()
         sql = "SELECT position FROM runs WHERE job = ? AND nominal_ms = ?"
         for row in removals:
-            found.update(self.holding(row.job, row.nominal_ms))
+            found.update(self.containing(row.job, row.nominal_ms))
             if scalar(self.db, sql, row.job, row.nominal_ms) > row.position:
                 ended_again.add((row.job, row.nominal_ms))
         for job in {job for job, _ in ended_again}:
@@ -159,7 +159,7 @@ class Blocks:
                     found.add(block.id)
         return found
 
-    def holding_one_shot(self, job: int) -> list[int]:
+    def containing_one_shot(self, job: int) -> list[int]:
         """Return the blocks that may hold a one-shot job, newest first."""
         found = self.db.execute(
             "SELECT block FROM eras CROSS JOIN postings ON era = start AND term = ?"

@@ -49,7 +49,7 @@ def erase(blocks: Blocks, erasures: Sequence[Row]) -> None:
     """Rewrite the blocks that hold what these rows name, and clear the index of their values."""
     holding: set[int] = set()
     for job, nominal_ms in {(row.job, row.nominal_ms) for row in erasures}:
-        holding.update(blocks.holding(job, nominal_ms))
+        holding.update(blocks.containing(job, nominal_ms))
         if nominal_ms == JOB_NOMINAL_MS:  # a schedule may have ended several times
             posted = blocks.posted(recurring_term(job), erasures[-1].position)
             holding.update([one for one in posted if blocks.has_terms(one, [_JOB_TERM])])

@@ -94,7 +94,7 @@ class ArchiveReader:
     def _lookup(
         self, job: int, nominal_ms: int | None, rows_of: Callable[[int], list[Row]] | None = None
     ) -> list[Row]:
-        for block_id in self._blocks.holding(job, nominal_ms):
+        for block_id in self._blocks.containing(job, nominal_ms):
             rows = [row for row in (rows_of or self._rows)(block_id) if row.job == job]
             rows = [row for row in rows if row.state not in (WORKFLOW, STEPS)]
             rows = [row for row in rows if nominal_ms in (None, row.nominal_ms)]
@@ -214,7 +214,7 @@ class ArchiveReader:
         required = terms.required_terms(wanted)
         if wanted.job is not None:
             if not scalar(self.db, "SELECT 1 FROM runs WHERE job = ? LIMIT 1", wanted.job):
-                ids = [one for one in blocks.holding_one_shot(wanted.job) if one <= highest]
+                ids = [one for one in blocks.containing_one_shot(wanted.job) if one <= highest]
                 return map(blocks.get, ids), required
             required.append(terms.recurring_term(wanted.job))
         is_narrow = wanted.idempotency_key is not None or wanted.label is not None
@@ -232,7 +232,7 @@ class ArchiveReader:
         return map(blocks.get, blocks.posted(required[0], highest)), required[1:]
 
     def _with_id(self, term: Term) -> set[int]:
-        found = set(self._blocks.holding(term.job, term.nominal_ms))
+        found = set(self._blocks.containing(term.job, term.nominal_ms))
         if found and term.nominal_ms is None:
             found.update(self._blocks.posted(terms.recurring_term(term.job), _HIGHEST))
         return found
@@ -301,7 +301,7 @@ class ArchiveReader:
         """Add each group's latest message. Groups share blocks, and each is decoded once."""
         latest = [(group.latest_job, group.latest_nominal_ms) for group in groups]
         messages = dict.fromkeys(latest, "")
-        for block_id in sorted({one for key in latest for one in self._blocks.holding(*key)}):
+        for block_id in sorted({one for key in latest for one in self._blocks.containing(*key)}):
             for row in self._rows(block_id):
                 if row.state == DEAD and (row.job, row.nominal_ms) in messages:
                     messages[row.job, row.nominal_ms] = row.message

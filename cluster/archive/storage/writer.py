@@ -361,7 +361,7 @@ class ArchiveWriter:
     def _remove(self, removals: list[Row]) -> None:
         before = {(row.job, row.nominal_ms): row.position for row in removals}
         replays = {_identity(row): row for row in reversed(removals) if row.state == REPLAYED}
-        for block_id in self._blocks.holding_removed(removals):
+        for block_id in self._blocks.containing_removed(removals):
             block = self._blocks.get(block_id)
             rows = self._blocks.take(block)
             kept = [row for row in rows if row.position > before.get((row.job, row.nominal_ms), 0)]
@@ -466,7 +466,7 @@ class ArchiveWriter:
     def _drop_salvaged(self, originals: list[Row]) -> None:
         """Delete the salvaged copies of these rows, which have other positions."""
         identities = {(_identity(row), row.state) for row in originals}
-        for block_id in sorted(self._holding(originals)):
+        for block_id in sorted(self._containing(originals)):
             block = self._blocks.get(block_id)
             copies = {
                 row.position
@@ -504,13 +504,13 @@ class ArchiveWriter:
         """Return the executions, in this state or any, of the blocks that may hold `rows`."""
         return {
             _identity(row)
-            for block_id in self._holding(rows)
+            for block_id in self._containing(rows)
             for row in self._blocks.rows(self._blocks.get(block_id))
             if state in (None, row.state)
         }
 
-    def _holding(self, rows: list[Row]) -> set[int]:
-        return {found for row in rows for found in self._blocks.holding(*_identity(row))}
+    def _containing(self, rows: list[Row]) -> set[int]:
+        return {found for row in rows for found in self._blocks.containing(*_identity(row))}
 
     def _salvage(self, salvage: Salvage) -> None:
         gap = salvage.gap

@@ -191,7 +191,7 @@ class Follower:
         if engine.space.full:
             self._drop_incoming()
             return
-        if self._holds(message):
+        if self._already_has(message):
             self._drop_incoming()
             engine.commit(message.index)
             engine.journal_sync.sync_now()
@@ -217,7 +217,7 @@ class Follower:
         incoming = self._incoming
         return self._installation is not None and incoming is not None and incoming[1] >= index
 
-    def _holds(self, message: SnapshotChunk) -> bool:
+    def _already_has(self, message: SnapshotChunk) -> bool:
         """Return whether the node already has what the snapshot covers. It never goes back."""
         engine = self._engine
         if message.index <= engine.applied_index:
@@ -263,7 +263,7 @@ class Follower:
                 while engine.snapshotter.changing_files:
                     await engine.snapshotter.ended()
                     engine.cancel_if_halted()
-                if self._holds(message) or engine.leadership is not None:
+                if self._already_has(message) or engine.leadership is not None:
                     self._end_installation()  # the snapshot is no longer needed
                     return
                 storage.clear_mark()  # last step that may raise DiskFull

@@ -138,7 +138,7 @@ SNAPSHOTS = (
     Mutant(
         "older-snapshot-is-installed",
         "A snapshot that is not ahead of the state is never installed (F11).",
-        f"{FOLLOWING}::Follower._holds",
+        f"{FOLLOWING}::Follower._already_has",
         "if message.index <= engine.applied_index:",
         "if False:",
         [
@@ -149,7 +149,7 @@ SNAPSHOTS = (
     Mutant(
         "snapshot-cuts-what-the-log-holds",
         "A snapshot of an entry that the log holds truncates no later entry (F11).",
-        f"{FOLLOWING}::Follower._holds",
+        f"{FOLLOWING}::Follower._already_has",
         "return engine.log.term_at(message.index) == message.last_term",
         "return False",
         ["test_snapshot_covered_by_the_log_truncates_no_acknowledged_entry"],
@@ -158,7 +158,7 @@ SNAPSHOTS = (
         "log-overtakes-a-snapshot-and-is-undone",
         "A snapshot does not undo entries that were applied while it was loading (F11).",
         f"{FOLLOWING}::Follower._install",
-        "if self._holds(message) or engine.leadership is not None:",
+        "if self._already_has(message) or engine.leadership is not None:",
         "if False:",
         ["test_snapshot_is_not_installed_if_the_log_overtakes_it_while_it_loads"],
     ),

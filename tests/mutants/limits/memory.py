@@ -215,7 +215,7 @@ RULES = (
     Mutant(
         "buffer-pool-has-no-limit",
         "What a node holds for its clients is bounded in total.",
-        "cluster/http/buffers.py::BufferPool.hold",
+        "cluster/http/buffers.py::BufferPool.reserve",
         "while self.held > self.limit:",
         "while False:",
         ["test_incomplete_requests_are_refused_with_503_beyond_the_limit"],
