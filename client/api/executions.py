@@ -25,7 +25,7 @@ from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.messages.run_advice import refusal_for_run
 from timeball.client.transport import guards
-from timeball.client.transport.flow import HttpCall, Lane, encode_request
+from timeball.client.transport.flow import HttpCall, TrafficClass, encode_request
 from timeball.client.transport.freezes import WaitLimit, frozen_ms
 
 T = TypeVar("T")
@@ -156,7 +156,7 @@ class ExecutionCalls(StoreCalls):
 
         def read(path: str) -> Awaitable[messages.ExecutionWait]:
             call = read_call(f"{path}/wait-reason", messages.ExecutionWait, {})
-            return self._call(call._replace(lane=Lane.WAITS), timeout_ms)
+            return self._call(call._replace(traffic=TrafficClass.WAITS), timeout_ms)
 
         return (await self._following(execution_id, read)).wait_reason
 
@@ -318,7 +318,7 @@ class ExecutionCalls(StoreCalls):
         call_deadline.limit(max(by_ms + self.timeout_ms, now_ms + response_ms))
         spare_ms = max(0, by_ms - now_ms - call.wait_ms)
         return call._replace(
-            lane=Lane.WAITS, spare_ms=spare_ms, on_freeze=call_deadline.on_freeze()
+            traffic=TrafficClass.WAITS, spare_ms=spare_ms, on_freeze=call_deadline.on_freeze()
         )
 
     def _held_for(self, call: HttpCall[T], wait_ms: int) -> HttpCall[T]:
@@ -333,7 +333,9 @@ class ExecutionCalls(StoreCalls):
     async def _check_waits(self, targets: list[messages.WaitTarget]) -> messages.ReadyWaits:
         call = read_call("/v1/waits/check", messages.ReadyWaits, {"seen_index": self.seen_index})
         body = encode_request(messages.WaitCheck(targets))
-        call = call._replace(method="POST", body=body, lane=Lane.POLLS, has_fallback=True)
+        call = call._replace(
+            method="POST", body=body, traffic=TrafficClass.POLLS, has_fallback=True
+        )
         return await self._call(call._replace(on_freeze=call_deadline.on_freeze()))
 
     async def _diagnose(self, execution_id: str) -> bool:

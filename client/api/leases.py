@@ -18,8 +18,8 @@ from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import OutcomeUnknown
 from timeball.client.transport.flow import (
     HttpCall,
-    Lane,
     Repeat,
+    TrafficClass,
     encode_batches,
     encode_request,
     in_batches,
@@ -205,7 +205,12 @@ class LeaseCalls(BaseClient):
             body = encode_request({"items": batch})
             path = "/v1/executions/heartbeat"
             call = HttpCall(
-                "POST", path, messages.HeartbeatAnswers, body, writes=False, lane=Lane.LEASES
+                "POST",
+                path,
+                messages.HeartbeatAnswers,
+                body,
+                writes=False,
+                traffic=TrafficClass.LEASES,
             )
             results.extend((await self._call(call, timeout_ms)).results)
         return results
@@ -230,10 +235,10 @@ def lease_call(
     path: str, kind: type[T], body: bytes, prefer: str = "", wait_ms: int = 0
 ) -> HttpCall[T]:
     """Build a write that a node recognises by its request id or its fencing tokens."""
-    lane = Lane.LEASES
+    traffic = TrafficClass.LEASES
     repeat = Repeat.ALWAYS_SAFE
     return HttpCall(
-        "POST", path, kind, body, prefer=prefer, wait_ms=wait_ms, lane=lane, repeat=repeat
+        "POST", path, kind, body, prefer=prefer, wait_ms=wait_ms, traffic=traffic, repeat=repeat
     )
 
 

@@ -18,8 +18,8 @@ from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, ExecutionView, ReadyWaits, WaitTarget
 from timeball.client.transport.call_state import Quota
 from timeball.client.transport.freezes import frozen_ms
-from timeball.client.transport.gates import Signal
 from timeball.client.transport.injected import raise_if_injected
+from timeball.client.transport.signals import Signal
 
 OWN_POLLS = 8
 _MIN_PAUSE_MS = 10

@@ -43,7 +43,7 @@ from timeball.client.store.access import (
 from timeball.client.store.objects import HOW_TO_SET, Store, configured_store, open_store
 from timeball.client.store.references import Extraction, needs_store
 from timeball.client.store.sweep import StoreCleaned, Sweep
-from timeball.client.transport.flow import HttpCall, Lane, encode, encode_request, pausing
+from timeball.client.transport.flow import HttpCall, TrafficClass, encode, encode_request, pausing
 
 log = logging.getLogger("timeball.client")
 
@@ -209,7 +209,7 @@ class StoreCalls(BaseClient):
         limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
         by_ms = call_deadline.limit(self._policy.now_ms() + limit_ms)
         fields = references.fields_of(call.body)
-        move = partial(self._move_values, fields, call.lane is not Lane.LEASES, by_ms)
+        move = partial(self._move_values, fields, call.traffic is not TrafficClass.LEASES, by_ms)
         moved = await move()
         while True:
             left_ms = by_ms - self._policy.now_ms()

@@ -32,7 +32,7 @@ def connect(database: Database) -> Link:
     return _link_of(database) or database.connect()
 
 
-def hold(
+def treat_as_committed(
     databases: Iterable[Database], rows: Sequence[table.NewRow], is_open: Callable[[], bool]
 ) -> None:
     """Treat rows as committed in these databases, for as long as their transaction `is_open`."""

@@ -69,7 +69,7 @@ from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.transaction_keys import TransactionKeys
 from timeball.client.testing.transport import DirectStream
 from timeball.client.testing.virtual_time import TimeStood
-from timeball.client.transport.flow import Lane, NoReply, Reply, Send, Steps
+from timeball.client.transport.flow import NoReply, Reply, Send, Steps, TrafficClass
 from timeball.client.transport.guards import RealClusterForbidden
 from timeball.client.transport.http import drive
 from timeball.client.transport.scopes import current_loop
@@ -128,7 +128,7 @@ class InlineWorker:
             return await self._wait(send, blocking)
         awaits_bulk = send.path.startswith("/v1/bulk/")  # which makes its changes meanwhile
         is_search = send.path.startswith(("/v1/erasures/", "/v1/store/"))  # which may be slow
-        if send.lane is Lane.POLLS and not (awaits_bulk or is_search):
+        if send.traffic is TrafficClass.POLLS and not (awaits_bulk or is_search):
             raise RuntimeError("a Worker cannot use an inline cluster: use a virtual cluster")
         claim = self._rules.immediate and (send.method != "GET" or awaits_bulk) and not _depth.get()
         reply, delivery = self._node.step(self._node.send(send, claim))

@@ -14,7 +14,7 @@ from aiohappyeyeballs import SocketFactoryType, start_connection
 from timeball import _names
 from timeball._system import local_sockets
 from timeball.client.transport.async_connection import Connection
-from timeball.client.transport.gates import Gates
+from timeball.client.transport.connection_queues import ConnectionQueues
 from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoints
 
 NEXT_ADDRESS_S = 0.25
@@ -28,7 +28,7 @@ class AsyncPool:
         self, endpoints: Endpoints, connections: int, open_socket: SocketFactoryType | None = None
     ) -> None:
         self.loop = asyncio.get_running_loop()
-        self.gates = Gates(self.loop, connections)
+        self.queues = ConnectionQueues(self.loop, connections)
         self._endpoints = endpoints
         self._open_socket = open_socket
         self._pid = os.getpid()

@@ -65,8 +65,8 @@ class Secret(str):
         return "'<hidden>'"
 
 
-class Lane(enum.IntEnum):
-    """Which connections a request uses. Requests never wait for those of another lane."""
+class TrafficClass(enum.IntEnum):
+    """Which connections a request uses. Requests never wait for those of another class."""
 
     CALLS = enum.auto()
     LEASES = enum.auto()
@@ -104,7 +104,7 @@ class HttpCall(NamedTuple, Generic[T]):
     """The version that the object must be at for the request to have an effect."""
     prefer: str = ""
     """The `Prefer` header (RFC 7240)."""
-    lane: Lane = Lane.CALLS
+    traffic: TrafficClass = TrafficClass.CALLS
     repeat: Repeat = Repeat.SAME_EFFECT
     strong_path: str = ""
     """The same read as a strong one, for a node that does not reach the client's seen index."""
@@ -137,7 +137,7 @@ class Send(NamedTuple):
     headers: dict[str, str]
     body: bytes | None
     timeout_ms: int
-    lane: Lane = Lane.POLLS
+    traffic: TrafficClass = TrafficClass.POLLS
     left_ms: int = 0
     """The time that the whole call has left, which bounds the wait for a free connection."""
     only_url: bool = False
@@ -250,7 +250,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     limits. A freeze of this process extends them; see `freezes`.
     """
     sent_ms = policy.now_ms()
-    breaker = None if call.lane is Lane.LEASES or call.node else policy.breaker
+    breaker = None if call.traffic is TrafficClass.LEASES or call.node else policy.breaker
     spare_ms = call.spare_ms
     if breaker is not None:
         if breaker.cause:
@@ -261,9 +261,9 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     attempt_ms = call.wait_ms + min(attempt_timeout_ms, timeout_ms // 2 or 1)
 
     nodes = Nodes([call.node]) if call.node else policy.nodes
-    lane = Lane.POLLS if call.wait_ms else call.lane
-    is_of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
-    leader = nodes.leader if is_of_worker or (call.writes and lane is Lane.CALLS) else ""
+    traffic = TrafficClass.POLLS if call.wait_ms else call.traffic
+    is_of_worker = call.traffic is TrafficClass.LEASES and call.wait_ms <= DIRECT_WAIT_MS
+    leader = nodes.leader if is_of_worker or (call.writes and traffic is TrafficClass.CALLS) else ""
     first_ms = attempt_ms
     if leader and is_of_worker:
         first_ms = min(attempt_ms, call.wait_ms + nodes.silence_ms)
@@ -274,7 +274,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         headers=_headers(call, policy.authorization),
         body=call.body,
         timeout_ms=first_ms,
-        lane=lane,
+        traffic=traffic,
         left_ms=call.wait_ms + timeout_ms,
         only_url=len(nodes.urls) == 1,
         spare_ms=spare_ms,
@@ -293,7 +293,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
             if reply.leader:
                 policy.nodes.forwarded_to(reply.leader, sent_ms)
             if 200 <= reply.status < 300:
-                if call.lane is Lane.LEASES:
+                if call.traffic is TrafficClass.LEASES:
                     _learn_as_worker(reply, send.url, call=call, policy=policy, sent_ms=sent_ms)
                 elif call.writes and breaker is not None:
                     breaker.close()

@@ -16,11 +16,11 @@ from timeball.client.runtime import running
 from timeball.client.runtime.directory_layout import LOG, is_directory
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.async_pool import AsyncPool
+from timeball.client.transport.connection_queues import ConnectionQueue, ConnectionQueues, Ticket
 from timeball.client.transport.directory.access import UnusableDirectory
 from timeball.client.transport.directory.link import POLL_S, DirectoryLink
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps, needs_another_node
-from timeball.client.transport.gates import Gate, Gates, Ticket
 from timeball.client.transport.http1 import (
     CONNECT_TIMEOUT_MS,
     Endpoints,
@@ -42,7 +42,7 @@ C = TypeVar("C", bound=Connection | SyncConnection)
 class Pool(Protocol[C]):
     """What a transport needs of `AsyncPool` and `SyncPool`, which describe the methods."""
 
-    gates: Gates
+    queues: ConnectionQueues
 
     def now_s(self) -> float: ...
     def take(self, url: str) -> C | None: ...
@@ -93,7 +93,7 @@ class HttpTransport:
     async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         pool: Pool[Any] = self._pools.get()
-        ticket = Ticket(send._replace(left_ms=0), pool.now_s(), pool.gates.stalls)
+        ticket = Ticket(send._replace(left_ms=0), pool.now_s(), pool.queues.stalls)
         calls = self._calls()
         calls.add(ticket)
         try:
@@ -105,17 +105,17 @@ class HttpTransport:
     async def send(self, send: Send) -> Reply | NoReply:
         """Send one request to one node, once; redirects are never followed."""
         pool: Pool[Any] = self._pools.get()
-        ticket = Ticket(send, pool.now_s(), pool.gates.stalls)
+        ticket = Ticket(send, pool.now_s(), pool.queues.stalls)
         reply: Reply | NoReply
         calls = self._calls()
         calls.add(ticket)
         try:
             if self._links is not None and (failure := await self._wait_for_node(pool, ticket)):
                 reply = failure
-            elif (gate := pool.gates.requests.get(send.lane)) is None:
+            elif (queue := pool.queues.requests.get(send.traffic)) is None:
                 reply = await self._exchange(pool, ticket)
             else:
-                reply = await self._exchange_in_turn(pool, ticket, gate)
+                reply = await self._exchange_in_turn(pool, ticket, queue)
         except TimeballError as error:  # only a flow raises those of the request
             mark_injected(error)
             raise
@@ -139,15 +139,17 @@ class HttpTransport:
             connection.close()
         return None
 
-    async def _exchange_in_turn(self, pool: Pool[C], ticket: Ticket, gate: Gate) -> Reply | NoReply:
+    async def _exchange_in_turn(
+        self, pool: Pool[C], ticket: Ticket, queue: ConnectionQueue
+    ) -> Reply | NoReply:
         try:
-            if failure := await gate.enter(ticket, pool.now_s):
+            if failure := await queue.enter(ticket, pool.now_s):
                 return failure
             reply = await self._exchange(pool, ticket)
-            gate.record(ticket, reply, pool.now_s)
+            queue.record(ticket, reply, pool.now_s)
             return reply
         finally:
-            gate.leave(ticket)
+            queue.leave(ticket)
 
     async def _wait_for_node(self, pool: Pool[C], ticket: Ticket) -> NoReply | None:
         """Wait while a directory's node starts. That is no outage, so it uses the spare time.
@@ -223,20 +225,20 @@ class HttpTransport:
         self, pool: Pool[C], ticket: Ticket, *, may_reuse: bool = True
     ) -> C | NoReply:
         url = ticket.send.url
-        gate = pool.gates.handshakes(ticket.send)
+        queue = pool.queues.handshakes(ticket.send)
         try:
-            if failure := await gate.enter(ticket, pool.now_s):
+            if failure := await queue.enter(ticket, pool.now_s):
                 return failure
             freed = self._take(pool, url) if may_reuse else None
             began_s = pool.now_s()
             connection = freed or await self._connect(pool, url, ticket.until_s)
-            gate.record(ticket, connection, pool.now_s)
+            queue.record(ticket, connection, pool.now_s)
             was_slow = pool.now_s() - began_s > CONNECT_TIMEOUT_MS / 1_000
             if was_slow and not isinstance(connection, NoReply):
                 ticket.restart(pool.now_s())  # a slow lookup must not cut a long poll short
             return connection
         finally:
-            gate.leave(ticket)
+            queue.leave(ticket)
 
     async def _connect(self, pool: Pool[C], url: str, until_s: float) -> C | NoReply:
         if not self._closed:
@@ -256,7 +258,7 @@ class HttpTransport:
 class AsyncTransport(HttpTransport):
     """Sends requests over a separate pool for each event loop and process that uses it.
 
-    In each pool at most `connections` requests per `Lane` are in flight, not counting long polls.
+    In each pool at most `connections` calls are in flight, and as many requests about leases.
     """
 
     _pools: PerLoop[AsyncPool]

@@ -16,9 +16,10 @@ from concurrent.futures import Future
 
 from timeball import _names
 from timeball.client.runtime.running import SLICE_S, periodic_check
-from timeball.client.transport.gates import Gates, ThreadSignal
+from timeball.client.transport.connection_queues import ConnectionQueues
 from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoints, Response
 from timeball.client.transport.injected import mark_injected
+from timeball.client.transport.signals import ThreadSignal
 
 READ_BYTES = 64 * 1024
 _TIMER_SLACK_S = 0.02
@@ -113,7 +114,7 @@ class SyncPool:
     """Opens connections, and keeps at most `max_idle` idle ones."""
 
     def __init__(self, endpoints: Endpoints, max_idle: int, now_ms: Callable[[], int]) -> None:
-        self.gates = Gates(loop=None, connections=None)
+        self.queues = ConnectionQueues(loop=None, connections=None)
         self._endpoints = endpoints
         self._max_idle = max_idle
         self._now_ms = now_ms

@@ -255,7 +255,7 @@ def _bind_socket(token: str, resources: ExitStack) -> str:
     """
     try:
         network = os.readlink("/proc/self/ns/net")
-        resources.enter_context(local_sockets.hold_name(_socket_name(token)))
+        resources.enter_context(local_sockets.bind_abstract(_socket_name(token)))
     except OSError:
         return ""
     boot_id = _boot_id()
@@ -264,7 +264,7 @@ def _bind_socket(token: str, resources: ExitStack) -> str:
 
 def _is_bound(token: str) -> bool:
     try:
-        local_sockets.hold_name(_socket_name(token)).close()
+        local_sockets.bind_abstract(_socket_name(token)).close()
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise

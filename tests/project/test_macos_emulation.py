@@ -19,7 +19,7 @@ assert not (hasattr(os, "fdatasync") or hasattr(select, "epoll") or c_library.ha
 assert not (os.path.isdir("/proc/self/fd") or list(pathlib.Path("/proc").glob("*")))
 for _ in range(100):  # our code sees "darwin", also once the interpreter has optimised it
     with pytest.raises(OSError, match="only Linux"):
-        local_sockets.hold_name("name")
+        local_sockets.bind_abstract("name")
 for name in ("\\0abstract", "x" * 104):
     with pytest.raises(OSError):
         socket.socket(socket.AF_UNIX).bind(name)

@@ -116,7 +116,7 @@ class _TestCommits:
             if (outer := connection.get_transaction()) is not None:
                 link = Link(connection.dialect.name, partial(_execute, connection), lambda: None)
                 rows = OutboxTable(link).pending_among(keys)  # a savepoint may have removed some
-                held_rows.hold(databases, rows, partial(getattr, outer, "is_active"))
+                held_rows.treat_as_committed(databases, rows, partial(getattr, outer, "is_active"))
 
     def _note_end(self, _session: Any, transaction: Any) -> None:
         if transaction.parent is None:

@@ -45,7 +45,7 @@ def listen(name: str) -> socket.socket:
     return listener
 
 
-def hold_name(name: str) -> socket.socket:
+def bind_abstract(name: str) -> socket.socket:
     """Bind a socket without a file, which only Linux has. Raises OSError."""
     if sys.platform != "linux":
         raise OSError(errno.ENOTSUP, "only Linux has abstract sockets")
@@ -61,7 +61,7 @@ def hold_name(name: str) -> socket.socket:
 def guarded(listener: socket.socket, factory: ProtocolFactory) -> ProtocolFactory:
     """Return the factory with which to serve any listening socket."""
     if sys.platform == "win32" and isinstance(listener, windows.Listener):
-        return partial(windows.Gate, listener.secret, factory)
+        return partial(windows.SecretCheck, listener.secret, factory)
     return factory
 
 

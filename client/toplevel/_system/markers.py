@@ -9,7 +9,7 @@ if sys.platform == "win32":
     from timeball._system.windows import files as windows
 
 
-def hold(descriptor: int) -> None:
+def lock(descriptor: int) -> None:
     """Take a shared lock. Unlike one of `locks`, it ends with its process if a fork lives on."""
     if sys.platform == "win32":
         windows.lock(descriptor, shared=True, wait=True)
@@ -19,8 +19,8 @@ def hold(descriptor: int) -> None:
         fcntl.lockf(descriptor, fcntl.LOCK_SH)
 
 
-def is_held(descriptor: int) -> bool:
-    """Return whether another process has called `hold`. Close the descriptor afterwards."""
+def is_locked(descriptor: int) -> bool:
+    """Return whether another process has called `lock`. Close the descriptor afterwards."""
     if sys.platform == "win32":
         if not windows.lock(descriptor, shared=False, wait=False):
             return True

@@ -112,7 +112,7 @@ class DirectoryLink:
         if not self._polling.acquire(blocking=False):
             return False
         try:
-            self.is_up = self._hold() and (self._finds_node() or self._start_node(now_s))
+            self.is_up = self._become_user() and (self._finds_node() or self._start_node(now_s))
             if self.is_up:
                 self._launches = 0
                 self._start_steps.clear()
@@ -125,7 +125,7 @@ class DirectoryLink:
         finally:
             self._polling.release()
 
-    def _hold(self) -> bool:
+    def _become_user(self) -> bool:
         """Become a user of the directory. That fails while a node without users ends."""
         if self._directory is None or not _is_at(self._directory, self.path):
             self.close()

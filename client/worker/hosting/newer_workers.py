@@ -58,7 +58,7 @@ def announcing(key: WorkerKey) -> Iterator[None]:
             with suppress(OSError):  # such as a read-only disk, which is no reason to run no jobs
                 descriptor = files.open_descriptor(marker, _MARKER_FLAGS, 0o600)
                 held.callback(os.close, descriptor)
-                markers.hold(descriptor)
+                markers.lock(descriptor)
                 os.utime(descriptor if os.utime in os.supports_fd else marker)
         yield
 
@@ -121,7 +121,7 @@ class ChildWorkers:
         try:
             with open(self._marker, "r+b", opener=files.open_descriptor) as file:
                 started_ns = os.fstat(file.fileno()).st_mtime_ns
-                return _Children(started_ns, markers.is_held(file.fileno()))
+                return _Children(started_ns, markers.is_locked(file.fileno()))
         except OSError:
             return None
 

@@ -96,7 +96,7 @@ if sys.platform == "win32":
         if not files.is_locked(file):
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
 
-    class Gate(asyncio.Protocol):
+    class SecretCheck(asyncio.Protocol):
         """Hands a connection to a new protocol, once it has sent the secret."""
 
         def __init__(self, secret: bytes, factory: Callable[[], asyncio.BaseProtocol]) -> None:

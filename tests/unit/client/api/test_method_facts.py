@@ -10,7 +10,7 @@ import pytest
 from timeball.client import Client, messages
 from timeball.client.api import facts
 from timeball.client.handlers.enqueue_log import _result_type
-from timeball.client.transport.flow import Lane
+from timeball.client.transport.flow import TrafficClass
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.routes import ENDPOINTS
 
@@ -96,7 +96,7 @@ async def test_the_facts_agree_with_the_request_and_its_endpoint():
     for name in sorted(set(PUBLIC) - UNCHECKED):
         stated, send = facts.of(name), await first_request(name)
         endpoint = endpoint_of(send)
-        assert stated.waits == (send.lane is Lane.POLLS), name
+        assert stated.waits == (send.traffic is TrafficClass.POLLS), name
         if send.method == "GET" or endpoint.kind in ("read", "write"):
             assert stated.changes == (endpoint.kind == "write"), name
         if stated.changes and not stated.logged:

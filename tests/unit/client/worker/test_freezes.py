@@ -12,8 +12,8 @@ from support.raft_harness import virtual
 from timeball.client import After, Client, OutcomeUnknown, Retry, Unavailable, Worker
 from timeball.client.api.shared_waits import SharedWaits
 from timeball.client.testing.transport import VirtualNetwork
-from timeball.client.transport.gates import LoopSignal
 from timeball.client.transport.http import drive
+from timeball.client.transport.signals import LoopSignal
 
 ONCE = Retry(max_attempts=1)
 TWICE = Retry(max_attempts=2, backoff="list", delays_ms=(10,))

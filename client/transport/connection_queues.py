@@ -3,90 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
-from importlib import import_module
-from typing import Protocol
 
-from timeball.client.runtime.running import SLICE_S, periodic_check
 from timeball.client.transport.failover import FailureKind
-from timeball.client.transport.flow import Lane, NoReply, Reply, Send
+from timeball.client.transport.flow import NoReply, Reply, Send, TrafficClass
+from timeball.client.transport.signals import LoopSignal, Signal, ThreadSignal
 
 MAX_HANDSHAKES = 4
-"""Connections that are being opened, for each node and lane. More would only slow each other."""
+"""Connections being opened, for each node and traffic class. More would only slow each other."""
 WAIT_CONNECTIONS = 8
 _SILENT = (FailureKind.UNREACHABLE, FailureKind.TIMED_OUT)
 _STALL_S = 0.05
 _TIMER_SLACK_S = 0.002
-
-
-class Signal(Protocol):
-    """Wakes one waiting caller."""
-
-    def set(self) -> None:
-        """End the current wait, or else the next one."""
-
-    async def wait(self, seconds: float) -> bool:
-        """Wait for `set`, and reset the signal. Return False if the time is up instead."""
-
-
-class LoopSignal:
-    """The `Signal` of a task."""
-
-    def __init__(self) -> None:
-        self._is_set = False
-        self._woken: asyncio.Future[None] | None = None
-
-    def set(self) -> None:
-        self._is_set = True
-        self._wake()
-
-    async def wait(self, seconds: float) -> bool:
-        if not self._is_set:
-            loop = asyncio.get_running_loop()
-            self._woken, timer = loop.create_future(), loop.call_later(seconds, self._wake)
-            try:
-                await self._woken
-            finally:
-                timer.cancel()
-        was_set = self._is_set
-        self._is_set = False
-        return was_set
-
-    def _wake(self) -> None:
-        woken = self._woken
-        if woken is not None and not woken.done() and not woken.get_loop().is_closed():
-            woken.set_result(None)
-
-
-class ThreadSignal:
-    """The `Signal` of a thread. It blocks, and never suspends; see `SyncClient`."""
-
-    def __init__(self) -> None:
-        # gevent may have patched sockets but not threads. A real lock would stop all greenlets.
-        monkey = sys.modules.get("gevent.monkey")
-        is_green = monkey is not None and monkey.is_module_patched("socket")
-        self._event: threading.Event = (
-            import_module("gevent.event") if is_green else threading
-        ).Event()
-
-    def set(self) -> None:
-        self._event.set()
-
-    async def wait(self, seconds: float) -> bool:
-        return self.block(seconds)
-
-    def block(self, seconds: float) -> bool:
-        """Like `wait`, for a caller that is no coroutine."""
-        if (check := periodic_check()) is not None:
-            while seconds > SLICE_S and not self._event.wait(SLICE_S):
-                seconds -= SLICE_S
-                check()
-        if was_set := self._event.wait(min(seconds, threading.TIMEOUT_MAX)):
-            self._event.clear()
-        return was_set
 
 
 class Stalls:
@@ -115,7 +45,7 @@ class Stalls:
 
 
 class Ticket:
-    """One attempt's way through the gates, and the time that it has left."""
+    """One attempt's way through the queues, and the time that it has left."""
 
     __slots__ = ("_earlier_stalls_s", "began_s", "excused_s", "send", "stalls", "turn_s", "until_s")
 
@@ -137,7 +67,7 @@ class Ticket:
         return self.began_s + self.excused_s + max(self.send.left_ms, self.send.timeout_ms) / 1_000
 
     def restart(self, now_s: float) -> None:
-        """Start the attempt's own time, after a wait at a gate."""
+        """Start the attempt's own time, after a wait in a queue."""
         self.turn_s = now_s
         self.until_s = min(now_s + self.send.timeout_ms / 1_000, self.deadline_s)
 
@@ -158,7 +88,7 @@ class Ticket:
         return reply._replace(queued_ms=round(self.excused_s * 1_000)) if self.excused_s else reply
 
 
-class Gate:
+class ConnectionQueue:
     """A limit on requests or handshakes. Waiting attempts learn from those ahead of them.
 
     - While those succeed or the loop stalls, the wait is no outage, and uses `Send.spare_ms`.
@@ -226,8 +156,8 @@ class Gate:
                 signal.set()
 
 
-class Gates:
-    """The gates of one pool: that of an event loop, or else of threads."""
+class ConnectionQueues:
+    """The queues of one pool: that of an event loop, or else of threads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None, connections: int | None) -> None:
         """`connections` limits the calls in flight, and separately the requests about leases."""
@@ -235,17 +165,17 @@ class Gates:
         self._signal = signal
         self.stalls = Stalls(loop)
         busy = f"all {WAIT_CONNECTIONS} connections that read results were busy"
-        self.requests = {Lane.WAITS: Gate(WAIT_CONNECTIONS, signal, busy)}
-        """A lane that is missing has no limit."""
+        self.requests = {TrafficClass.WAITS: ConnectionQueue(WAIT_CONNECTIONS, signal, busy)}
+        """A traffic class that is missing has no limit."""
         if connections is not None:
             busy = f"all {connections} connections were busy; raise `connections`"
-            for lane in (Lane.CALLS, Lane.LEASES):
-                self.requests[lane] = Gate(connections, signal, busy)
-        self._handshakes: dict[tuple[str, Lane], Gate] = {}
+            for traffic in (TrafficClass.CALLS, TrafficClass.LEASES):
+                self.requests[traffic] = ConnectionQueue(connections, signal, busy)
+        self._handshakes: dict[tuple[str, TrafficClass], ConnectionQueue] = {}
 
-    def handshakes(self, send: Send) -> Gate:
-        """Return the gate for a request's new connection."""
-        if (key := (send.url, send.lane)) not in self._handshakes:
+    def handshakes(self, send: Send) -> ConnectionQueue:
+        """Return the queue for a request's new connection."""
+        if (key := (send.url, send.traffic)) not in self._handshakes:
             busy = "this client's earlier connections were still being opened"
-            self._handshakes.setdefault(key, Gate(MAX_HANDSHAKES, self._signal, busy))
+            self._handshakes.setdefault(key, ConnectionQueue(MAX_HANDSHAKES, self._signal, busy))
         return self._handshakes[key]
