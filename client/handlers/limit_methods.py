@@ -65,7 +65,7 @@ class RunLimits(Protocol):
     """The named limits of one lease; see `durable.methods.acquisitions.Acquisitions`."""
 
     def acquire(self, name: str, limits: Sequence[AnyLimit], blocking: bool) -> Any: ...
-    def hold(
+    def hold_limit(
         self, limit: AnyLimit, until: timedelta | datetime, blocking: bool
     ) -> Coroutine[Any, Any, None]: ...
 
@@ -113,7 +113,7 @@ class NamedLimitMethods(HasDurableState):
                 "function, write run.sync.hold_limit"
             )
         holder: RunLimits = self.limit_holder()
-        return holder.hold(limit, until, False)
+        return holder.hold_limit(limit, until, False)
 
 
 class BlockingNamedLimitMethods:
@@ -137,4 +137,4 @@ class BlockingNamedLimitMethods:
 
     def hold_limit(self, limit: AnyLimit, until: timedelta | datetime, /) -> None:
         """Like `ExecutionContext.hold_limit`."""
-        run_sync(self._context.limit_holder().hold(limit, until, True))
+        run_sync(self._context.limit_holder().hold_limit(limit, until, True))

@@ -131,16 +131,18 @@ class _InEventLoop:
     def _wait(self, in_worker_loop: bool) -> None:
         try:
             if EXECUTION.get().worker_access.target is None:  # no worker runs in this process
-                asyncio.run_coroutine_threadsafe(self._hold(self._block), _process_loop()).result()
+                asyncio.run_coroutine_threadsafe(
+                    self._keep_open(self._block), _process_loop()
+                ).result()
             else:
                 with closing_connections():
-                    call_blocking(self._hold, self._block, in_worker_loop)
+                    call_blocking(self._keep_open, self._block, in_worker_loop)
         except BaseException as error:  # noqa: BLE001 (the task's thread raises it)
             (self._closed if self._opened.done() else self._opened).set_exception(error)
         else:
             self._closed.set_result(None)
 
-    async def _hold(self, block: _Block) -> None:
+    async def _keep_open(self, block: _Block) -> None:
         async with AsyncExitStack() as if_cancelled:
             await if_cancelled.enter_async_context(block)
             self._opened.set_result(copy_context())

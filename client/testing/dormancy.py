@@ -120,7 +120,7 @@ class Dormancy:
         if self._time.now_ms > sent_ms and isinstance(reply, Reply) and reply.status == 200:
             claimed = _decode(reply.body)
             if not (claimed.executions or claimed.instruction) and (due_ms := self._idle_until()):
-                await self._hold(due_ms)
+                await self._delay_response(due_ms)
         return reply
 
     async def _repeat(self, send: Send, sender: Sender) -> Reply | NoReply:
@@ -141,7 +141,7 @@ class Dormancy:
             liveness.keep_declarations(subjects)
             if send.path.startswith(_WORKERS):
                 liveness.keep_worker(unquote(send.path.removeprefix(_WORKERS)))
-            await self._hold(due_ms)
+            await self._delay_response(due_ms)
         return reply
 
     async def _wait_for_end(self, send: Send, sender: Sender) -> Reply | NoReply:
@@ -160,7 +160,7 @@ class Dormancy:
                 if left_ms > _MIN_HOLD_MS and (due_ms := self._idle_until()):
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout((left_ms - _WAKE_AHEAD_MS) / 1_000):
-                            await self._hold(due_ms)
+                            await self._delay_response(due_ms)
         finally:
             self._result_waits -= 1
             if not self._result_waits:
@@ -176,7 +176,7 @@ class Dormancy:
         is_far = min([due_ms, *self._advances]) - self._time.now_ms >= _MIN_HOLD_MS
         return due_ms if is_far and (may_skip or due_ms < MAX_INSTANT_MS) else None
 
-    async def _hold(self, due_ms: int) -> None:
+    async def _delay_response(self, due_ms: int) -> None:
         now_ms = self._time.now_ms
         woken = self._woken
         is_free = False

@@ -187,7 +187,7 @@ class LeaseKeeper:
         """Send heartbeats and watch deadlines until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
-                self.expire_overdue()
+                self.enforce_deadlines()
                 if not self._beating and (due := self.due()):
                     self._beating = True
                     group.create_task(self._beat_in_background(due))
@@ -226,7 +226,7 @@ class LeaseKeeper:
             self.beat_by(lease, self.now_ms())
         return [token for token in tokens if token not in self.leases]
 
-    def expire_overdue(self) -> None:
+    def enforce_deadlines(self) -> None:
         """Give up the leases whose local deadline has passed."""
         now_ms = self.now_ms()
         frozen = []

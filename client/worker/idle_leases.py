@@ -21,7 +21,7 @@ from timeball.client.handlers.soft_timeout.delivery import soft_timeout_stopped
 from timeball.client.messages import CheckpointResult, CheckpointWrite
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
-from timeball.client.worker.transfers import Seats
+from timeball.client.worker.transfers import QueueSlots
 
 Write = Callable[[CheckpointWrite], Awaitable[CheckpointResult]]
 
@@ -42,12 +42,12 @@ def is_idle(lease: Lease) -> bool:
 class IdleLeases:
     """Stands between the durable runs of one worker and `write`. `slots` is by queue."""
 
-    def __init__(self, keeper: LeaseKeeper, slots: Mapping[str, Seats], write: Write) -> None:
+    def __init__(self, keeper: LeaseKeeper, slots: Mapping[str, QueueSlots], write: Write) -> None:
         self._keeper = keeper
         self._slots = slots
         self._write = write
         self._watch = NewerField("watch")
-        self._aside_ms: dict[int, int] = {}
+        self._slotless_since_ms: dict[int, int] = {}
         """By token, when each lease gave up its slot. Some of them may have ended."""
         self._crowded_until_ms = 0
 
@@ -67,11 +67,11 @@ class IdleLeases:
             return replace(result, suspend=self._must_leave(item.token))
         if activity is None or result.idle or (lease := self._held(item)) is None:
             return result
-        self._aside_ms.pop(item.token, None)
-        seated = self._slots[lease.queue].rejoin(lease)
-        if activity == "returning" and not seated.done():
-            await asyncio.wait([seated], timeout=_SLOT_WAIT_S)
-            if not seated.done():
+        self._slotless_since_ms.pop(item.token, None)
+        regained = self._slots[lease.queue].regain_slot(lease)
+        if activity == "returning" and not regained.done():
+            await asyncio.wait([regained], timeout=_SLOT_WAIT_S)
+            if not regained.done():
                 return replace(result, idle=True)
         if (stopped := lease.context.notes.pop(_IDLE_NOTE, None)) is not None:
             lease.left_ms = lease.delivery.timeout_ms  # it starts again, as after a suspension
@@ -79,27 +79,29 @@ class IdleLeases:
         return result
 
     def _begin(self, lease: Lease) -> None:
-        if lease.delivery.token not in self._aside_ms:
-            self._step_aside(lease)
+        if lease.delivery.token not in self._slotless_since_ms:
+            self._give_up_slot(lease)
         if _IDLE_NOTE not in lease.context.notes:
             stopped = lease.context.notes[_IDLE_NOTE] = ExitStack()
             stopped.enter_context(self._keeper.timeout_paused(lease))
             stopped.enter_context(soft_timeout_stopped(lease.context))
 
-    def _step_aside(self, lease: Lease) -> None:
+    def _give_up_slot(self, lease: Lease) -> None:
         now_ms = self._keeper.now_ms()
         leases = self._keeper.leases
-        if len(self._aside_ms) >= MAX_IDLE_LEASES:
-            self._aside_ms = {token: ms for token, ms in self._aside_ms.items() if token in leases}
-        if len(self._aside_ms) >= MAX_IDLE_LEASES:
+        if len(self._slotless_since_ms) >= MAX_IDLE_LEASES:
+            self._slotless_since_ms = {
+                token: ms for token, ms in self._slotless_since_ms.items() if token in leases
+            }
+        if len(self._slotless_since_ms) >= MAX_IDLE_LEASES:
             self._crowded_until_ms = now_ms + _CROWDED_MS
             return
-        self._aside_ms[lease.delivery.token] = now_ms
-        self._slots[lease.queue].step_aside(lease)
+        self._slotless_since_ms[lease.delivery.token] = now_ms
+        self._slots[lease.queue].give_up_slot(lease)
 
     def _must_leave(self, token: int) -> bool:
         now_ms = self._keeper.now_ms()
-        idle_ms = now_ms - self._aside_ms.get(token, now_ms)
+        idle_ms = now_ms - self._slotless_since_ms.get(token, now_ms)
         return now_ms < self._crowded_until_ms and idle_ms >= _EVICT_AFTER_MS
 
     def _held(self, item: CheckpointWrite) -> Lease | None:

@@ -62,9 +62,9 @@ class Lease:
     __slots__ = (
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "call", "cancellable", "context",
         "deadline_ms", "delivery", "expires_ms", "extended_ms", "finished", "handler", "in_doubt",
-        "left_ms", "limit_ms", "may_hold", "needs_store", "paused_ms", "pauses", "progress_due_ms",
-        "queue", "reserved", "slot_taken_s", "start_by_s", "started", "started_wall_ms",
-        "stored_bytes", "task", "timed_out",
+        "left_ms", "limit_ms", "may_delay_success", "needs_store", "paused_ms", "pauses",
+        "progress_due_ms", "queue", "reserved", "slot_taken_s", "start_by_s", "started",
+        "started_wall_ms", "stored_bytes", "task", "timed_out",
     )  # fmt: skip
 
     def __init__(
@@ -94,7 +94,7 @@ class Lease:
         self.started_wall_ms = 0
         self.finished = False
         """Whether only its report is outstanding."""
-        self.may_hold = False
+        self.may_delay_success = False
         """Whether a crowded leader allows its success to wait for others; see `gathering`."""
         self.task: asyncio.Task[None] | None = None
         self.paused_ms: int | None = None
@@ -121,7 +121,7 @@ class Lease:
         self.beat_due_ms = sent_ms + length_ms // BEATS_PER_LEASE
 
     @property
-    def hold(self) -> Hold:
+    def id_and_token(self) -> Hold:
         return Hold(self.delivery.execution_id, self.delivery.token)
 
     @property
@@ -214,7 +214,7 @@ class Lease:
         packed = self.context.packed_progress
         reports_timeout = reports_timeout and delivery.timeout_ms > 0
         if not (buffered or reports_timeout or packed or stopping):
-            return self.hold
+            return self.id_and_token
         progress = None if packed is None else msgspec.Raw(packed)
         return Beat(
             delivery.execution_id, delivery.token, progress, buffered, reports_timeout, stopping

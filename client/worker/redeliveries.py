@@ -72,7 +72,7 @@ class Redeliveries:
 
     def admit(self, leases: list[Lease], claimed: Claimed, source: Source) -> list[Lease]:
         """Return the leases that can run now. The others are passed on later."""
-        self._reporter.hold_back(leases)
+        self._reporter.postpone_for_store(leases)
         if not (claimed.expiries or self._stopping_handlers.entries):
             return leases
         tokens = (delivery.token for delivery in claimed.executions)

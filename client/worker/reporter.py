@@ -84,7 +84,7 @@ class ReportQueue(Generic[Item]):
     One request is in flight, so batches grow with the round trip. Only a full batch goes beside it.
     A report waits `gather_ms` for others only if the previous batch was sent just before it, and
     the worker holds other leases. `held` counts the worker's leases. A report that is passed to
-    `hold` leaves with the next other report, or after `HOLD_S`.
+    `put_delayed` leaves with the next other report, or after `HOLD_S`.
     """
 
     def __init__(
@@ -111,33 +111,33 @@ class ReportQueue(Generic[Item]):
         self._batches: dict[int, tuple[list[Lease], list[Item]]] = {}
         """The batches of reports in flight."""
         self._sendable = asyncio.Event()
-        self._hold_ends: asyncio.TimerHandle | None = None
+        self._delay_timer: asyncio.TimerHandle | None = None
         """Set while all of `_items` are held."""
 
     def put(self, lease: Lease, item: Item) -> None:
         self._leases.append(lease)
         self._items.append(item)
-        if self._hold_ends is not None:
-            self._end_hold()
+        if self._delay_timer is not None:
+            self._end_delay()
         elif len(self._items) == (MAX_BATCH if self._in_flight else 1):
             self._sendable.set()
 
-    def hold(self, lease: Lease, item: Item) -> None:
+    def put_delayed(self, lease: Lease, item: Item) -> None:
         """Like `put`, for a report that may wait for those of the worker's other leases."""
-        is_urgent = bool(self._items) and self._hold_ends is None
+        is_urgent = bool(self._items) and self._delay_timer is None
         is_last = len(self._items) + 1 >= min(self._held() - self._in_flight, MAX_BATCH)
         if is_urgent or is_last or not self._gather_ms:
             self.put(lease, item)
             return
         self._leases.append(lease)
         self._items.append(item)
-        if self._hold_ends is None:
-            self._hold_ends = asyncio.get_running_loop().call_later(HOLD_S, self._end_hold)
+        if self._delay_timer is None:
+            self._delay_timer = asyncio.get_running_loop().call_later(HOLD_S, self._end_delay)
 
-    def _end_hold(self) -> None:
-        assert self._hold_ends is not None
-        self._hold_ends.cancel()
-        self._hold_ends = None
+    def _end_delay(self) -> None:
+        assert self._delay_timer is not None
+        self._delay_timer.cancel()
+        self._delay_timer = None
         self._busy_until_s = 0.0  # they have gathered already
         self._sendable.set()
 
@@ -182,7 +182,7 @@ class ReportQueue(Generic[Item]):
         del self._batches[id(leases)]
         took_s = clock() - sent_s
         self.latency_s += (took_s - self.latency_s) / 4 if self.latency_s else took_s
-        if self._items and self._hold_ends is None:
+        if self._items and self._delay_timer is None:
             self._sendable.set()
 
     async def _deliver(self, leases: list[Lease], items: list[Item]) -> None:
@@ -225,7 +225,7 @@ class Reporter:
         self._transfers = transfers
         self.notifier = notifier
         self.cancel_claims: Callable[[], None] = lambda: None
-        self._may_be_overdue = False
+        self._may_have_lapsed = False
         self._shared = shared
         self._keeper = shared.keeper
         self._counts = shared.counts
@@ -295,22 +295,22 @@ class Reporter:
         """List the successes that wait for a node; from any thread."""
         return self._successes.pending()
 
-    def on_overdue(self) -> None:
+    def on_lapsed_outcome(self) -> None:
         """Stop claiming, because the lease of an outcome has lapsed."""
-        self._may_be_overdue = True
+        self._may_have_lapsed = True
         self.cancel_claims()
 
-    def has_overdue(self) -> bool:
+    def has_lapsed_outcome(self) -> bool:
         """Whether an outcome whose lease has lapsed waits for a node."""
-        if self._may_be_overdue:
+        if self._may_have_lapsed:
             waiting = set(self.unreported()).difference(self.uploads.values())
-            self._may_be_overdue = any(lease.context.has_lapsed() for lease in waiting)
-        return self._may_be_overdue
+            self._may_have_lapsed = any(lease.context.has_lapsed() for lease in waiting)
+        return self._may_have_lapsed
 
     @property
     def allows_claims(self) -> bool:
         """False while too much is unacknowledged, or a claim could overtake a report."""
-        if self._may_be_overdue and self.has_overdue():
+        if self._may_have_lapsed and self.has_lapsed_outcome():
             return False
         if len(self._large_results) >= MAX_LARGE_RESULTS and not self._transfers.are_waiting:
             return False
@@ -322,7 +322,7 @@ class Reporter:
     def commit_latency_s(self) -> float:
         return self._successes.latency_s
 
-    def hold_back(self, leases: list[Lease]) -> None:
+    def postpone_for_store(self, leases: list[Lease]) -> None:
         """While too many values wait for the store, let it delay the jobs of their tasks only."""
         results = self._large_results
         runs = self._transfers.paused_runs
@@ -330,7 +330,7 @@ class Reporter:
             waiting = {(lease.queue, lease.delivery.task) for lease in results | runs}
             for lease in leases:
                 if (lease.queue, lease.delivery.task) in waiting:
-                    self._transfers.hold_back(lease)
+                    self._transfers.postpone(lease)
 
     def call_when_acknowledged(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, after the next batch is acknowledged."""
@@ -338,7 +338,7 @@ class Reporter:
 
     def start(self, lease: Lease) -> None:
         """Report that an attempt starts."""
-        self._starts.put(lease, lease.hold)
+        self._starts.put(lease, lease.id_and_token)
 
     def complete(self, lease: Lease, result: msgspec.Raw | None) -> None:
         """Report a success."""
@@ -353,8 +353,8 @@ class Reporter:
         if is_large or (context.follow_ups is not None and holds_values(success)):
             self._large_results.add(lease)
             self._upload(lease, success, self._successes, self._settle_successes)
-        elif lease.may_hold and may_wait_for_others(lease, success, self._keeper.now_ms()):
-            self._successes.hold(lease, success)
+        elif lease.may_delay_success and may_wait_for_others(lease, success, self._keeper.now_ms()):
+            self._successes.put_delayed(lease, success)
         else:
             self._successes.put(lease, success)
 

@@ -279,7 +279,7 @@ class Session:
 
     def _interrupted(self, lease: Lease) -> None:
         if lease.finished and lease.context.has_lapsed():
-            self._reporter.on_overdue()
+            self._reporter.on_lapsed_outcome()
         if lease.delivery.token not in self._keeper.leases:
             self._checkpoints.take_over(lease.delivery.token)
         if lease.call is not None:
@@ -373,7 +373,7 @@ class Session:
             watchdog.stop()
             self._redeliveries.close()
             tasks = [*services, *self._reporter.uploads]
-            tasks += [task for fetcher in fetchers for task in fetcher.tasks()]
+            tasks += [task for fetcher in fetchers for task in fetcher.requests_in_flight()]
             for task in tasks:
                 task.cancel()
             for fetcher in fetchers:
@@ -425,7 +425,7 @@ class Session:
             if not await self._wait_until(idle, lambda: cancel_by_ms):
                 left = [self._shared.describe(lease) for lease in self.running()]
                 log.warning("abandoning handlers that did not stop: %s", ", ".join(left))
-        if withdrawals := [task for fetcher in fetchers for task in fetcher.tasks()]:
+        if withdrawals := [task for fetcher in fetchers for task in fetcher.requests_in_flight()]:
             await asyncio.wait(withdrawals)
 
     async def _finish_reports(self) -> None:

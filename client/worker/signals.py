@@ -127,15 +127,15 @@ def _delayed_in(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
                 signal.set_wakeup_fd(current)
 
 
-def hold_stop_signals() -> None:
+def block_stop_signals() -> None:
     """Before `exec` in this thread: keep signals pending, and also those that have arrived."""
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     for number in list(_received_s):
         signal.pthread_kill(threading.get_ident(), number)
 
 
-def release_stop_signals() -> None:
-    """Undo `hold_stop_signals`, once the new program handles them."""
+def unblock_stop_signals() -> None:
+    """Undo `block_stop_signals`, once the new program handles them."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
 
 

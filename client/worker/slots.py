@@ -104,9 +104,9 @@ class Slots:
         self._loop: Final = asyncio.get_running_loop()
         self._clock: Final = clock_of(self._loop)
         self._awaiting_start: Final[set[Lease]] = set()
-        self._aside: Final[set[Lease]] = set()
+        self._slotless: Final[set[Lease]] = set()
         """Running leases that have given up their slots."""
-        self._rejoining: Final[dict[Lease, asyncio.Future[None]]] = {}
+        self._regaining: Final[dict[Lease, asyncio.Future[None]]] = {}
         """Those that wait for one again. They count as `busy`, so that no other gets it first."""
 
     # --- called by the fetcher and the worker ------------------------------------------------
@@ -150,23 +150,23 @@ class Slots:
                 lease.context.lose("the cluster did not accept its start")
             self._launch(lease)
 
-    def step_aside(self, lease: Lease) -> None:
-        """Free the slot of a handler that only waits. It may end without `rejoin`."""
-        if lease in self.running and lease not in self._aside:
-            self._aside.add(lease)
+    def give_up_slot(self, lease: Lease) -> None:
+        """Free the slot of a handler that only waits. It may end without `regain_slot`."""
+        if lease in self.running and lease not in self._slotless:
+            self._slotless.add(lease)
             self._pass_slot_on(lease)
 
-    def rejoin(self, lease: Lease) -> asyncio.Future[None]:
-        """Undo `step_aside`. The future is done when the lease has a slot again."""
-        seated = self._rejoining.get(lease) or self._loop.create_future()
-        if lease in self._aside:
-            self._aside.remove(lease)
+    def regain_slot(self, lease: Lease) -> asyncio.Future[None]:
+        """Undo `give_up_slot`. The future is done when the lease has a slot again."""
+        regained = self._regaining.get(lease) or self._loop.create_future()
+        if lease in self._slotless:
+            self._slotless.remove(lease)
             self.busy += 1
             if self.busy > self.concurrency:
-                self._rejoining[lease] = seated
-        if lease not in self._rejoining:
-            seated.set_result(None)
-        return asyncio.shield(seated)
+                self._regaining[lease] = regained
+        if lease not in self._regaining:
+            regained.set_result(None)
+        return asyncio.shield(regained)
 
     # --- called by the runner ----------------------------------------------------------------
 
@@ -198,7 +198,7 @@ class Slots:
 
     def take_successor(self, now_s: float, ended: Lease | None = None) -> Lease | None:
         """Put the next lease into the slot of a handler that has ended; from any thread."""
-        if self._rejoining or (self._aside and ended in self._aside):
+        if self._regaining or (self._slotless and ended in self._slotless):
             return None
         lease = self._pop()
         while lease is not None and 0.0 < lease.start_by_s < now_s:  # the fetcher's timer is late
@@ -225,8 +225,8 @@ class Slots:
     def leave(self, lease: Lease, outcome: Outcome) -> None:
         """Report a lease whose slot has a successor."""
         self.running.pop(lease, None)
-        if self._aside and lease in self._aside:  # since its thread has taken the successor
-            self._aside.remove(lease)
+        if self._slotless and lease in self._slotless:  # since its thread has taken the successor
+            self._slotless.remove(lease)
             self.busy += 1
         self.report(lease, outcome)
         self.on_capacity()
@@ -263,17 +263,17 @@ class Slots:
 
     def _free(self, lease: Lease) -> None:
         self.running.pop(lease, None)
-        if self._aside and lease in self._aside:
-            self._aside.remove(lease)
+        if self._slotless and lease in self._slotless:
+            self._slotless.remove(lease)
             self.on_capacity()
         else:
             self._pass_slot_on(lease)
 
     def _pass_slot_on(self, lease: Lease) -> None:
         self.busy -= 1
-        if self._rejoining:  # if this lease is among them, it has no slot to pass on
-            first = lease if lease in self._rejoining else next(iter(self._rejoining))
-            self._rejoining.pop(first).set_result(None)
+        if self._regaining:  # if this lease is among them, it has no slot to pass on
+            first = lease if lease in self._regaining else next(iter(self._regaining))
+            self._regaining.pop(first).set_result(None)
         self._fill()
         self.on_capacity()
 
@@ -321,7 +321,7 @@ class Slots:
         if isinstance(outcome, BaseException) and is_released(outcome, context):
             context.forfeit()
         if not (is_void := context.is_void()):
-            self._env.reporter.on_overdue()
+            self._env.reporter.on_lapsed_outcome()
         return is_void
 
 

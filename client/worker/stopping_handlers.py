@@ -180,7 +180,7 @@ class StoppingHandlers:
     def _check(self, entry: _Interrupted) -> None:
         if not _is_running(entry.lease):
             self._forget(entry)
-        elif self._reporter.has_overdue():  # a replacement could claim those jobs
+        elif self._reporter.has_lapsed_outcome():  # a replacement could claim those jobs
             self._reporter.call_when_acknowledged(partial(post, self._loop, self._check, entry))
         else:
             self._mark_stuck(entry, blocks_loop=False)

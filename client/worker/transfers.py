@@ -49,16 +49,16 @@ Item = TypeVar("Item", bound=Request)
 
 _MIN_DELAY_MS, _MAX_DELAY_MS = 2_000, 60_000
 """A job is postponed by a quarter of the outage so far, within these bounds."""
-_HELD_BACK = "held back for the store"
+_POSTPONED_NOTE = "postponed for the store"
 
 
-class Seats(Protocol):
+class QueueSlots(Protocol):
     """The slots of a queue."""
 
-    def step_aside(self, lease: Lease) -> None:
+    def give_up_slot(self, lease: Lease) -> None:
         """Free the slot of a handler that only waits."""
 
-    def rejoin(self, lease: Lease) -> asyncio.Future[None]:
+    def regain_slot(self, lease: Lease) -> asyncio.Future[None]:
         """Take a slot again."""
 
 
@@ -66,7 +66,7 @@ class Transfers:
     """The transfers of one worker. `slots` has those of each queue."""
 
     def __init__(self, client: Client, keeper: LeaseKeeper, watch: StoreWatch) -> None:
-        self.slots: dict[str, Seats] = {}
+        self.slots: dict[str, QueueSlots] = {}
         self.paused_runs: set[Lease] = set()
         """The leases whose checkpoints wait for the store. They have no slots to bound them."""
         self._client = client
@@ -78,9 +78,9 @@ class Transfers:
         """Whether uploads wait for the end of an outage."""
         return self._watch.writes_fail
 
-    def hold_back(self, lease: Lease) -> None:
+    def postpone(self, lease: Lease) -> None:
         """Have a lease that has not started postponed, because it would add to those that wait."""
-        lease.needs_store = lease.context.notes[_HELD_BACK] = True
+        lease.needs_store = lease.context.notes[_POSTPONED_NOTE] = True
 
     async def load_values(self, lease: Lease) -> None:
         """Replace the references in a lease's delivery with their values, or postpone it."""
@@ -93,9 +93,9 @@ class Transfers:
                 self._warn(lease)
                 if not context.cleaning_up:
                     raise Snooze(self._delay())
-                self.slots[lease.queue].step_aside(lease)
+                self.slots[lease.queue].give_up_slot(lease)
 
-        check(self._watch.reads_fail or _HELD_BACK in context.notes)
+        check(self._watch.reads_fail or _POSTPONED_NOTE in context.notes)
         values = [delivery.payload, *(at[key] for at, key in places_in(delivery.payload))]
         if delivery.durable is not None:
             values += [each.value for each in delivery.durable.checkpoints]
@@ -111,7 +111,7 @@ class Transfers:
         with self._keeper.timeout_paused(lease):
             await persistently(self._client, self._watch.check_id, check)
             context.delivery = await loaded(self._client, delivery, check)
-            await self.slots[lease.queue].rejoin(lease)
+            await self.slots[lease.queue].regain_slot(lease)
         context.notes.pop(MASKER_NOTE, None)  # that of a warning does not know the values
         del context.notes[LOADING_NOTE]
 
@@ -155,24 +155,24 @@ class Transfers:
     async def _transfer(self, token: int, method: Callable[[T], Awaitable[T]], message: T) -> T:
         """Move a value of a checkpoint. During an outage of the store, its run frees its slot."""
         lease = self._held(token)
-        is_aside = False
+        is_slotless = False
 
         # A context that outlives the transfer may keep this function, so it must hold no value.
         def check(is_outage: bool) -> None:
-            nonlocal is_aside
+            nonlocal is_slotless
             if self._held(token) and is_outage:
-                is_aside = True
+                is_slotless = True
                 self.paused_runs.add(lease)
                 self._warn(lease)
-                self.slots[lease.queue].step_aside(lease)
+                self.slots[lease.queue].give_up_slot(lease)
 
         with self._keeper.timeout_paused(lease):
             try:
                 result = await persistently(self._client, partial(method, message), check)
             finally:
                 self.paused_runs.discard(lease)
-            if is_aside:
-                await self.slots[lease.queue].rejoin(lease)
+            if is_slotless:
+                await self.slots[lease.queue].regain_slot(lease)
             return result
 
     async def _with_stored(self, item: Item) -> Item:
@@ -186,7 +186,7 @@ class Transfers:
     def _warn(self, lease: Lease) -> None:
         if (text := outage_warning(self._watch.name)) not in (lease.context.warnings or ()):
             lease.context.warn(text)
-            self._watch.note_waiting(lease.hold)
+            self._watch.note_waiting(lease.id_and_token)
 
     def _delay(self) -> timedelta:
         since_ms = self._watch.failing_since_ms

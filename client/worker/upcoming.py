@@ -46,7 +46,7 @@ class Upcoming:
     def __len__(self) -> int:
         return sum(len(group[2]) for group in list(self._groups))
 
-    def hold(self, leases: list[Lease], claimed: Claimed) -> list[Lease]:
+    def delay_until_due(self, leases: list[Lease], claimed: Claimed) -> list[Lease]:
         """Keep the leases of a response that are not due yet, and return the others."""
         now_s = self._clock()
         ready: list[Lease] = []

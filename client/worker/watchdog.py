@@ -178,7 +178,7 @@ class Watchdog:
             beating = group.create_task(self._keeper.beat(leases, client))
             await asyncio.wait([beating], timeout=INTERVAL_MS / 1_000)
             while not (beating.done() or self._stopped.is_set()):
-                self._keeper.expire_overdue()
+                self._keeper.enforce_deadlines()
                 await asyncio.wait([beating], timeout=INTERVAL_MS / 1_000)
             beating.cancel()
 
@@ -188,7 +188,7 @@ class Watchdog:
         reported: set[int] = set()
         async with self._new_client() as client:
             while self._is_unresponsive():
-                self._keeper.expire_overdue()
+                self._keeper.enforce_deadlines()
                 if due := self._keeper.due():
                     await self._beat(due, client)
                 is_brief = self._keeper.now_ms() < since_ms + self._withdraw_after_ms

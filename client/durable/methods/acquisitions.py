@@ -153,7 +153,7 @@ class Acquisitions:
             del stored[renewal.name]  # so that it is written again
         return renewal
 
-    def hold(
+    def hold_limit(
         self, limit: AnyLimit, until: timedelta | datetime, blocking: bool
     ) -> Coroutine[Any, Any, None]:
         """Check the arguments at once, and return the coroutine that holds the limit."""
@@ -163,9 +163,11 @@ class Acquisitions:
                 f"timedelta(seconds=retry_after); got {type(until).__name__}"
             )
         (use,) = uses_of(self._context, [limit])
-        return self._hold(use.name, until, use.key if _has_key(limit) else UNSET, blocking)
+        return self._send_hold_limit(
+            use.name, until, use.key if _has_key(limit) else UNSET, blocking
+        )
 
-    async def _hold(
+    async def _send_hold_limit(
         self, name: str, until: timedelta | datetime, key: object, blocking: bool
     ) -> None:
         if self._is_replaying() or (isinstance(until, timedelta) and until <= timedelta()):

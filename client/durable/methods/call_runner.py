@@ -327,7 +327,7 @@ class CallRunner:
                 await self._settle([receive], task, may_stay=False)
             await self.time_limits.raise_if_late(calls, task)
             if task is not None and interruptions.is_held(calls, timers):
-                await self._waits.hold(calls, task)
+                await self._waits.until_interrupted(calls, task)
             if is_cancelled := self.cleanup.stops(calls):
                 if task is None:
                     self.cleanup.raise_now(True)
@@ -340,12 +340,13 @@ class CallRunner:
                 await self._settle_or_raise(calls, task, may_stay=then is None)
                 await self.time_limits.raise_if_late(calls, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):
-                    await self._waits.hold(calls, task)
+                    await self._waits.until_interrupted(calls, task)
             if then is None:
                 await self._waits.until_released(calls[0].name, task, is_new)
                 self.patches.note_outcome(calls[0].name, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):
-                    await self._waits.hold(calls, task)  # another branch has found their deadline
+                    # Another branch has found their deadline.
+                    await self._waits.until_interrupted(calls, task)
             else:
                 with self._waits.sequencer.paused():
                     await then(calls, blocking)

@@ -228,7 +228,9 @@ class Waits:
         times_ms = [each.remaining_ms for each in pending if each.remaining_ms is not None]
         return min(times_ms, default=math.inf)
 
-    async def hold(self, calls: Sequence[DurableCall], task: asyncio.Task[Any]) -> None:
+    async def until_interrupted(
+        self, calls: Sequence[DurableCall], task: asyncio.Task[Any]
+    ) -> None:
         """Wait for what has interrupted these calls in an earlier run. That may cancel them."""
         interruptions = self._interruptions
         names = [call.name for call in calls]

@@ -61,7 +61,7 @@ class Abandoned(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, leases: Iterable[Lease], connection: ConnectionSettings) -> Abandoned:
         """Sort leases by their report. One that is lost has none, and any beyond a batch expire."""
-        errors = [(lease.hold, lease.context.loss) for lease in leases][:MAX_BATCH]
+        errors = [(lease.id_and_token, lease.context.loss) for lease in leases][:MAX_BATCH]
         return cls(
             {name: str(value) for name, value in connection.as_environment().items()},
             [hold for hold, error in errors if isinstance(error, AttemptTimedOut)],

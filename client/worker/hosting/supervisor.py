@@ -49,7 +49,7 @@ from timeball.client.worker.hosting.health.probe import (
 )
 from timeball.client.worker.hosting.link import EXIT_S, LINK_VARIABLE, RELAY, Abandoned, Status
 from timeball.client.worker.hosting.locations import SourceWatcher, source_directories
-from timeball.client.worker.signals import hold_stop_signals, on_stop_signal, release_stop_signals
+from timeball.client.worker.signals import block_stop_signals, on_stop_signal, unblock_stop_signals
 
 if TYPE_CHECKING:
     from timeball.client.worker.hosting.health.server import HealthServer
@@ -231,7 +231,7 @@ class Supervisor:
             os.set_inheritable(descriptor, True)
         os.chdir(self._directory)
         environment = {**self._environment, _HANDOVER_VARIABLE: str(theirs.fileno())}
-        hold_stop_signals()
+        block_stop_signals()
         os.execve(self._command[0], self._command, environment)
 
     def kill_strays(self) -> set[int]:
@@ -265,7 +265,7 @@ class Supervisor:
             self._watcher.watch(source_directories(), time.time_ns())
         with on_stop_signal(self._signalled):
             if self.resumes:
-                release_stop_signals()
+                unblock_stop_signals()
             async with asyncio.TaskGroup() as reporting:
                 while self._slots or self._retiring:
                     self._check_sources()

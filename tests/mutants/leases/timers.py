@@ -30,7 +30,7 @@ RULES = (
     Mutant(
         "frozen-worker-gives-up-its-leases",
         "After a freeze, a worker asks the cluster before it gives up a lease.",
-        "client/worker/heartbeats.py::LeaseKeeper.expire_overdue",
+        "client/worker/heartbeats.py::LeaseKeeper.enforce_deadlines",
         "if self._was_frozen(lease, now_ms):",
         "if False:",
         ["test_a_job_outlasts_a_freeze_of_its_machine"],

@@ -72,7 +72,7 @@ RULES = (
     Mutant(
         "a-job-delivered-ahead-starts-at-once",
         "A worker waits until an execution that was delivered ahead is due.",
-        "client/worker/upcoming.py::Upcoming.hold",
+        "client/worker/upcoming.py::Upcoming.delay_until_due",
         "if due_ms <= now_ms:",
         "if True:",
         ["test_steady_stream_of_jobs_is_delivered_ahead_and_none_starts_early"],

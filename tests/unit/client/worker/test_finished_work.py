@@ -61,7 +61,7 @@ class Shop:
         """Unlike in a partition, the cluster still has the leases afterwards."""
         client, is_down = self.worker.client, True
         heartbeat, write = client.heartbeat, client.write_checkpoints
-        holds = [lease.hold for lease in self.worker._session.running()]
+        holds = [lease.id_and_token for lease in self.worker._session.running()]
 
         async def keep_leases():
             while await heartbeat(holds):  # noqa: ASYNC110
