@@ -20,7 +20,8 @@ def navigation(pages: dict[str, str]) -> list[Any]:
     """Return the tabs. `pages` has the Markdown of all pages, by their paths."""
     tabs = {reader: _tab(index, pages) for reader, index in INDEXES.items()}
     # No index lists these pages, but a page outside the tabs would have no navigation beside it.
-    tabs["Users"].append({"Edge cases": sorted(x for x in pages if x.startswith(EDGE_CASES))})
+    look_up = tabs["Users"][-1]["Look-up"]
+    look_up.append({"Edge cases": sorted(x for x in pages if x.startswith(EDGE_CASES))})
     return [{reader: tab} for reader, tab in tabs.items()]
 
 
@@ -28,12 +29,16 @@ def _tab(index: str, pages: dict[str, str]) -> list[Any]:
     """List the pages in the first columns of an index's tables, under its headings."""
     listed = set(_listed(index, pages[index]).values())
     unlisted = [path for path in pages if path not in listed]
-    sections: list[Any] = [{"Index": index}]
-    for section in pages[index].split("\n## ")[1:]:
-        heading = section.partition("\n")[0]
-        items = [_item(title, path, unlisted) for title, path in _listed(index, section).items()]
-        sections.append({heading: items})
-    return sections
+
+    def entries(text: str, heading_mark: str) -> list[Any]:
+        own, *sections = text.split(f"\n{heading_mark} ")
+        items = [_item(title, path, unlisted) for title, path in _listed(index, own).items()]
+        for section in sections:
+            heading = section.partition("\n")[0]
+            items.append({heading: entries(section, f"{heading_mark}#")})
+        return items
+
+    return [{"Index": index}, *entries(pages[index], "##")]
 
 
 def _listed(index: str, text: str) -> dict[str, str]:

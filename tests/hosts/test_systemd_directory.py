@@ -11,7 +11,7 @@ from support.directories import until
 from support.hosts.runbook_site import copy_checkout
 from support.hosts.systemd_host import Host
 
-(SERVICE,) = code_blocks("one-directory.md", "Run it under systemd", "ini")
+(SERVICE,) = code_blocks("directory-in-production.md", "Run it under systemd", "ini")
 PYTHON = "/srv/shop/.venv/bin/python"
 TASKS = """
 import time

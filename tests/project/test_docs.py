@@ -137,6 +137,25 @@ def test_every_page_is_once_in_the_navigation_except_early_upgrades() -> None:
     assert MANUAL.keys() - listed == {"upgrading-early-releases.md"}
 
 
+def pages_of_the_manual() -> list[Path]:
+    """Return the pages that the users' navigation has before those for look-up."""
+    users, *_ = navigation(MANUAL)
+    _index, manual, _look_up = users["Users"]
+    return [DOCS / path for path in pages_under(manual["The manual"])]
+
+
+def test_the_manual_is_the_readme_and_16_pages() -> None:
+    readme, *others = pages_of_the_manual()
+    assert readme.resolve() == ROOT / "README.md"
+    assert len(others) == 16
+
+
+def test_the_first_day_has_at_most_9000_words() -> None:
+    assert "pages 1 to 8 on your first day" in MANUAL["README.md"]
+    first_day = pages_of_the_manual()[:8]
+    assert sum(len(page.read_text("utf-8").split()) for page in first_day) <= 9_000
+
+
 def test_the_index_for_users_lists_no_internals_and_no_protocol() -> None:
     users, *_ = navigation(MANUAL)
     for_others = ("internals/", "decisions/", "reference/protocol", "reference/http")

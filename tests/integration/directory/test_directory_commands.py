@@ -118,7 +118,7 @@ def fill(product):
 
 
 def commands_of_guide(heading):
-    section = (ROOT / "docs/guides/one-directory.md").read_text().partition(heading)[2]
+    section = (ROOT / "docs/guides/directory-in-production.md").read_text().partition(heading)[2]
     blocks = re.findall(r"```sh\n(.*?)\n *```", section.partition("\n## ")[0], re.DOTALL)
     return "\n".join(blocks)
 

@@ -43,7 +43,7 @@ def test_wrong_address_is_refused(url):
 
 def test_guide_shows_the_defaults():
     default = directory_settings("/jobs")
-    guide = (ROOT / "docs/guides/one-directory.md").read_text("utf-8")
+    guide = (ROOT / "docs/guides/directory-in-production.md").read_text("utf-8")
     Path("settings.toml").write_text(re.search("```toml(.*?)```", guide, re.DOTALL)[1])
     process = replace(default.process, memory_mib=MEMORY_MIB)
     assert directory_settings("/jobs") == replace(default, process=process)
