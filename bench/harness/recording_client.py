@@ -22,8 +22,9 @@ from timeball.bench.verify.history import (
 from timeball.client import ExecutionContext, messages
 from timeball.client.api.client import Client
 from timeball.client.messages import Failure, Hold, NewJob, Success, Suspension
+from timeball.client.transport.encoding import encode_request
 from timeball.client.transport.failover import Backoff
-from timeball.client.transport.flow import HttpCall, encode_request
+from timeball.client.transport.flow import HttpCall
 
 QUICK = Backoff(base_ms=20, cap_ms=150)
 """Short retry delays, so that the demo finds the next leader quickly."""

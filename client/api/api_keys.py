@@ -12,7 +12,8 @@ from timeball.client.api.base import BaseClient, segment
 from timeball.client.definitions.times import Duration, Time, duration_ms, instant
 from timeball.client.messages import ApiKeyRole, Consistency
 from timeball.client.messages.key_secrets import generate_key, key_digest
-from timeball.client.transport.flow import HttpCall, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall
 
 
 class ApiKeyCalls(BaseClient):

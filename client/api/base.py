@@ -36,7 +36,8 @@ from timeball.client.runtime.mistakes import caller_level
 from timeball.client.runtime.running import calling_execution
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import LongPolls
-from timeball.client.transport.flow import HttpCall, Policy, Repeat, Steps, flow, target
+from timeball.client.transport.encoding import target
+from timeball.client.transport.flow import HttpCall, Policy, Repeat, Steps, flow
 from timeball.client.transport.http import AsyncTransport, HttpTransport, SyncTransport
 from timeball.client.transport.outage import drop_frames
 from timeball.client.transport.scopes import PerLoop, PerProcess, running_loop

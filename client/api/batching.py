@@ -26,7 +26,8 @@ from msgspec.structs import replace
 from timeball.client import errors
 from timeball.client.api.base import BaseClient
 from timeball.client.messages import JobCreated, JobsCreated
-from timeball.client.transport.flow import HttpCall, Repeat, encode, pausing
+from timeball.client.transport.encoding import encode
+from timeball.client.transport.flow import HttpCall, Repeat, pausing
 from timeball.client.transport.http1 import ClientClosed
 from timeball.client.transport.injected import raise_if_injected
 

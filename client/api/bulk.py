@@ -13,7 +13,8 @@ from timeball.client.api.base import paginate, read_call, segment
 from timeball.client.api.executions import ExecutionCalls, search_parameters
 from timeball.client.definitions.times import Time, instant
 from timeball.client.messages import BulkAction, BulkFilterState, BulkKind, BulkPreview, Consistency
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall, Repeat
 
 _WAIT_MS = 1_000
 

@@ -44,15 +44,9 @@ from timeball.client.messages import After, At, NewJob
 from timeball.client.runtime.running import WATCH
 from timeball.client.transport.breaker import Breaker
 from timeball.client.transport.call_state import SeenIndex
+from timeball.client.transport.encoding import encode_batches, encode_request
 from timeball.client.transport.failover import Backoff, Nodes
-from timeball.client.transport.flow import (
-    HttpCall,
-    Policy,
-    Repeat,
-    Secret,
-    encode_batches,
-    encode_request,
-)
+from timeball.client.transport.flow import HttpCall, Policy, Repeat, Secret
 from timeball.client.transport.guards import Route
 from timeball.client.transport.http import AsyncTransport, SyncTransport
 from timeball.client.transport.outage import remedy

@@ -17,7 +17,8 @@ from timeball.client.definitions.times import duration_ms
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import OLDEST, Consistency
 from timeball.client.messages.cluster import NO_LEADER_TITLE
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request, pausing, target
+from timeball.client.transport.encoding import encode_request, target
+from timeball.client.transport.flow import HttpCall, Repeat, pausing
 from timeball.client.transport.injected import raise_if_injected
 from timeball.client.transport.sse import follow_events
 

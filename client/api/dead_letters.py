@@ -15,7 +15,8 @@ from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Time, instant
 from timeball.client.errors import Conflict, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request, in_batches
+from timeball.client.transport.encoding import encode_request, in_batches
+from timeball.client.transport.flow import HttpCall, Repeat
 
 R = TypeVar("R", messages.Replayed, messages.Purged)
 

@@ -22,7 +22,8 @@ from timeball.client.errors import InvalidRequest, NotFound, TooLarge
 from timeball.client.messages import Consistency
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.transport import guards
-from timeball.client.transport.flow import HttpCall, Repeat, encode_batches, encode_request
+from timeball.client.transport.encoding import encode_batches, encode_request
+from timeball.client.transport.flow import HttpCall, Repeat
 from timeball.client.transport.sse import NOT_ENDED, follow_stream
 
 _PAGE_TYPES: dict[str, Any] = {

@@ -15,7 +15,8 @@ from timeball.client.messages import EndedStateName, ErasePage, Erasure, NotEras
 from timeball.client.store import copies
 from timeball.client.store.access import GiveUpPolicy, StoreHealth
 from timeball.client.store.objects import HOW_TO_SET
-from timeball.client.transport.flow import HttpCall, encode_request, target
+from timeball.client.transport.encoding import encode_request, target
+from timeball.client.transport.flow import HttpCall
 
 _PAGE_MS = 60_000
 """The cluster may need this long to find the relatives of a page's matches."""

@@ -25,7 +25,8 @@ from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.messages.run_advice import refusal_for_run
 from timeball.client.transport import guards
-from timeball.client.transport.flow import HttpCall, TrafficClass, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall, TrafficClass
 from timeball.client.transport.freezes import WaitLimit, frozen_ms
 
 T = TypeVar("T")

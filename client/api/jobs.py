@@ -18,7 +18,8 @@ from timeball.client.definitions.sensitive import masked_payload
 from timeball.client.definitions.times import Duration, Time
 from timeball.client.errors import NotFound, TimeballError
 from timeball.client.messages import Consistency
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall, Repeat
 
 
 class JobCalls(ExecutionCalls, QueueWarnings):

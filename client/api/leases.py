@@ -16,14 +16,8 @@ from timeball.client.api.job_keywords import as_tags
 from timeball.client.api.withdrawals import WITHDRAW_MS, withdraw_now
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import OutcomeUnknown
-from timeball.client.transport.flow import (
-    HttpCall,
-    Repeat,
-    TrafficClass,
-    encode_batches,
-    encode_request,
-    in_batches,
-)
+from timeball.client.transport.encoding import encode_batches, encode_request, in_batches
+from timeball.client.transport.flow import HttpCall, Repeat, TrafficClass
 from timeball.client.transport.http import HttpTransport
 
 T = TypeVar("T")

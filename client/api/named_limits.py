@@ -14,7 +14,8 @@ from timeball.client.api.base import BaseClient, log_warnings, segment
 from timeball.client.definitions.named_limits import AnyLimit, name_and_key
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import Consistency, LimitList, LimitView, RateLimit
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall, Repeat
 
 
 class LimitCalls(BaseClient):

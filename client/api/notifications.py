@@ -7,7 +7,8 @@ from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.definitions.times import Duration, duration_ms, normalized
 from timeball.client.messages import Consistency, NotificationCondition, NotificationJob
-from timeball.client.transport.flow import HttpCall, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall
 
 _RULES = "/v1/notification-rules"
 

@@ -20,7 +20,8 @@ from timeball.client.messages import Consistency, QueueState, RateLimit
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.runtime.later import soon_or_at_exit
 from timeball.client.runtime.mistakes import caller_level
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall, Repeat
 
 _WARNINGS = {
     "worker": "no worker has ever served queue %(queue)r, so this job waits: check the name, or "

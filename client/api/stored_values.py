@@ -43,7 +43,8 @@ from timeball.client.store.access import (
 from timeball.client.store.objects import HOW_TO_SET, Store, configured_store, open_store
 from timeball.client.store.references import Extraction, needs_store
 from timeball.client.store.sweep import StoreCleaned, Sweep
-from timeball.client.transport.flow import HttpCall, TrafficClass, encode, encode_request, pausing
+from timeball.client.transport.encoding import encode, encode_request
+from timeball.client.transport.flow import HttpCall, TrafficClass, pausing
 
 log = logging.getLogger("timeball.client")
 

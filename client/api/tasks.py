@@ -15,7 +15,8 @@ from timeball.client.api.queues import QueueWarnings, warn_of_moved_task
 from timeball.client.compatibility.older_servers import without_unknown
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, DeclarationResult, TaskDeclarations, TaskList
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall, Repeat
 
 _DEFINITIONS_PER_REQUEST = 50
 """This many of the largest size fit in one request."""

@@ -23,7 +23,8 @@ from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.messages.run_advice import warning_for_run
 from timeball.client.messages.warnings import warnings_for
 from timeball.client.runtime.mistakes import report_to_test
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall, Repeat
 from timeball.client.transport.http import AsyncTransport
 
 log = logging.getLogger("timeball.client")

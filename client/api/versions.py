@@ -8,7 +8,8 @@ from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import segment
 from timeball.client.api.stored_values import StoreCalls
-from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall, Repeat
 
 
 class VersionCalls(StoreCalls):

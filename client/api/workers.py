@@ -9,7 +9,8 @@ from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, read_call, segment
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import Consistency
-from timeball.client.transport.flow import HttpCall, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall
 
 
 class WorkerCalls(BaseClient):

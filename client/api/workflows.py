@@ -18,7 +18,8 @@ from timeball.client.definitions.times import Duration
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
 from timeball.client.store.references import movable_bytes
-from timeball.client.transport.flow import HttpCall, encode_request
+from timeball.client.transport.encoding import encode_request
+from timeball.client.transport.flow import HttpCall
 
 
 class WorkflowCalls(ExecutionCalls, QueueWarnings):

@@ -16,7 +16,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_ATTEMPT_OUTPUT, MAX_PROGRESS_BYTES
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 
 KeepLogs = Literal["failed", "all", "none"]
 """The attempts of Python handlers whose log records are stored."""

@@ -40,7 +40,7 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.internal_records import ENQUEUED
 from timeball.client.runtime.running import calling_execution
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 from timeball.client.values.hashes import (
     Canonical,
     Hashes,

@@ -36,7 +36,7 @@ from timeball.client.messages import (
 )
 from timeball.client.runtime.script_names import SCRIPTS, importable_name
 from timeball.client.store.references import escaped
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 
 RENEWED_NOTE = "attempts_renewed"
 MAX_FRAMES = 50

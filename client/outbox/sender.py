@@ -28,7 +28,7 @@ from timeball.client.outbox.table import BATCH, NewRow, OutboxTable, StoredRow
 from timeball.client.runtime.mistakes import warn_of_repeated_put
 from timeball.client.store.access import StoreUnavailable
 from timeball.client.store.references import fields_of
-from timeball.client.transport.flow import Parts
+from timeball.client.transport.encoding import Parts
 
 log = logging.getLogger("timeball.outbox")
 

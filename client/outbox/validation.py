@@ -19,7 +19,7 @@ from timeball.client.outbox.table import NewRow
 from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.store.objects import HOW_TO_SET, configured_store
 from timeball.client.store.references import fields_of, movable_bytes
-from timeball.client.transport.flow import encode
+from timeball.client.transport.encoding import encode
 
 T = TypeVar("T")
 

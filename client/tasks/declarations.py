@@ -28,7 +28,7 @@ from timeball.client.messages.validation import validated
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.schemas import schema_of
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 
 _MAX_DESCRIPTION = 2_000
 _MAX_BYTES = MAX_TASK_BYTES - 1_024

@@ -31,7 +31,7 @@ from timeball.client.messages import (
 from timeball.client.messages.schedule_list import app_module
 from timeball.client.messages.schedules import UNSTATED_OVERLAP
 from timeball.client.tasks.envelope import Envelope
-from timeball.client.transport.flow import encode, encode_request
+from timeball.client.transport.encoding import encode, encode_request
 from timeball.client.values.annotations import attributes_of
 from timeball.client.values.plain import to_plain
 from timeball.client.values.record_defaults import earlier_forms

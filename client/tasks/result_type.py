@@ -26,7 +26,7 @@ from timeball.client.messages import (
     ResultTypes,
     split_result,
 )
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 from timeball.client.values import codecs, numpy_values, utc_offsets
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.decoders import has_other_keys

@@ -10,17 +10,14 @@ from __future__ import annotations
 
 import contextlib
 import enum
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator
 from random import Random
 from typing import Any, Generic, NamedTuple, TypeVar
-from urllib.parse import urlencode
 
 import msgspec
 
 from timeball.client import errors
-from timeball.client.definitions.times import all_normalized, encode_time, normalized
-from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem, clip
-from timeball.client.messages.validation import explain_encoding
+from timeball.client.messages import MAX_INDEX, Problem
 from timeball.client.transport.breaker import Breaker
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import (
@@ -37,23 +34,9 @@ from timeball.client.transport.outage import Outage, remedy
 T = TypeVar("T")
 
 MSGPACK = "application/msgpack"
-_ENVELOPE_BYTES = 4 * 1024
-"""Space in a batch's body that is reserved for the fields around its items."""
 DIRECT_WAIT_MS = 200
 """A claim that waits no longer than this goes to the leader directly; see `Nodes`."""
-_ENCODING_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 _INDEX_DIGITS = len(str(MAX_INDEX))
-
-
-def _encode_other(value: Any) -> object:
-    from timeball.client.values.plain import encode_extension
-    from timeball.client.values.rewriting import INSIDE
-
-    encoded = encode_extension(value)
-    return encode_time(value) if encoded is INSIDE else encoded
-
-
-encode = msgspec.msgpack.Encoder(enc_hook=_encode_other).encode
 
 
 class Secret(str):
@@ -683,87 +666,3 @@ def _decode(reply: Reply, kind: type[T], url: str) -> T:
             f"the response of {url} ({reply.status}, {reply.content_type or 'no content type'}) "
             f"is not a {kind.__name__}: check that the URL leads to a Timeball node"
         ) from error
-
-
-def target(path: str, query: Mapping[str, str | int]) -> str:
-    """Join a path and a query; raises `InvalidRequest` for a value that is not valid Unicode."""
-    flags = {name: str(value).lower() for name, value in query.items() if isinstance(value, bool)}
-    try:
-        return f"{path}?{urlencode({**query, **flags})}" if query else path
-    except UnicodeEncodeError as error:
-        raise errors.InvalidRequest(
-            f"{clip(repr(error.object), 80)} is not valid Unicode"
-        ) from None
-
-
-def encode_request(request: object) -> bytes:
-    """Encode a request; raises `InvalidRequest` when it holds what MessagePack cannot."""
-    request = normalized(request)
-    try:
-        return encode(request)
-    except _ENCODING_ERRORS as error:
-        field, detail = explain_encoding(request, encode)
-        if not field:
-            raise errors.InvalidRequest(detail) from error
-        raise errors.InvalidRequest.at(field, detail) from error
-
-
-def encode_batches(items: Sequence[object]) -> Iterator[tuple[msgspec.Raw, int]]:
-    """Encode items as arrays within both limits of a request. Yields each with its length.
-
-    This is faster than `in_batches`, because it encodes many items in one call if they fit.
-    """
-    for start in range(0, len(items), MAX_BATCH):
-        part = all_normalized(items[start : start + MAX_BATCH])
-        try:
-            encoded = encode(part)
-        except _ENCODING_ERRORS:
-            encoded = b""  # `in_batches` names the field
-        if 0 < len(encoded) <= MAX_BODY_BYTES - _ENVELOPE_BYTES:
-            yield msgspec.Raw(encoded), len(part)
-        else:
-            yield from ((msgspec.Raw(encode(batch)), len(batch)) for batch in in_batches(part))
-
-
-def in_batches(items: Iterable[object]) -> Iterator[list[msgspec.Raw]]:
-    """Encode items and group them into batches that stay within both limits of a request.
-
-    An item that is too large even alone makes a batch of its own, for the node to refuse.
-    """
-    batch: list[msgspec.Raw] = []
-    size = 0
-    for item in items:
-        encoded = encode_request(item)
-        full = len(batch) == MAX_BATCH or size + len(encoded) > MAX_BODY_BYTES - _ENVELOPE_BYTES
-        if batch and full:
-            yield batch
-            batch = []
-            size = 0
-        batch.append(msgspec.Raw(encoded))
-        size += len(encoded)
-    if batch:
-        yield batch
-
-
-class Parts(Generic[T]):
-    """Iterates over one batch, and then over the parts into which its sender splits it.
-
-    A node rejects a whole request for one bad item. Halving finds it, and lets the others pass.
-    """
-
-    def __init__(self, batch: Sequence[T]) -> None:
-        self._unsent = [batch]
-
-    def __iter__(self) -> Iterator[Sequence[T]]:
-        while self._unsent:
-            yield self._unsent.pop()
-
-    def send_next(self, *parts: Sequence[T]) -> None:
-        """Put parts before all that are unsent."""
-        self._unsent += reversed(parts)
-
-    def halve(self, rejected: Sequence[T]) -> bool:
-        """Send the halves of a part next. Return False if it is a single item: the bad one."""
-        if half := len(rejected) // 2:
-            self.send_next(rejected[:half], rejected[half:])
-        return half > 0

@@ -15,6 +15,7 @@ import msgspec
 
 from timeball.client import errors
 from timeball.client.messages import PREFER_INDEX, Discard, Event, StreamEnd, StreamEntry
+from timeball.client.transport.encoding import target
 from timeball.client.transport.failover import Attempts, FailureKind
 from timeball.client.transport.flow import (
     NoReply,
@@ -26,7 +27,6 @@ from timeball.client.transport.flow import (
     log_index,
     pausing,
     probing,
-    target,
     with_key_hint,
     with_last_response,
 )

@@ -39,8 +39,8 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
+from timeball.client.transport.encoding import Parts
 from timeball.client.transport.failover import Backoff
-from timeball.client.transport.flow import Parts
 from timeball.client.worker.failures import FailureNotifier
 from timeball.client.worker.gathering import HOLD_S, may_wait_for_others
 from timeball.client.worker.lease import Lease

@@ -30,7 +30,8 @@ from timeball.client.messages import (
 from timeball.client.store import copies
 from timeball.client.store.access import GiveUpPolicy, StoreUnavailable
 from timeball.client.store.objects import Store, configured_store
-from timeball.client.transport.flow import HttpCall, encode
+from timeball.client.transport.encoding import encode
+from timeball.client.transport.flow import HttpCall
 
 log = logging.getLogger("timeball.worker")
 

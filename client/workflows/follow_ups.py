@@ -16,7 +16,7 @@ from timeball.client.definitions.headers import ignoring_headers
 from timeball.client.hooks.enqueue import OutgoingCall, aprepare, needs_preparing, prepare
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_STEPS, NewJob, NewStep, clip
 from timeball.client.store.references import movable_bytes
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 from timeball.client.transport.scopes import current_loop
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
 

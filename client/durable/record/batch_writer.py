@@ -27,8 +27,8 @@ from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, Leas
 from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.messages import MAX_BATCH, CheckpointResult, CheckpointWrite
 from timeball.client.messages.internal_records import is_internal
+from timeball.client.transport.encoding import Parts
 from timeball.client.transport.failover import Backoff
-from timeball.client.transport.flow import Parts
 
 log = logging.getLogger("timeball.worker")
 

@@ -58,7 +58,7 @@ from timeball.client.messages.internal_records import DEADLINE_MESSAGE, HANDLES_
 from timeball.client.runtime import django_project
 from timeball.client.runtime.lasting_pool import LastingPool
 from timeball.client.tasks.result_type import ResultType
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 from timeball.client.values.bindings import Binding, has_changed, is_part_of, snapshot_of
 from timeball.client.values.hashes import (
     exact_hash_of,

@@ -43,7 +43,7 @@ from timeball.client.messages import (
     StreamItem,
 )
 from timeball.client.runtime.running import EXECUTION
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 from timeball.client.transport.scopes import ContextValue, current_loop
 from timeball.client.values.simple import is_storable
 from timeball.client.values.value_types import ANY, encode_message

@@ -9,7 +9,8 @@ from support.real_clusters import RealCluster
 from timeball.bench.harness.runner import run_timeball
 from timeball.client import Client, Cron, Unavailable, Worker, task
 from timeball.client.messages import NewStep, StoredPrefixes, UnusedValues
-from timeball.client.transport.flow import HttpCall, encode
+from timeball.client.transport.encoding import encode
+from timeball.client.transport.flow import HttpCall
 from timeball.cluster.config import DEVELOPMENT_STORE
 
 pytestmark = pytest.mark.slow

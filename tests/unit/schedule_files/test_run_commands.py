@@ -22,7 +22,7 @@ from timeball.client import (
     use_client,
 )
 from timeball.client.cli import main
-from timeball.client.transport.flow import target
+from timeball.client.transport.encoding import target
 from timeball.cluster.state.schema import feature_levels
 
 HOUR = timedelta(hours=1)

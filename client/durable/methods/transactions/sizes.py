@@ -8,7 +8,7 @@ from timeball.client import messages
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.store.objects import HOW_TO_SET
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.encoding import encode_request
 
 _REFERENCE_BYTES = 128
 """An upper bound for what the cluster holds of a value in the object store."""

@@ -28,7 +28,7 @@ from timeball.client.outbox import relay, sender, table
 from timeball.client.outbox.adapters.base import Database, Link
 from timeball.client.outbox.table import OutboxTable
 from timeball.client.outbox.validation import job_row
-from timeball.client.transport.flow import encode
+from timeball.client.transport.encoding import encode
 from timeball.cluster.state.indexes import registries
 
 RELEASED_KEPT = 4

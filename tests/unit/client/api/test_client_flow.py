@@ -10,19 +10,9 @@ import pytest
 from timeball.client import errors
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, JobCancelled, JobView
 from timeball.client.transport.call_state import SeenIndex
+from timeball.client.transport.encoding import Parts, encode_request, in_batches
 from timeball.client.transport.failover import Backoff, FailureKind, Nodes
-from timeball.client.transport.flow import (
-    HttpCall,
-    NoReply,
-    Parts,
-    Pause,
-    Policy,
-    Reply,
-    Send,
-    encode_request,
-    flow,
-    in_batches,
-)
+from timeball.client.transport.flow import HttpCall, NoReply, Pause, Policy, Reply, Send, flow
 
 CREATE = HttpCall("POST", "/v1/jobs", JobCancelled, b"body", request_id="r1")
 READ = HttpCall("GET", "/v1/jobs/1", JobView, writes=False)
