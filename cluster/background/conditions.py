@@ -208,7 +208,7 @@ class ConditionObserver:
 
     def _problems(self) -> Iterator[tuple[str, int, str]]:
         """A problem that becomes critical gets another name, so that it notifies again."""
-        for problem in self._services.roster.health.problems():
+        for problem in self._services.member_list.health.problems():
             name = f"{problem.kind.replace('_', ' ')} of node {problem.node} ({problem.severity})"
             yield name, 0, f"node {problem.node}: {problem.text}"
         for expiry in self._services.expiries():

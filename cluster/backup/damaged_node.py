@@ -12,7 +12,7 @@ from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.backup.damaged_history import DamagedHistory
 from timeball.cluster.backup.recover import Recovery
 from timeball.cluster.config import Settings
-from timeball.cluster.health.roster import JoinMarker
+from timeball.cluster.health.member_list import JoinMarker
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.intact_log import IntactLog

@@ -12,7 +12,7 @@ from timeball._system import production_problem
 from timeball.client.runtime.directory_layout import SCHEME, is_directory, parse_directory
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.config.single_node import DATA_DIR, NODE, single_node_settings
-from timeball.cluster.health.roster import JoinMarker
+from timeball.cluster.health.member_list import JoinMarker
 
 
 def choose_node(config: Path | None, name: str | None) -> tuple[Settings, str]:

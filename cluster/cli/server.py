@@ -45,7 +45,7 @@ from timeball.cluster.config import DEVELOPMENT_STORE, Settings
 from timeball.cluster.config.single_node import DATA_DIR
 from timeball.cluster.dev.local_cluster import BOOT_S, Companion, LocalCluster, NodeFailed
 from timeball.cluster.directory.stopped import prepare_start
-from timeball.cluster.health.roster import JoinMarker
+from timeball.cluster.health.member_list import JoinMarker
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, Removed
@@ -145,7 +145,7 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         memory=memory,
     )
     if not settings.join:
-        node.group.roster.on_change.append(marker.update)
+        node.group.member_list.on_change.append(marker.update)
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(log_loop_error)
     loops.on_stop_signals(node.request_stop)

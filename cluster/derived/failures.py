@@ -28,10 +28,20 @@ EVENTS: Final = "event log"
 HEALTH: Final = "schedule health"
 METRICS: Final = "metrics"
 NOTIFICATIONS: Final = "notifications"
-ROSTER: Final = "member list"
+MEMBER_LIST: Final = "member list"
 SEARCH: Final = "search index"
 WAITERS: Final = "waiting requests"
-VIEWS: Final = (ARCHIVE, DISPATCH, EVENTS, HEALTH, METRICS, NOTIFICATIONS, ROSTER, SEARCH, WAITERS)
+VIEWS: Final = (
+    ARCHIVE,
+    DISPATCH,
+    EVENTS,
+    HEALTH,
+    METRICS,
+    NOTIFICATIONS,
+    MEMBER_LIST,
+    SEARCH,
+    WAITERS,
+)
 
 SHOWN_S: Final = 3_600.0
 """How long after its latest failure a view needs attention."""

@@ -151,7 +151,7 @@ class LastResort:
         self._now_ms = context.timers.monotonic_ms
         self._without_room = without_room
         self.queues: dict[str, _FullQueue] = {}
-        """It includes each queue that has a gate in `without_room`."""
+        """It includes each queue that `without_room` knows to be short of room."""
         self._grants: list[_Grant] = []
         self._completions: list[_Completion] = []
         self._proposals: ProposalBatcher[_Grant | _Completion] = ProposalBatcher(
@@ -219,7 +219,7 @@ class LastResort:
             if not waiting:
                 full.advanced_ms = now_ms
                 full.is_stalled = False
-                if queue not in self._without_room.gates:
+                if queue not in self._without_room.short_queues:
                     del self.queues[queue]
 
     def close(self) -> None:
@@ -251,15 +251,15 @@ class LastResort:
         """Return the next execution of each group. One that was let through in vain goes last."""
         if self._state.is_paused(queue):
             return {}
-        gate = self._without_room.gates.get(queue)
+        short = self._without_room.short_queues.get(queue)
         found = list(islice(full.refused, _MAX_EXAMINED))
-        for line in () if gate is None else gate.ranks.values():
+        for line in () if short is None else short.ranks.values():
             found += islice(line, _MAX_EXAMINED)
         first: dict[_Group, Execution] = {}
         found.sort(key=lambda x: (full.has_let_through(x), -x.job.priority, self._age(x)))
         for one in found:
             group = self._group_of(one, has_message=full.has_message_for(one))
-            if gate is not None and one in gate.blocked and full.has_follow_ups_of(one):
+            if short is not None and one in short.blocked and full.has_follow_ups_of(one):
                 del full.refused[one]  # it first needs room to run again
             elif full.has_follow_ups_of(one):
                 group = group._replace(is_woken=False, has_follow_ups=True)
@@ -359,8 +359,8 @@ class LastResort:
         queue = execution.job.queue
         table = execution.table
         full = self.queues.get(queue)
-        gate = self._without_room.gates.get(queue)
-        is_blocked = gate is not None and execution in gate.blocked
+        short = self._without_room.short_queues.get(queue)
+        is_blocked = short is not None and execution in short.blocked
         is_refused = full and execution in full.refused and not full.has_message_for(execution)
         if is_blocked or is_refused or execution.state in TERMINAL:
             return False

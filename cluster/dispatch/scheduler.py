@@ -178,7 +178,7 @@ class Scheduler(SchedulerHooks):
             elif state is _LEASED or state is _RUNNING:
                 if record in places:
                     self._remove(record)
-                leases.hold(record, monotonic_ms, log_time_ms)
+                leases.track(record, monotonic_ms, log_time_ms)
             elif leases.drop(record):
                 self._ended_at_ms = now_ms if len(touched) <= _FEW_RECORDS else 0
             else:
@@ -245,7 +245,7 @@ class Scheduler(SchedulerHooks):
             level = self._state.level
             for due_ms in range(first_ms, until_ms + 1):
                 instant = [item for item in self._wheel.at(due_ms) if _may_lease_ahead(item, level)]
-                if gates := self.ready.without_room.gates:
+                if gates := self.ready.without_room.short_queues:
                     instant = [one for one in instant if one.job.queue not in gates]
                 if self.ready.rosters or self.ready.unlike:
                     instant = [x for x in instant if self.ready.needs(x) == needs_of(x, x.version)]
@@ -507,7 +507,7 @@ class Scheduler(SchedulerHooks):
                 assert isinstance(record, Job)
                 self._schedule_timetable(record, now_ms)
             elif record.state in HELD:
-                self.leases.hold(record, monotonic_ms, log_time_ms, now_ms=now_ms)
+                self.leases.track(record, monotonic_ms, log_time_ms, now_ms=now_ms)
                 taken_over += 1
             elif record.state is _SCHEDULED:
                 scheduled.append(record)

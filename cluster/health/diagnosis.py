@@ -160,7 +160,7 @@ class Diagnosis:
             for store, _, failed_ms in self._failing_stores.get(execution.job.queue, ()):
                 if outage_warning(store) in table.warnings:
                     found.append(Delay(Cause.STORE_FAILING, failed_ms, store))
-        full = self._scheduler.ready.without_room.gates.get(execution.job.queue)
+        full = self._scheduler.ready.without_room.short_queues.get(execution.job.queue)
         if full is not None and (execution in full.blocked or execution in full.needs):
             found += self._of_full(execution.job.queue)
         is_due = execution.state is ExecutionState.SCHEDULED and execution.due_ms <= self._now_ms

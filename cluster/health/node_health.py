@@ -18,7 +18,7 @@ import msgspec
 
 from timeball.client.messages import NodeProblem, Severity, clip
 from timeball.cluster.archive.interface import Archive
-from timeball.cluster.derived.failures import ROSTER, DerivedViews
+from timeball.cluster.derived.failures import MEMBER_LIST, DerivedViews
 from timeball.cluster.health.awaited_tasks import AwaitedTasks
 from timeball.cluster.health.probes import AddressProbe, Ask, ProbeTarget
 from timeball.cluster.raft.errors import ConsensusError
@@ -166,7 +166,7 @@ class HealthMonitor:
         self._running = True
         try:
             while True:
-                with views.guard(ROSTER, self._drop_failed_probes):
+                with views.guard(MEMBER_LIST, self._drop_failed_probes):
                     self._follow_peers(ask)
                     self._announce()
                     await self._hand_over()

@@ -29,21 +29,25 @@ if TYPE_CHECKING:  # slow to import, and needed only with TLS
 def member_metrics(services: Services) -> Iterator[Metric]:
     """This node's role, and its view of the other members."""
     replica = services.replica
-    roster = services.roster
+    member_list = services.member_list
     peers = services.replica.peers()
-    standings = {peer.name: peer.standing for peer in peers} | {roster.name: replica.standing}
+    standings = {peer.name: peer.standing for peer in peers} | {member_list.name: replica.standing}
     without_vote = [
         name
         for name, standing in standings.items()
-        if standing in ("blank", "joining") or not roster.votes(name)
+        if standing in ("blank", "joining") or not member_list.votes(name)
     ]
     yield gauge("raft_term", "Current Raft term", replica.term)
     yield gauge("raft_leader", "1 if this node is the Raft leader", replica.role == "leader")
     yield gauge(
         "raft_serving", "1 if this node is the leader and is dispatching jobs", services.serving()
     )
-    yield gauge("raft_voter", "1 if this node is a voting member", roster.name not in without_vote)
-    yield gauge("raft_members", "Members of the cluster, with or without a vote", len(roster.nodes))
+    yield gauge(
+        "raft_voter", "1 if this node is a voting member", member_list.name not in without_vote
+    )
+    yield gauge(
+        "raft_members", "Members of the cluster, with or without a vote", len(member_list.nodes)
+    )
     yield gauge(
         "raft_members_without_vote",
         "Members, including this node, that are known to have no vote yet",
@@ -52,7 +56,7 @@ def member_metrics(services: Services) -> Iterator[Metric]:
     yield gauge(
         "config_out_of_date",
         "1 if this node's configuration differs from the stored members",
-        roster.config_warning() is not None,
+        member_list.config_warning() is not None,
     )
     yield gauge(
         "raft_quorum_seen", "1 if this node is in contact with a quorum", replica.quorum_seen

@@ -33,8 +33,8 @@ from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher, blocks_proposer, may_wait
 from timeball.cluster.health.elections import ElectionMonitor
 from timeball.cluster.health.expiries import ExpiryMonitor
+from timeball.cluster.health.member_list import MemberList
 from timeball.cluster.health.node_health import storage_problems, view_problems
-from timeball.cluster.health.roster import Roster
 from timeball.cluster.maintenance.compaction import Compactor, RetentionTimer
 from timeball.cluster.maintenance.log_time import LogTime
 from timeball.cluster.maintenance.memory_budget import BudgetKeeper
@@ -151,9 +151,9 @@ class RaftGroup(StateObserver):
                 pacer=self.pacer,
             )
         on_disk = disk is None and member is None
-        self.roster = Roster(settings, name, self.consensus, reread=on_disk)
+        self.member_list = MemberList(settings, name, self.consensus, reread=on_disk)
         observe = partial(views.observe, self.consensus)
-        observe(failures.ROSTER, self.roster)
+        observe(failures.MEMBER_LIST, self.member_list)
         # Observes before the group commit does: a caller that gets a result may read its events.
         event_bytes = min(settings.process.event_history_bytes, memory.events)
         self.event_log = EventLog(self.state, settings.process.event_history, event_bytes)
@@ -202,7 +202,7 @@ class RaftGroup(StateObserver):
             self._dispatch_failed,
         )
         self._compactor = Compactor(self.state, self.consensus, (self.archive or Archive()).compact)
-        self.roster.health.own_compacted_index = lambda: self._compactor.index
+        self.member_list.health.own_compacted_index = lambda: self._compactor.index
         self.log_time = LogTime(
             self.state,
             guarded_clock,
@@ -249,7 +249,7 @@ class RaftGroup(StateObserver):
             me=settings.node(name),
             state=self.state,
             replica=self.consensus,
-            roster=self.roster,
+            member_list=self.member_list,
             catch_up=catch_up.wait,
             may_be_deposed=self.consensus.may_be_deposed,
             archiving_peers=self.consensus.aside_peers
@@ -258,7 +258,7 @@ class RaftGroup(StateObserver):
             event_log=self.event_log,
             completion_waiters=self.completion_waiters,
             cancel_waiters=self.cancel_waiters,
-            awaited_tasks=self.roster.health.awaited_tasks,
+            awaited_tasks=self.member_list.health.awaited_tasks,
             dispatcher=self.dispatcher,
             propose=Proposals(self.commit, clock, metrics.commit.observe_ms).propose,
             take_snapshot=self.consensus.take_snapshot,
@@ -277,7 +277,7 @@ class RaftGroup(StateObserver):
             views=views,
         )
         """What request handlers use of this group."""
-        self.roster.health.sources += [
+        self.member_list.health.sources += [
             partial(storage_problems, self.consensus, self.services.archive),
             partial(view_problems, views),
             self.expiries.problems,
@@ -345,7 +345,7 @@ class RaftGroup(StateObserver):
         self._retention.stop()
         await self.consensus.stop()
         self._compactor.stop()
-        self.roster.stop()
+        self.member_list.stop()
         if self.archive is not None:
             await self.archive.stop()
 
@@ -361,7 +361,7 @@ class RaftGroup(StateObserver):
             return False
         if self.consensus.standing != "voter" or not self.has_space():
             return False
-        if not self.roster.votes(self._name):
+        if not self.member_list.votes(self._name):
             return False
         if self.consensus.known_commit_index - self.consensus.applied_index > READY_LAG:
             return False
@@ -387,9 +387,9 @@ class RaftGroup(StateObserver):
     def leader_url(self) -> str | None:
         """Return the leader's base URL, or None if none is known that leads to the leader."""
         leader = None if self.stopping else self.consensus.leader
-        if leader is None or self.roster.health.is_foreign(leader):
+        if leader is None or self.member_list.health.is_foreign(leader):
             return None
-        return self.roster.url(leader)
+        return self.member_list.url(leader)
 
     def end_waits(self) -> None:
         """End the event streams and the requests that wait for a completion."""

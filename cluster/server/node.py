@@ -34,8 +34,8 @@ from timeball.cluster.config import Address, ConfigError, NodeSettings, Settings
 from timeball.cluster.derived.failures import DerivedViews
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.health.bottlenecks import read_cpu_time
+from timeball.cluster.health.member_list import MemberList
 from timeball.cluster.health.overload import OverloadMonitor, Reading
-from timeball.cluster.health.roster import Roster
 from timeball.cluster.health.slow_disk import SlowDiskMonitor
 from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.server import HttpServer
@@ -144,7 +144,7 @@ class Node:
         )
         if (tls := self.tls) is not None:
             tls.members = lambda: group.consensus.members
-            group.roster.health.sources.append(tls.problems)
+            group.member_list.health.sources.append(tls.problems)
             group.expiries.certificates = lambda: tls.expiry_s
         self.forwarder = Forwarder(
             group.leader_url,
@@ -164,7 +164,7 @@ class Node:
             from timeball.cluster.api.auth.signing_keys import SigningKeys
 
             self.signing_keys = SigningKeys(settings)
-            group.roster.health.sources.append(self.signing_keys.problems)
+            group.member_list.health.sources.append(self.signing_keys.problems)
             sign_on = SignOn(auth.sso, self.signing_keys, services.now_ms)
         check = None if auth is None else Authenticator(auth.keys, group.services, sign_on).check
         responses = BufferPool(memory.responses)
@@ -180,7 +180,7 @@ class Node:
                 forwarder=self.forwarder,
                 no_space_error=(raft or RaftSettings()).no_space_error,
             ),
-            origins=_origin_policy(settings, group.roster, self.me),
+            origins=_origin_policy(settings, group.member_list, self.me),
             before_handler=check,
             responses=responses,
         )
@@ -235,8 +235,8 @@ class Node:
             await self.group.start()
             if self._private is None:
                 await self.forwarder.start()
-                self._prefetch_names(self.group.roster.nodes)
-                self.group.roster.on_change.append(self._prefetch_names)
+                self._prefetch_names(self.group.member_list.nodes)
+                self.group.member_list.on_change.append(self._prefetch_names)
             await self.http.start()
         except OSError as error:
             await self._close()
@@ -280,10 +280,10 @@ class Node:
         clock = asyncio.get_running_loop().time
         monitor = OverloadMonitor(build_info.core(), clock, self._read_load)
         self.group.consensus.observe_fsync.append(monitor.syncs_s.append)
-        self.group.roster.health.sources.append(monitor.problems)
+        self.group.member_list.health.sources.append(monitor.problems)
         slow_disk = SlowDiskMonitor(clock)
         self.group.consensus.observe_fsync.append(slow_disk.synced)
-        self.group.roster.health.sources.append(slow_disk.problems)
+        self.group.member_list.health.sources.append(slow_disk.problems)
 
     def _read_load(self) -> Reading:
         consensus = self.group.consensus
@@ -317,7 +317,7 @@ class Node:
 
     async def check_health(self) -> None:
         """Probe the peers' addresses, and exchange problems with them, until cancelled."""
-        await self.group.roster.health.run(self.forwarder.ask, self.views, self.group.pacer)
+        await self.group.member_list.health.run(self.forwarder.ask, self.views, self.group.pacer)
 
     def request_stop(self, worker_wait_s: float | None = None) -> None:
         """Begin a graceful shutdown, after which `run` returns.
@@ -368,12 +368,12 @@ class Node:
         return ConfigError(self.settings.path, f"node {self.me.name}, {kind}", f"{address} {text}")
 
 
-def _origin_policy(settings: Settings, roster: Roster, me: NodeSettings) -> OriginPolicy:
+def _origin_policy(settings: Settings, member_list: MemberList, me: NodeSettings) -> OriginPolicy:
     policy = OriginPolicy(settings.process.allowed_origins, settings.process.allowed_hosts)
 
     def allow(nodes: Iterable[NodeSettings]) -> None:
         policy.allow_nodes(node.http.host for node in (me, *nodes))
 
-    allow(roster.nodes)
-    roster.on_change.append(allow)
+    allow(member_list.nodes)
+    member_list.on_change.append(allow)
     return policy

@@ -21,7 +21,7 @@ from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.health.awaited_tasks import AwaitedTasks
 from timeball.cluster.health.diagnosis import Diagnosis
 from timeball.cluster.health.expiries import Expiry
-from timeball.cluster.health.roster import Roster
+from timeball.cluster.health.member_list import MemberList
 from timeball.cluster.health.schedule_health import Health, ScheduleJudge
 from timeball.cluster.health.unhealthy_schedules import UnhealthySchedules
 from timeball.cluster.http.messages import Request, Response
@@ -101,7 +101,7 @@ class Services:
     me: NodeSettings
     state: StateMachine
     replica: Replica
-    roster: Roster
+    member_list: MemberList
     event_log: EventLog
     """Recent events, for the event stream."""
     completion_waiters: CompletionWaiters

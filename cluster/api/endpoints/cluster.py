@@ -136,7 +136,7 @@ def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.Cluste
         obstacle=replica.obstacle or services.log_time.problem,
         log_time_ahead_ms=services.log_time.ahead_ms,
         clock_warning=services.log_time.warning(services.me.name),
-        security_warning=services.settings.exposure_warning(services.roster.nodes),
+        security_warning=services.settings.exposure_warning(services.member_list.nodes),
         disk_free_bytes=replica.free_bytes,
         disk_state=replica.room,
         archive=_archive_view(call),
@@ -146,9 +146,9 @@ def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.Cluste
         memory_problem=_memory_problem(services) if whole else None,
         cluster_id=replica.cluster_id,
         members_index=replica.members.index,
-        membership_warnings=services.roster.warnings(),
-        config_warning=services.roster.config_warning(),
-        problems=tuple(services.roster.health.problems()) if whole else (),
+        membership_warnings=services.member_list.warnings(),
+        config_warning=services.member_list.config_warning(),
+        problems=tuple(services.member_list.health.problems()) if whole else (),
         last_backup_age_ms=_backup_age_ms(services) if whole else msgspec.UNSET,
         expiries=_expiries(services) if whole else (),
         pause=_pause_view(call),
@@ -211,7 +211,7 @@ def _node_views(services: Services) -> list[messages.NodeView]:
     replica = services.replica
     peers = {peer.name: peer for peer in replica.peers()}
     views: list[messages.NodeView] = []
-    for node in services.roster.nodes:
+    for node in services.member_list.nodes:
         role: messages.SeenRole
         peer = peers.get(node.name)
         is_me = node.name == services.me.name
@@ -241,10 +241,10 @@ def _node_views(services: Services) -> list[messages.NodeView]:
                 supported_level=level,
                 clock_skew_ms=skew_ms,
                 raft=str(node.raft),
-                votes=services.roster.votes(node.name),
-                progress=services.roster.progress(peer),
-                uses_old_addresses=services.roster.uses_old_addresses(peer),
-                compacted_index=services.roster.health.compacted_index(node.name),
+                votes=services.member_list.votes(node.name),
+                progress=services.member_list.progress(peer),
+                uses_old_addresses=services.member_list.uses_old_addresses(peer),
+                compacted_index=services.member_list.health.compacted_index(node.name),
             )
         )
     return views
@@ -290,7 +290,7 @@ async def list_nodes(call: ApiCall) -> messages.NodeStatusList:
 async def node_statuses(call: ApiCall) -> messages.NodeStatusList:
     """Return every node's status, or only this node's if the key is limited to some queues."""
     services = call.services
-    nodes = services.roster.nodes if call.may(permissions.READ_CLUSTER) else [services.me]
+    nodes = services.member_list.nodes if call.may(permissions.READ_CLUSTER) else [services.me]
     statuses = await asyncio.gather(*(_status_of(node, call) for node in nodes))
     return messages.NodeStatusList(services.me.name, statuses)
 
@@ -303,11 +303,11 @@ async def _status_of(node: NodeSettings, call: ApiCall) -> messages.NodeStatus:
     if node.name == services.me.name:
         return status(view=_cluster_view(call, with_queues=False))
     connected = any(peer.name == node.name and peer.connected for peer in services.replica.peers())
-    health = services.roster.health
+    health = services.member_list.health
     # An address that may be a mistake must not get the caller's key.
     if health.is_foreign(node.name):
         return status(view=None, problem=health.address_failure(node.name))
-    if not services.roster.votes(node.name) and not health.reaches(node.name):
+    if not services.member_list.votes(node.name) and not health.reaches(node.name):
         why = "has not been reached at its HTTP address" if connected else "is not connected"
         return status(view=None, problem=f"node {node.name} is new, and {why}")
     assert ask_node is not None, "a node of a cluster can reach its peers"
@@ -337,7 +337,7 @@ async def get_node(call: ApiCall) -> messages.Replacement:
     name = call.request.parameters["name"]
     replica = services.replica
     me = services.me.name
-    nodes = services.roster.nodes
+    nodes = services.member_list.nodes
     if name not in [node.name for node in nodes]:
         known = ", ".join(node.name for node in nodes)
         raise NotFound.at(
@@ -364,7 +364,7 @@ async def get_node(call: ApiCall) -> messages.Replacement:
 def is_live_voter(services: Services, peer: PeerStatus) -> bool:
     """Whether a peer counts toward the leader's quorum now."""
     age_s = peer.last_response_age_s
-    votes = peer.standing == "voter" and services.roster.votes(peer.name)
+    votes = peer.standing == "voter" and services.member_list.votes(peer.name)
     return peer.connected and votes and age_s is not None and age_s < IN_TOUCH_S
 
 
@@ -442,7 +442,7 @@ async def compact(call: ApiCall) -> HandlerResult:
     services.require_level(feature_levels.COMPACTION, "compacting")
     index = await begin_compaction(services.state, services.propose, services.wall_clock_ms())
     await record_action(call)
-    pending = [node.name for node in services.roster.nodes]
+    pending = [node.name for node in services.member_list.nodes]
     return HandlerResult(messages.Compaction(index=index, pending=pending), 202)
 
 

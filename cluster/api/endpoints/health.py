@@ -41,10 +41,10 @@ async def get_health(_call: ApiCall) -> Response:
 )
 async def get_readiness(call: ApiCall) -> Response:
     services = call.services
-    cannot_forward = services.roster.health.forwarding_obstacle()
+    cannot_forward = services.member_list.health.forwarding_obstacle()
     if cannot_forward or not services.ready():
         reason = services.replica.obstacle or services.log_time.problem or cannot_forward
-        if not services.roster.votes(services.me.name):
+        if not services.member_list.votes(services.me.name):
             reason = reason or "this node has no vote until it has caught up with state and history"
         raise Unavailable(
             reason or "this node has not caught up, or cannot reach a majority of the nodes",

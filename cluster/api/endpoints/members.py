@@ -177,7 +177,7 @@ async def transfer_leadership(call: ApiCall) -> messages.Membership | Response:
     async with _changing(services):
         _require_member(services, transfer.name)
         if transfer.name != services.me.name:
-            if (health := services.roster.health).is_isolated(transfer.name):
+            if (health := services.member_list.health).is_isolated(transfer.name):
                 why = health.address_failure(transfer.name)
                 raise Conflict(f"node {transfer.name!r} cannot lead: {why}")
             await services.replica.transfer_leadership(transfer.name)
@@ -218,7 +218,7 @@ def _require_file(services: Services) -> None:
 def _successor(services: Services) -> str:
     """Return the reachable voter that has most of the log; empty if there is none."""
     voters = [peer for peer in services.replica.peers() if is_live_voter(services, peer)]
-    voters = [peer for peer in voters if not services.roster.health.is_isolated(peer.name)]
+    voters = [peer for peer in voters if not services.member_list.health.is_isolated(peer.name)]
     return max(voters, key=lambda peer: peer.match_index or 0).name if voters else ""
 
 
@@ -262,7 +262,7 @@ def _require_unused(services: Services, name: str, raft: Address, http: Address)
     wanted = {raft.normalized(), http.normalized()}
     if len(wanted) == 1:
         raise InvalidRequest.at("http", f"{http} is the node's Raft address; use another port")
-    for node in services.roster.nodes:
+    for node in services.member_list.nodes:
         for address in (node.raft, node.http):
             if node.name != name and address.normalized() in wanted:
                 raise Conflict(f"node {node.name} has the address {address}; use another")
@@ -272,7 +272,7 @@ def _require_no_wildcards(services: Services, changed: str) -> None:
     """The first change stores the addresses in the leader's file, and every node then uses them."""
     if services.replica.members.index:
         return
-    for node in services.roster.nodes:
+    for node in services.member_list.nodes:
         for key, address in (("raft", node.raft), ("http", node.http)):
             if node.name != changed and address.is_wildcard:
                 raise Conflict(
@@ -284,7 +284,7 @@ def _require_no_wildcards(services: Services, changed: str) -> None:
 
 def _membership(services: Services, warnings: tuple[str, ...] = ()) -> messages.Membership:
     replica = services.replica
-    roster = services.roster
+    member_list = services.member_list
     members = replica.members
     peers = {peer.name: peer for peer in replica.peers()}
     return messages.Membership(
@@ -297,13 +297,13 @@ def _membership(services: Services, warnings: tuple[str, ...] = ()) -> messages.
                 name=node.name,
                 raft=str(node.raft),
                 http=str(node.http),
-                votes=roster.votes(node.name),
-                progress=roster.progress(peers.get(node.name)),
+                votes=member_list.votes(node.name),
+                progress=member_list.progress(peers.get(node.name)),
             )
-            for node in roster.nodes
+            for node in member_list.nodes
         ],
         removed=tuple(one.name for one in members.removed if one.name not in members),
-        warnings=(*warnings, *roster.warnings()),
+        warnings=(*warnings, *member_list.warnings()),
     )
 
 

@@ -150,7 +150,7 @@ async def find_unused_values(call: ApiCall) -> messages.UnusedValues:
     except ArchiveUnavailable as error:
         raise Unavailable(f"node {services.me.name} cannot search its history: {error}") from None
     unused = sorted(prefix.hex() for prefix in search.unused)
-    for node in services.roster.nodes:  # each archive has its own retention
+    for node in services.member_list.nodes:  # each archive has its own retention
         if unused and not is_local and node.name != services.me.name:
             unused = await _unused_at(node, call, unused)
     return _render_unused(services, unused)
@@ -163,8 +163,8 @@ def _render_unused(services: Services, unused: list[str]) -> messages.UnusedValu
 
 async def _unused_at(node: NodeSettings, call: ApiCall, prefixes: list[str]) -> list[str]:
     services = call.services
-    health = call.services.roster.health
-    is_trusted = services.roster.votes(node.name) or health.reaches(node.name)
+    health = call.services.member_list.health
+    is_trusted = services.member_list.votes(node.name) or health.reaches(node.name)
     if health.is_foreign(node.name) or not is_trusted:  # it must not get the caller's key
         raise Unavailable(f"node {node.name} has not been reached at its HTTP address")
     headers = {name: value for name, value in call.request.headers.items() if name == AUTHORIZATION}

@@ -113,7 +113,10 @@ class EarlyClaims:
             queue = expected.queue
             own = (options.requires, options.task)
             requires, task = self._ready.unpinned_needs(queue, own, options.app)
-        if self._limits.limiter(queue) is not None or queue in self._ready.without_room.gates:
+        if (
+            self._limits.limiter(queue) is not None
+            or queue in self._ready.without_room.short_queues
+        ):
             return
         waiter = self._claims.waiters.first_fitting(queue, requires, task)
         if waiter is None or self._ready.has(queue, waiter.request.offered, waiter.request.tasks):

@@ -385,7 +385,7 @@ class LeaseAhead:
         allowed = self.sole.allows(queue, self._timers.monotonic_ms())
         return allowed and not self._limits.has_settings(queue)
 
-    def hold(self, waiter: Waiter, leases: list[Lease], due_ms: int, now_ms: int) -> bool:
+    def delay_response(self, waiter: Waiter, leases: list[Lease], due_ms: int, now_ms: int) -> bool:
         """Hold a granted claim's response until `due_ms`. Return whether it is a sole claim."""
         by_ms = self._timers.monotonic_ms() + due_ms - now_ms
         self.held.put(due_ms, by_ms, waiter, leases)

@@ -247,7 +247,7 @@ class QueueLimits:
         """Return a queue's capacity, ignoring keys. At zero, hold it until that may change."""
         room = limiter.room(now_ms)
         if not room:
-            self._hold(limiter, now_ms)
+            self._mark_held(limiter, now_ms)
         return room
 
     def resumable(self, limiter: QueueLimiter) -> FairQueue[Execution] | None:
@@ -467,7 +467,7 @@ class QueueLimits:
         if limiter is not None and not (is_needed or limiter.bound or limiter.held):
             del self._limiters[queue]
 
-    def _hold(self, limiter: QueueLimiter, now_ms: int) -> None:
+    def _mark_held(self, limiter: QueueLimiter, now_ms: int) -> None:
         """Mark a queue as having no capacity, and set a timer if its rate limit will refill."""
         limiter.held = True
         if limiter.timer is not None:
@@ -483,7 +483,7 @@ class QueueLimits:
         if not limiter.held:
             return
         if not limiter.room(now_ms):
-            self._hold(limiter, now_ms)
+            self._mark_held(limiter, now_ms)
             if self.resumable(limiter) is not None:
                 self._on_work_ready(limiter.queue)
             return

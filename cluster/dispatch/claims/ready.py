@@ -129,7 +129,7 @@ class ReadyWork:
 
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not ready."""
-        if self.without_room.gates and self.without_room.discard(execution):
+        if self.without_room.short_queues and self.without_room.discard(execution):
             return True
         job = execution.job
         ready = self._queues.get(job.queue)
@@ -190,7 +190,7 @@ class ReadyWork:
         self._queues.clear()
         self._resumptions.clear()
         self.lanes.clear()
-        self.without_room.gates.clear()
+        self.without_room.short_queues.clear()
 
     def has(self, queue: str, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> bool:
         """Return whether a queue has an execution for a claim with these tags and tasks."""

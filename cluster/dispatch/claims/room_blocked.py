@@ -27,7 +27,7 @@ _Line = tuple[int | str, ...]
 """The key of a line: a rank and a task, or the id of its executions' parent or workflow."""
 
 
-class _Gate:
+class _ShortQueue:
     """One queue that is short of room."""
 
     def __init__(self) -> None:
@@ -85,7 +85,7 @@ class RoomBlocked:
 
     def __init__(self, state: StateMachine) -> None:
         self._state = state
-        self.gates: dict[str, _Gate] = {}
+        self.short_queues: dict[str, _ShortQueue] = {}
         self._returned_until_ms = 0
         self._index = 0
         """The latest entry whose shortages are known."""
@@ -99,34 +99,34 @@ class RoomBlocked:
         for execution, need, refused, _, _ in self._state.durable.shortages if is_new else ():
             if not need.size:
                 continue
-            gate = self.gates.setdefault(execution.job.queue, _Gate())
+            short = self.short_queues.setdefault(execution.job.queue, _ShortQueue())
             task = execution.job.options.task
-            gate.needs[execution] = need
+            short.needs[execution] = need
             estimate = Need(need.size, need.is_result)
-            gate.of_task[task] = max(estimate, gate.of_task.get(task, estimate))
-            names = gate.running.setdefault(execution, set()) if execution.state in HELD else set()
+            short.of_task[task] = max(estimate, short.of_task.get(task, estimate))
+            names = short.running.setdefault(execution, set()) if execution.state in HELD else set()
             if refused in names:
                 release(execution)
             elif refused:
                 names.add(refused)
         for record in touched:
-            if type(record) is Execution and (known := self.gates.get(record.job.queue)):
+            if type(record) is Execution and (known := self.short_queues.get(record.job.queue)):
                 known.update(record)
 
     def admit(self, queue: str, executions: list[Execution]) -> list[Execution]:
         """Return those of a claim's executions that may run, and block the others."""
-        gate = self.gates[queue]
+        short = self.short_queues[queue]
         admitted = []
         for execution in executions:
-            gate.returned.discard(execution)
-            need = gate.need_of(execution)
+            short.returned.discard(execution)
+            need = short.need_of(execution)
             if need is None:
                 admitted.append(execution)
-            elif self._state.capacity(execution, need) > len(gate.running):
-                gate.running[execution] = set()
+            elif self._state.capacity(execution, need) > len(short.running):
+                short.running[execution] = set()
                 admitted.append(execution)
             else:
-                gate.block(execution, _rank_of(execution, need), self._family_of(execution))
+                short.block(execution, _rank_of(execution, need), self._family_of(execution))
         return admitted
 
     def take_unblocked(self, now_ms: int) -> list[Execution]:
@@ -135,41 +135,43 @@ class RoomBlocked:
         is_overdue = now_ms >= self._returned_until_ms
         if is_overdue:
             self._returned_until_ms = now_ms + _RETURNED_MS
-        for queue, gate in list(self.gates.items()):
+        for queue, short in list(self.short_queues.items()):
             if is_overdue:
-                gate.returned.clear()
-                gate.needs_search = True  # a holder may be in another queue
-            if not gate.blocked and self._has_recovered(queue, gate):
-                del self.gates[queue]
-            elif gate.blocked:
-                found += self._unblock(queue, gate)
+                short.returned.clear()
+                short.needs_search = True  # a holder may be in another queue
+            if not short.blocked and self._has_recovered(queue, short):
+                del self.short_queues[queue]
+            elif short.blocked:
+                found += self._unblock(queue, short)
         return found
 
-    def _unblock(self, queue: str, gate: _Gate) -> Iterator[Execution]:
-        for line in self._lines(queue, gate):
+    def _unblock(self, queue: str, short: _ShortQueue) -> Iterator[Execution]:
+        for line in self._lines(queue, short):
             for execution in list(islice(line, AMPLE)):
-                need = gate.need_of(execution)
-                taken = len(gate.running) + len(gate.returned)
+                need = short.need_of(execution)
+                taken = len(short.running) + len(short.returned)
                 if need is not None and self._state.capacity(execution, need) <= taken:
                     break
-                gate.unblock(execution)
-                gate.returned.add(execution)
+                short.unblock(execution)
+                short.returned.add(execution)
                 yield execution
 
-    def _lines(self, queue: str, gate: _Gate) -> Iterator[Iterable[Execution]]:
+    def _lines(self, queue: str, short: _ShortQueue) -> Iterator[Iterable[Execution]]:
         """Yield those first that may have room when no other has."""
         holders = sorted(self._state.durable.holders, key=lambda one: one.sequence)
         for holder in holders:
-            yield [holder] if holder in gate.blocked else []
-            yield gate.families.get((holder.job.id,), ())
-        if gate.needs_search:
-            gate.needs_search = False
+            yield [holder] if holder in short.blocked else []
+            yield short.families.get((holder.job.id,), ())
+        if short.needs_search:
+            short.needs_search = False
             for needed in self._state.needed_by(holders):
-                yield [needed] if needed in gate.blocked else []
+                yield [needed] if needed in short.blocked else []
         if self._state.workflows.running and (oldest := self._state.workflows.oldest_of(queue)):
-            yield gate.families.get((oldest.id,), ())
-        for rank in sorted(gate.ranks, key=lambda x: (x[:-1], next(iter(gate.ranks[x])).sequence)):
-            yield gate.ranks[rank]
+            yield short.families.get((oldest.id,), ())
+        for rank in sorted(
+            short.ranks, key=lambda x: (x[:-1], next(iter(short.ranks[x])).sequence)
+        ):
+            yield short.ranks[rank]
 
     def _family_of(self, execution: Execution) -> _Line:
         if (step := self._state.workflows.steps_by_job.get(execution.job.id)) is not None:
@@ -177,28 +179,28 @@ class RoomBlocked:
         parent = None if execution.table is None else execution.table.parent
         return () if parent is None else (parent.job,)
 
-    def _has_recovered(self, queue: str, gate: _Gate) -> bool:
+    def _has_recovered(self, queue: str, short: _ShortQueue) -> bool:
         counts = self._state.queues.get(queue)
         if counts is None or not (counts.scheduled or counts.leased):
             return True
-        ample = AMPLE * max(gate.of_task.values()).size
-        return not gate.running and self._state.free_bytes(queue) >= ample
+        ample = AMPLE * max(short.of_task.values()).size
+        return not short.running and self._state.free_bytes(queue) >= ample
 
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not blocked."""
-        for gate in self.gates.values():  # a bulk action may have changed its queue
-            if execution in gate.blocked:
-                gate.unblock(execution)
+        for short in self.short_queues.values():  # a bulk action may have changed its queue
+            if execution in short.blocked:
+                short.unblock(execution)
                 return True
         return False
 
     def depth(self, queue: str) -> int:
         """Return how many executions of a queue wait for room."""
-        return len(self.gates[queue].blocked) if queue in self.gates else 0
+        return len(self.short_queues[queue].blocked) if queue in self.short_queues else 0
 
     def oldest_due_ms(self, queue: str) -> int | None:
         """Return the due time of the execution that was blocked first."""
-        return next(iter(self.gates[queue].blocked)).due_ms if self.depth(queue) else None
+        return next(iter(self.short_queues[queue].blocked)).due_ms if self.depth(queue) else None
 
 
 def _has_stored(execution: Execution) -> bool:

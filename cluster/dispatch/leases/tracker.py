@@ -210,7 +210,7 @@ class LeaseTracker:
         """Live leases known so far."""
         return len(self._live)
 
-    def hold(
+    def track(
         self,
         execution: Execution,
         monotonic_ms: int,
@@ -297,7 +297,7 @@ class LeaseTracker:
             return Heartbeat("lost")
         now_ms = self._timers.monotonic_ms()
         self._excuse_freeze(now_ms)
-        lease = self.hold(execution, now_ms, self._state.log_time_ms)
+        lease = self.track(execution, now_ms, self._state.log_time_ms)
         if lease.ending or lease.deadline_ms <= now_ms:
             return Heartbeat("lost")  # its end has already been proposed
         if reports_timeout:
@@ -330,7 +330,7 @@ class LeaseTracker:
         """
         if execution.state not in HELD or execution.token != token:
             return
-        lease = self.hold(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
+        lease = self.track(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
         others = list(lease.responses)
         if not others or others[-1] == forward_id:
             lease.may_be_undelivered = True
@@ -348,7 +348,7 @@ class LeaseTracker:
 
     def release(self, execution: Execution) -> None:
         """End the lease of a leased execution without using its attempt."""
-        lease = self.hold(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
+        lease = self.track(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
         if not lease.ending:
             lease.ending = True
             self._releases.put(lease)

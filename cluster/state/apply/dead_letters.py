@@ -63,7 +63,7 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
         return ItemResult.JOB_CANCELLED
     if expires_by(execution, max(store.log_time_ms, execution.due_ms)):
         return ItemResult.EXPIRED
-    if job.idempotency_key and not successors.hold_key_again(store, execution):
+    if job.idempotency_key and not successors.acquire_key_again(store, execution):
         return ItemResult.KEY_TAKEN
     if job.state is JobState.COMPLETED and job.recurrence is not None:
         store.events.of_job(job, EventKind.JOB_REOPENED)

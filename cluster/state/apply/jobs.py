@@ -291,7 +291,7 @@ def _window_ms(store: Store, rule: KeyRule) -> int:
     return rule.window_ms or store.settings.idempotency_window_ms or 1
 
 
-def _hold_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nominal_ms: int) -> None:
+def _record_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nominal_ms: int) -> None:
     window_ms = _window_ms(store, rule)
     record = IdempotencyKey(
         key_name(job.idempotency_key, job.queue, within_queue=rule.within_queue),
@@ -303,7 +303,7 @@ def _hold_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nominal
     )
     if rule.until_ended:
         store.keys.keep(record)
-        store.keys.hold(record)
+        store.keys.acquire(record)
     else:
         store.keys.add(record)
     if job.state is not JobState.ACTIVE:  # it expires before it is due
@@ -378,7 +378,7 @@ def _add_job(
     if (first_ms or delay_ms) and timetable is None and store.level >= feature_levels.TIME_REPAIR:
         job.delay_ms = AT_INSTANT if first_ms else delay_ms
     if key:
-        _hold_key(store, job, fingerprint, key_rule or DEFAULT_KEY_RULE, nominal_ms)
+        _record_key(store, job, fingerprint, key_rule or DEFAULT_KEY_RULE, nominal_ms)
     return job
 
 

@@ -114,7 +114,7 @@ def _went_ahead(recurrence: Recurrence, present_ms: int) -> bool:
 
 def _reopen(store: Store, job: Job, recurrence: Recurrence) -> bool:
     """Undo the end of a timetable, unless another job has taken its name or its key since."""
-    if recurrence.name in store.names or not store.keys.hold_again(job.id, store.log_time_ms):
+    if recurrence.name in store.names or not store.keys.acquire_again(job.id, store.log_time_ms):
         return False
     job.state = JobState.ACTIVE
     store.reopen_timetable(job, recurrence)

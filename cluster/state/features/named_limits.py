@@ -120,7 +120,7 @@ def hold_limit(store: Store, operation: HoldLimit) -> ChangeStatus:
     ):
         return ChangeStatus.NO_MEMORY
     else:
-        limits.hold(name, key, now_ms, until_ms)
+        limits.set_hold_end(name, key, now_ms, until_ms)
     return ChangeStatus.CHANGED
 
 

@@ -274,7 +274,7 @@ class IdempotencyKeys:
         """Return the key that a job holds, or held, until its end."""
         return self._of_jobs[_shard(job_id)].get(job_id)
 
-    def hold(self, record: IdempotencyKey) -> None:
+    def acquire(self, record: IdempotencyKey) -> None:
         """Hold a name that no other job holds until its end."""
         shard = self._shards[hash(record.name) % _SHARDS]
         known = shard.get(record.name)
@@ -290,7 +290,7 @@ class IdempotencyKeys:
             self._unname(record)
             self.held -= 1
 
-    def hold_again(self, job_id: int, now_ms: int) -> bool:
+    def acquire_again(self, job_id: int, now_ms: int) -> bool:
         """Hold a reopened job's key again. Returns False if another job has taken it.
 
         The limit on held keys does not apply here. Only dead letters can exceed it, and they have
@@ -301,7 +301,7 @@ class IdempotencyKeys:
             return True
         if self.find(record.name, now_ms) is not None:
             return False
-        self.hold(record)
+        self.acquire(record)
         return True
 
     def drop(self, job_id: int) -> None:

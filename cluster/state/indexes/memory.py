@@ -86,7 +86,7 @@ class MemoryAccount:
         """Return whether work in progress may grow by this much."""
         return self.used + size <= self.limit
 
-    def hold(self, usage: dict[str, Usage], one: int) -> None:
+    def count_held(self, usage: dict[str, Usage], one: int) -> None:
         """Add (1) or remove (-1) what a draft or a running workflow holds."""
         for queue, of_queue in usage.items():
             add_usage(self.held, queue, one * of_queue.jobs, one * of_queue.size)

@@ -354,7 +354,7 @@ class NamedLimits:
         if not times:
             del self.paused_ms[limit]
 
-    def hold(self, limit: str, key: str, now_ms: int, until_ms: int) -> None:
+    def set_hold_end(self, limit: str, key: str, now_ms: int, until_ms: int) -> None:
         """Set the end of a key's hold."""
         state = self._take(limit, key, now_ms)
         state.held_until_ms = until_ms

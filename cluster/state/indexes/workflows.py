@@ -143,14 +143,14 @@ class Workflows:
         one = 1 if state is _RUNNING else -1
         self.running += one
         self.held += one * workflow.step_count
-        self._memory.hold(workflow.usage, one)
+        self._memory.count_held(workflow.usage, one)
         workflow.state = state
         self._oldest.clear()
 
     def count_draft(self, graph: Graph, one: int) -> None:
         """Count a draft that was added (1) or removed (-1)."""
         self.held += one * len(graph.steps)
-        self._memory.hold(graph.usage, one)
+        self._memory.count_held(graph.usage, one)
         for usage in graph.usage.values():
             self._memory.workflows += one * usage.size
 

@@ -113,7 +113,7 @@ class JobLoader:
                 self._refuse_idle(job)
             if job.options.debounce is not None and occurrence.state not in TERMINAL:
                 self._store.debounced.add(occurrence)
-            self._hold_key(job)
+            self._acquire_key(job)
         else:
             self._recurring.append(job)
 
@@ -230,7 +230,7 @@ class JobLoader:
         assert isinstance(kept, Runs)
         if not {*recurrence.asked, *recurrence.begun, *recurrence.previous} <= set(kept):
             refuse(f"job {job.id} refers to executions that it does not have")
-        self._hold_key(job)
+        self._acquire_key(job)
 
     def _refuse_idle(self, job: Job) -> NoReturn:
         refuse(f"job {job.id} is active but has no current or future execution")
@@ -247,7 +247,7 @@ class JobLoader:
             )
         )
 
-    def _hold_key(self, job: Job) -> None:
+    def _acquire_key(self, job: Job) -> None:
         """Let a job that has not ended hold its key."""
         keys = self._store.keys
         record = keys.kept(job.id) if job.idempotency_key else None
@@ -255,7 +255,7 @@ class JobLoader:
             known = keys.find(record.name, self._store.log_time_ms)
             if known is not None and known.window_ms == UNTIL_ENDED:
                 refuse(f"the key of job {job.id} is held twice")
-            keys.hold(record)
+            keys.acquire(record)
 
     def _share(self, text: str) -> str:
         if len(self._texts) >= _TEXTS_SHARED:

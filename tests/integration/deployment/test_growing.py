@@ -11,7 +11,7 @@ from timeball.client.messages import Success
 from timeball.cluster.config import load_settings
 from timeball.cluster.config.editing import node_table
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
-from timeball.cluster.health.roster import JoinMarker
+from timeball.cluster.health.member_list import JoinMarker
 from timeball.cluster.server.exit_codes import EXIT_REMOVED
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.real_commands]

@@ -46,7 +46,7 @@ RULES = (
     Mutant(
         "no-grace-after-a-change-of-leader",
         "A new leader restarts every lease with its full duration.",
-        f"{LEASES}::LeaseTracker.hold",
+        f"{LEASES}::LeaseTracker.track",
         "        deadline_ms = begin_ms + lease_ms\n",
         "        deadline_ms = begin_ms + lease_ms\n"
         "        if now_ms is not None:\n"
@@ -56,7 +56,7 @@ RULES = (
     Mutant(
         "lease-ahead-runs-before-due",
         "A lease that was granted ahead is timed from the due time.",
-        f"{LEASES}::LeaseTracker.hold",
+        f"{LEASES}::LeaseTracker.track",
         "begin_ms += ahead_ms",
         "pass",
         ["test_lease_granted_ahead_is_timed_from_the_due_time"],
@@ -112,7 +112,7 @@ RULES = (
     Mutant(
         "the-timeout-runs-in-the-buffer",
         "The timeout of a reserved lease runs from its start.",
-        f"{LEASES}::LeaseTracker.hold",
+        f"{LEASES}::LeaseTracker.track",
         "if timeout_ms and not awaits_start:",
         "if timeout_ms:",
         [FAILOVER],
@@ -120,7 +120,7 @@ RULES = (
     Mutant(
         "a-reserved-lease-never-times-out",
         "The leader enforces the timeout of a reserved lease once it has started.",
-        f"{LEASES}::LeaseTracker.hold",
+        f"{LEASES}::LeaseTracker.track",
         "lease.awaits_start = awaits_start",
         "pass",
         [FAILOVER],
@@ -144,7 +144,7 @@ RULES = (
     Mutant(
         "edit-shortens-a-running-timeout",
         "An execution that started before an edit keeps its timeout.",
-        "cluster/dispatch/leases/tracker.py::LeaseTracker.hold",
+        "cluster/dispatch/leases/tracker.py::LeaseTracker.track",
         "timeout_ms = timeout_of(execution)",
         "timeout_ms = execution.job.timeout_ms",
         ["test_active_lease_keeps_its_timeout_after_a_job_update"],
@@ -160,7 +160,7 @@ RULES = (
     Mutant(
         "a-restart-forgets-its-extension",
         "A lease that was extended for a restart keeps that time in the next process.",
-        f"{LEASES}::LeaseTracker.hold",
+        f"{LEASES}::LeaseTracker.track",
         "if self.extension.until_ms > deadline_ms:",
         "if False:",
         [CUT_OFF],

@@ -48,8 +48,8 @@ RULES = (
     Mutant(
         "restart-frees-held-keys",
         "A restored state holds the keys of jobs that have not ended.",
-        "cluster/state/snapshot/job_loader.py::JobLoader._hold_key",
-        "keys.hold(record)",
+        "cluster/state/snapshot/job_loader.py::JobLoader._acquire_key",
+        "keys.acquire(record)",
         "pass",
         ["test_unique_key_is_held_until_its_job_ends_and_then_released_at_once"],
     ),

@@ -240,7 +240,7 @@ FEATURE_BUGS = (
     Mutant(
         "room-is-kept-for-an-idle-lease",
         "No room is kept for a lease that only waits.",
-        "cluster/dispatch/claims/room_blocked.py::_Gate.update",
+        "cluster/dispatch/claims/room_blocked.py::_ShortQueue.update",
         " or execution.is_idle",
         "",
     ),

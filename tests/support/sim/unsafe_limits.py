@@ -44,7 +44,7 @@ LIMIT_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "costs-are-not-counted": _costs_are_not_counted,
     "places-are-not-counted": _always(NamedLimits, "leased", 0),
     "paused-keys-are-granted": _pauses_are_ignored,
-    "holds-of-keys-are-lost": _always(NamedLimits, "hold", None),
+    "holds-of-keys-are-lost": _always(NamedLimits, "set_hold_end", None),
     "nothing-is-given-back": _always(NamedLimits, "correct", None),
     "api-keys-have-every-limit": _always(QueueScope, "allows_limit", True),
     "repeated-steps-are-free": _always(Acquisitions, "renewal_of", None),

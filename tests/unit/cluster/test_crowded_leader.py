@@ -127,7 +127,7 @@ async def share_health(node):
     async def ask(_url, _request):
         await asyncio.Event().wait()
 
-    await node.group.roster.health.run(ask, node.group.services.views, node.group.pacer)
+    await node.group.member_list.health.run(ask, node.group.services.views, node.group.pacer)
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

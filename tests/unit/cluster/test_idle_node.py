@@ -74,7 +74,7 @@ async def test_idle_node_notices_a_clock_step_and_a_filling_disk():
         assert b"timeball_clock_step_seconds_count 1" in await node.metrics.scrape()
         nodes.members["a"].disk.capacity = 100 << 20
         await asyncio.sleep(5.5)
-        assert [one.kind for one in node.group.roster.health.problems()] == ["disk_low"]
+        assert [one.kind for one in node.group.member_list.health.problems()] == ["disk_low"]
 
 
 @virtual

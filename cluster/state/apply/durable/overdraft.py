@@ -206,7 +206,7 @@ def charge(store: Store, execution: Execution, size: int, *, is_woken: bool = Fa
             _forgive(store, queue)
         return
     if not writes_left(store, queue, size) and may_hold(store, execution, 0, is_woken=is_woken):
-        _hold(store, execution)
+        _grant_overdraft(store, execution)
     table_of(store, execution)
     index.add_debt(execution, size)
 
@@ -216,7 +216,7 @@ def let_through(store: Store, operation: LetThrough) -> None:
     for job_id, nominal_ms in operation.executions:
         execution = store.execution_to_change(job_id, nominal_ms)
         if execution is not None and execution.state not in TERMINAL:
-            _hold(store, execution)
+            _grant_overdraft(store, execution)
             table_of(store, execution).is_let_through = True
             store.durable.add_debt(execution, 1)  # or `release_paid` could come before its write
     for job_id, nominal_ms in operation.completions:
@@ -225,7 +225,7 @@ def let_through(store: Store, operation: LetThrough) -> None:
             table_of(store, execution).may_exceed_quotas = True
 
 
-def _hold(store: Store, execution: Execution) -> None:
+def _grant_overdraft(store: Store, execution: Execution) -> None:
     for one in _with_ancestors(store, execution):
         _set_overdraws(store, one, overdraws=True)
         store.durable.holders[one] = None

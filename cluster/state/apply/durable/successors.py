@@ -90,7 +90,7 @@ def give_key_back(store: Store, ended: Execution) -> None:
     if holder is None or holder.window_ms:
         store.will_change(predecessor)
         store.keys.keep(key)
-        store.keys.hold(key)
+        store.keys.acquire(key)
 
 
 def _predecessor_of(
@@ -129,7 +129,7 @@ def is_key_taken(store: Store, dead: Execution, key: IdempotencyKey | None) -> b
     return holder is not None and holder is not key
 
 
-def hold_key_again(store: Store, dead: Execution) -> bool:
+def acquire_key_again(store: Store, dead: Execution) -> bool:
     """Give a dead letter its key back for a replay. Return False if another job has taken it."""
     keys = store.keys
     job = dead.job
@@ -141,7 +141,7 @@ def hold_key_again(store: Store, dead: Execution) -> bool:
         # It may have passed its key on at an earlier feature level.
         keys.keep(key := _key_for(dead, None))
     if key is not None and keys.find(key.name, store.log_time_ms) is not key:
-        keys.hold(key)
+        keys.acquire(key)
     return True
 
 

@@ -73,7 +73,7 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
         # Its window may end before the job does, and the next message would start a second one.
         head = key.name, job.created_ms, key.fingerprint, job.id, key.nominal_ms
         store.keys.keep(held := IdempotencyKey(*head, UNTIL_ENDED))
-        store.keys.hold(held)
+        store.keys.acquire(held)
     return Created(CreateStatus.MERGED, job.id, holder.nominal_ms)
 
 

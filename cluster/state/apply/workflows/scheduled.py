@@ -61,7 +61,7 @@ def _start_run(store: Store, job_id: int, nominal_ms: int) -> bool:
         workflow = store.workflows.get(result.id)
     else:  # its dead letter was replayed, which resumes the run
         result = lifecycle.retry_workflow(store, operations.RetryWorkflow(workflow.id))
-    _hold(store, execution, workflow)
+    _lease_to_workflow(store, execution, workflow)
     if workflow is not None and result.status is ChangeStatus.CREATED:
         lifecycle.note_run(store, workflow, execution, previous_success_of(execution))
     if workflow is None or result.status in NO_ROOM:
@@ -102,7 +102,7 @@ def _why_refused(result: WorkflowResult) -> str:
     return "the cluster has no room for the steps: it is at `max_pending` or a limit on queues"
 
 
-def _hold(store: Store, execution: Execution, workflow: Workflow | None) -> None:
+def _lease_to_workflow(store: Store, execution: Execution, workflow: Workflow | None) -> None:
     """Lease an occurrence to its workflow. The lease needs no heartbeats."""
     job = execution.job
     token = store.number_tokens(1)
@@ -176,7 +176,7 @@ def retry_workflow(store: Store, operation: operations.RetryWorkflow) -> Workflo
         store.will_change(execution)
         dead = execution.state is ExecutionState.DEAD
         if dead and replay_dead(store, execution) is ItemResult.ACCEPTED:
-            _hold(store, execution, workflow)
+            _lease_to_workflow(store, execution, workflow)
     return result
 
 

@@ -34,7 +34,7 @@ class TurnChecker:
 
     def find_violations(self, group, index: int, entry: bytes, applied) -> Iterator[str]:
         scheduler, state = group.dispatcher._scheduler, group.state
-        if scheduler is None or scheduler.is_loading or scheduler.ready.without_room.gates:
+        if scheduler is None or scheduler.is_loading or scheduler.ready.without_room.short_queues:
             self._reset(None)
             return
         changed = [one for one in applied.touched if isinstance(one, Execution)]

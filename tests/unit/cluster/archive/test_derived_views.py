@@ -118,7 +118,7 @@ async def test_roster_that_fails_at_a_change_of_the_members_catches_up(
 ):
     nodes = history_nodes("abc")
     client = await nodes.ready()
-    roster, told = (await nodes.serving()).group.roster, SimpleNamespace(names=[])
+    roster, told = (await nodes.serving()).group.member_list, SimpleNamespace(names=[])
     told.tell = lambda members: setattr(told, "names", [one.name for one in members])
     roster.on_change.append(lambda members: told.tell(members))
     first, second = [name for name in "abc" if name != roster.name]
@@ -135,7 +135,7 @@ async def test_check_of_a_peers_address_that_fails_is_started_again(history_node
     checking = [asyncio.create_task(one.check_health()) for one in nodes.nodes.values()]
     bug(AddressProbe, "_is_target")
     await asyncio.sleep(3 * INTERVAL_S)
-    probes = [one.group.roster.health._probes for one in nodes.nodes.values()]
+    probes = [one.group.member_list.health._probes for one in nodes.nodes.values()]
     assert [probe._task.done() for each in probes for probe in each.values()] == [False] * 2
     for task in checking:
         task.cancel()

@@ -9,7 +9,7 @@ from support.raft_harness import virtual
 from timeball.client import Success
 from timeball.client.cli import health
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
-from timeball.cluster.health.roster import SETTLE_S
+from timeball.cluster.health.member_list import SETTLE_S
 from timeball.cluster.raft.errors import Removed
 from timeball.cluster.server.exit_codes import EXIT_REMOVED
 from timeball.cluster.state.schema.feature_levels import MEMBERSHIP_CHANGES
@@ -127,7 +127,7 @@ async def test_leader_hands_over_before_its_address_changes(growing):
         moved = await nodes.client(leader).move_member(leader, http="new.test:7001")
         assert moved.leader in others
         await nodes.settled()
-        assert nodes.nodes[others[0]].group.roster.url(leader) == "http://new.test:7001"
+        assert nodes.nodes[others[0]].group.member_list.url(leader) == "http://new.test:7001"
         for name in nodes.nodes:
             await nodes.admin("POST", "/v1/jobs", {}, node=name)
 
@@ -160,11 +160,11 @@ async def test_moved_node_with_its_old_file_asks_for_a_restart(growing):
     async with growing() as nodes:
         leader, moved, _ = await roles(nodes)
         await nodes.client().move_member(moved, http=f"{moved}.test:7999")
-        roster = nodes.nodes[moved].group.roster
+        roster = nodes.nodes[moved].group.member_list
         await nodes.wait(roster.config_warning)
         assert "still listens on its old addresses" in roster.config_warning()
         assert roster.config_warning().endswith("then restart it")
-        assert "restart" not in nodes.nodes[leader].group.roster.config_warning()
+        assert "restart" not in nodes.nodes[leader].group.member_list.config_warning()
 
 
 @pytest.mark.parametrize(("key", "port"), [("raft", "7101"), ("http", "7001")])

@@ -31,7 +31,7 @@ _MARKER_TEXT = (
 )
 
 
-class Roster(Observer):
+class MemberList(Observer):
     """Follows the stored members. `on_change` is called with the new `nodes`."""
 
     def __init__(self, settings: Settings, name: str, replica: Replica, *, reread: bool) -> None:
