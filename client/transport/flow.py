@@ -3,7 +3,22 @@
 `flow` is a generator. It yields steps (`Send` a request, `Pause`), receives their results (`Reply`,
 `NoReply`), and returns the typed response or raises an exception of `timeball.client.errors`. The
 transport that drives it does the I/O and the sleeping, so the asynchronous and the synchronous
-client share every rule.
+client share every rule. Most calls yield one `Send`, and get a success.
+
+    call           one `HttpCall` with all its retries
+    attempt        one `Send` to one node; unrelated to the attempts of an execution
+    lost           said of an attempt that failed, but that a node may have applied
+    seen index     the highest log index in this client's responses; its reads wait for that
+    failover wait  a short time limit that a web application sets. A call that uses it up opens the
+                   `Breaker`, and later calls fail unsent until a *probe* finds a ready node.
+    spare time     time beyond the deadline, which a call may spend in a queue for a connection
+                   while the calls ahead of it succeed. A burst of calls is no outage.
+    freeze         a time in which this process did not run. It is not the node's fault, so it
+                   moves the deadline.
+
+One rule decides the errors: after a lost attempt, a write raises `OutcomeUnknown` unless a later
+response shows what became of it. Any other error would make the caller believe that nothing was
+applied.
 """
 
 from __future__ import annotations
@@ -35,8 +50,10 @@ T = TypeVar("T")
 
 MSGPACK = "application/msgpack"
 DIRECT_WAIT_MS = 200
-"""A claim that waits no longer than this goes to the leader directly; see `Nodes`."""
+"""A claim that waits no longer than this goes to the leader directly. A longer one goes through any
+node: a follower notices a silent leader within an election timeout, a client only much later."""
 _INDEX_DIGITS = len(str(MAX_INDEX))
+_RETRY_AFTER_DIGITS = 7
 
 
 class Secret(str):
@@ -49,7 +66,10 @@ class Secret(str):
 
 
 class TrafficClass(enum.IntEnum):
-    """Which connections a request uses. Requests never wait for those of another class."""
+    """Which connections a request uses.
+
+    A request never waits for those of another class, so a burst of creates delays no heartbeat.
+    """
 
     CALLS = enum.auto()
     LEASES = enum.auto()
@@ -96,11 +116,12 @@ class HttpCall(NamedTuple, Generic[T]):
     once: bool = False
     """Whether it is too expensive to retry."""
     waits_for_room: bool = True
-    """Whether it is retried when the cluster is full."""
+    """Whether it is retried when the cluster is full. A task may prefer to free its slot."""
     node: str = ""
     """The URL of the only node to ask, if it is not any node."""
     barrier: int | None = None
-    """The store's barrier before the objects that it refers to were checked."""
+    """The log's barrier when the client checked the values that it refers to in the object store.
+    The leader refuses the request if an erase may have deleted one of them since."""
     spare_ms: int = 0
     """How long it may queue for a connection in addition to its time limit; see `Send`."""
     has_fallback: bool = False
@@ -194,11 +215,14 @@ def pausing(pause_ms: int) -> Steps[None]:
 
 
 def probing(policy: Policy, breaker: Breaker, timeout_ms: int) -> Steps[None]:
-    """Return a flow that closes an open breaker if a node is ready, or else raises its error."""
+    """Return a flow that closes an open breaker if a node is ready, or else raises its error.
+
+    The call itself is no good as a probe: a write that times out would have an unknown outcome.
+    """
     nodes = policy.nodes
     began_ms = policy.now_ms()
     limit_ms = min(breaker.begin_probe(began_ms), timeout_ms)
-    if not limit_ms:
+    if not limit_ms:  # the next probe is not due yet
         raise breaker.error()
     headers: dict[str, str] = {}
     if policy.authorization is not None:
@@ -206,9 +230,18 @@ def probing(policy: Policy, breaker: Breaker, timeout_ms: int) -> Steps[None]:
     url = nodes.preferred
     only_url = len(nodes.urls) == 1
     for _ in nodes.urls:
-        if (left_ms := began_ms + limit_ms - policy.now_ms()) < MIN_ATTEMPT_MS:
+        left_ms = began_ms + limit_ms - policy.now_ms()
+        if left_ms < MIN_ATTEMPT_MS:
             break
-        probe = Send(url, "GET", "/readyz", headers, None, left_ms, only_url=only_url)
+        probe = Send(
+            url=url,
+            method="GET",
+            path="/readyz",
+            headers=headers,
+            body=None,
+            timeout_ms=left_ms,
+            only_url=only_url,
+        )
         reply = yield probe
         if _lacks_route(reply):  # a proxy may pass on only the API's paths
             reply = yield probe._replace(path="/v1/cluster")
@@ -233,22 +266,28 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     limits. A freeze of this process extends them; see `freezes`.
     """
     sent_ms = policy.now_ms()
+    # A worker must outlast an outage, and one named node says nothing about the whole cluster.
     breaker = None if call.traffic is TrafficClass.LEASES or call.node else policy.breaker
     spare_ms = call.spare_ms
     if breaker is not None:
-        if breaker.cause:
+        if breaker.cause:  # it is open
             yield from probing(policy, breaker, timeout_ms)
+        # The failover wait limits an outage. A burst may still queue for the rest of the timeout.
         spare_ms += max(0, timeout_ms - breaker.wait_ms)
         timeout_ms = min(timeout_ms, breaker.wait_ms)
         attempt_timeout_ms = min(attempt_timeout_ms, breaker.attempt_ms)
-    attempt_ms = call.wait_ms + min(attempt_timeout_ms, timeout_ms // 2 or 1)
+    # A node that hangs must leave half of the time for another one.
+    attempt_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
 
     nodes = Nodes([call.node]) if call.node else policy.nodes
     traffic = TrafficClass.POLLS if call.wait_ms else call.traffic
     is_of_worker = call.traffic is TrafficClass.LEASES and call.wait_ms <= DIRECT_WAIT_MS
-    leader = nodes.leader if is_of_worker or (call.writes and traffic is TrafficClass.CALLS) else ""
+    leader = ""
+    if is_of_worker or (call.writes and traffic is TrafficClass.CALLS):
+        leader = nodes.leader  # a follower would only forward it; empty if none is known
     first_ms = attempt_ms
     if leader and is_of_worker:
+        # If the leader is silent, a worker must be at another node before the election ends.
         first_ms = min(attempt_ms, call.wait_ms + nodes.silence_ms)
     send = Send(
         url=leader or nodes.preferred,
@@ -263,7 +302,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         spare_ms=spare_ms,
     )
 
-    retries = None  # most calls need none
+    retries = None  # built only after a failure, because most calls have none
     while True:
         seen_before = policy.seen.value
         reply = yield send
@@ -271,6 +310,8 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         if isinstance(reply, Reply):
             index = log_index(reply.applied_index)
             policy.seen.advance(index)
+            # Even a 404 of a strong read has the log's true position. If that is lower than the
+            # seen index, the cluster was replaced, and reads must stop waiting for the old log.
             if send.path == call.strong_path and reply.status in (200, 404):
                 policy.seen.confirm(index, seen_before)
             if reply.leader:
@@ -279,13 +320,14 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
                 if call.traffic is TrafficClass.LEASES:
                     _learn_as_worker(reply, send.url, call=call, policy=policy, sent_ms=sent_ms)
                 elif call.writes and breaker is not None:
-                    breaker.close()
+                    breaker.close()  # a read proves less: a node serves it without a quorum
                 try:
                     value = _decode(reply, call.response_type, send.url)
                     break
                 except errors.InternalError:
                     if not reply.until_close:
                         raise
+                    # The body had no length, so a broken connection may have cut it off.
                     cause = "the response is incomplete"
                     reply = NoReply(FailureKind.BROKEN, cause, reply.queued_ms, reply.waited_ms)
         if retries is None:
@@ -306,9 +348,9 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
 
     if retries is not None:
         retries.accept(reply)
-    elif not leader:
+    elif not leader:  # a direct request must not draw reads and long polls to the leader too
         nodes.answered(send.url)
-    if call.on_freeze is not None:
+    if call.on_freeze is not None:  # the method's next request shares this call's deadline
         call.on_freeze(frozen_ms(policy.now_ms() - sent_ms, _limit_ms(send, reply)))
     return value
 
@@ -323,6 +365,9 @@ class _Retries:
 
     With a `timeout_ms` of 30 s and a failover wait of 3 s, the deadline is in 3 s, and 27 s are
     spare. An attempt that has queued for 5 s in a burst moves the deadline by those 5 s.
+
+    Every attempt has the same body and request id, by which a node recognises a repeat. `Attempts`
+    has the deadline, chooses the node and the pause, and knows whether an attempt was lost.
     """
 
     def __init__(
@@ -347,7 +392,9 @@ class _Retries:
         self.now_ms = self._began_ms
         """When the current attempt began."""
         self._was_frozen = False
+        """Whether a freeze has hit the latest step."""
         self._is_strong = call.path == call.strong_path
+        """Whether the current attempt is the strong form of a read."""
         self._failures: _Failures | None = None
 
     def after(self, send: Send, reply: Reply | NoReply) -> Steps[Send]:
@@ -355,12 +402,13 @@ class _Retries:
         call = self._call
         self.excuse_freeze(_limit_ms(send, reply))
         failure, error = classify(reply, send.url)
-        if failure is None:
+        if failure is None:  # a rejection, which every node would repeat
             assert isinstance(reply, Reply)
             raise _rejection_error(with_key_hint(error, self._policy), reply, self._attempts, call)
         if failure is FailureKind.NO_ROUTE and call.has_fallback:
             raise error
-        if pause_ms := self._plan(reply, failure, error):
+        pause_ms = self._next_pause_ms(reply, failure, error)
+        if pause_ms:
             yield Pause(pause_ms)
             self.excuse_freeze(pause_ms)
             self.now_ms = self._policy.now_ms()
@@ -395,14 +443,14 @@ class _Retries:
         if not self._was_frozen:
             return
         if call.writes and now_ms >= self._began_ms + MAX_REPEAT_MS:
-            return  # the cluster may have forgotten its request id
+            return  # the cluster may have forgotten its request id, and would apply a repeat
         self._attempts.deadline_ms += excused_ms
         if call.prefer.startswith("wait="):  # the time that is left may not suffice to wait again
             self._headers = {name: x for name, x in self._headers.items() if name != "Prefer"}
         if call.on_freeze is not None:
             call.on_freeze(excused_ms)
 
-    def _plan(
+    def _next_pause_ms(
         self, reply: Reply | NoReply, failure: FailureKind, error: errors.TimeballError
     ) -> int:
         """Return the pause before the next attempt. Raise the call's error if there is none."""
@@ -422,32 +470,46 @@ class _Retries:
 
         self._choose_consistency(failure)
         if self._is_strong and failure is FailureKind.BEHIND:
-            return 0
+            return 0  # the node has not failed, so it gets the strong read at once
 
         following = attempts.after(
             failure, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
         )
         if attempts.maybe_applied and call.writes:
+            # The cluster forgets a request id some time after the first lost attempt. It would
+            # apply a later repeat again, so even a longer timeout ends here.
             attempts.end_by(sent_ms + MAX_REPEAT_MS)
         if attempts.maybe_applied and call.on_lost is not None:
             call.on_lost()
         if failure is FailureKind.TIMED_OUT and call.on_timeout is not None:
             call.on_timeout()
+        # After a lost attempt, a call that does not wait for room must still learn its outcome.
         is_full = failure is FailureKind.OVERLOADED and not attempts.maybe_applied
-        if following is not None and not call.once and (call.waits_for_room or not is_full):
-            if not self._was_frozen:  # or the node's silence says nothing
+        may_retry = not call.once and (call.waits_for_room or not is_full)
+        if following is not None and may_retry:
+            if not self._was_frozen:  # a timeout that a freeze has caused is no outage to log
                 failures.outage.before(following, now_ms)
             return following.pause_ms
 
         cause, error = failures.explained()
+        # A call shows no outage if it stops with attempts left, or has spent its time in a burst.
         spent_in_queue = reply.queued_ms > 0 and self._spare_ms <= 0
         if self._breaker is not None and following is None and not spent_in_queue:
-            hung_ms = now_ms - sent_ms if call.writes else 0
-            self._breaker.gave_up(error.detail, cause, self._timeout_ms, now_ms, hung_ms)
+            self._breaker.gave_up(
+                cause=error.detail,
+                failure=cause,
+                timeout_ms=self._timeout_ms,
+                now_ms=now_ms,
+                hung_ms=now_ms - sent_ms if call.writes else 0,  # a read may just be expensive
+            )
         raise _exhausted_error(error, attempts, call)
 
     def _choose_consistency(self, failure: FailureKind) -> None:
-        """Make the next attempt a strong read if this one was not, and its node may be behind."""
+        """Make the next attempt a strong read if this one was not, and its node may be behind.
+
+        No node of a replaced cluster may ever reach the seen index, but a strong read needs no
+        index. It needs a leader instead, so after it has failed the cheaper form is tried again.
+        """
         may_be_strong = bool(self._call.strong_path) and not self._is_strong
         is_behind = failure is FailureKind.BEHIND and self.now_ms < self._attempts.deadline_ms
         # The attempt may have ended before the node could say that it is behind.
@@ -455,7 +517,7 @@ class _Retries:
 
 
 class _Failures:
-    """Chooses which of a call's failed attempts explains its failure."""
+    """Chooses which of a call's failed attempts explains its failure: normally the latest."""
 
     def __init__(self, outage: Outage) -> None:
         self.outage = outage
@@ -495,13 +557,17 @@ def _learn_as_worker(
     """Record the response time, and that a node which did not forward is the leader."""
     nodes = policy.nodes
     now_ms = policy.now_ms()
+    # A poll's time is mostly its wait for work, and a heartbeat's lacks the wait for a commit.
     if call.writes and not call.wait_ms:
         nodes.responded_after(now_ms - sent_ms)
+    # Only the leader handles leases. With a single URL, there is no other node to turn to if it is
+    # silent, so no request should be direct and get the short time limit.
     if not reply.leader and nodes.leader != url and len(nodes.urls) > 1:
         nodes.forwarded_to(url, now_ms)
 
 
 def _headers(call: HttpCall[Any], authorization: Secret | None) -> dict[str, str]:
+    """Return the headers. A line break in a caller's value would add a header, so it is refused."""
     headers = {"Accept": MSGPACK}
     if call.body is not None:
         headers["Content-Type"] = MSGPACK
@@ -529,7 +595,9 @@ def classify(reply: Reply | NoReply, url: str) -> tuple[FailureKind | None, erro
     if isinstance(reply, NoReply):
         return reply.failure, errors.Unavailable(f"{url} {reply.failure.value}: {reply.cause}")
     error = _error(reply, url)
-    if _lacks_route(reply):  # without its status, which callers would take for an older node's
+    if _lacks_route(reply):
+        # A proxy's route comes back, so this is retried. The error has no status, because callers
+        # would take a 404 for that of an older node which lacks the endpoint.
         return FailureKind.NO_ROUTE, errors.Unavailable(error.detail)
     return _FAILURE_KINDS.get(type(error)), error
 
@@ -544,7 +612,10 @@ def _lacks_route(reply: Reply | NoReply | None) -> bool:
 
 
 def needs_another_node(send: Send, reply: Reply | NoReply) -> bool:
-    """Whether the retry must reach another node through the same DNS name or load balancer."""
+    """Whether the retry must reach another node through the same DNS name or load balancer.
+
+    An overloaded cluster is no reason: another node would respond the same.
+    """
     if not send.only_url:
         return False
     if isinstance(reply, Reply) and reply.status < 500:
@@ -585,7 +656,8 @@ def _error(reply: Reply, url: str) -> errors.TimeballError:
         kind = errors.OutcomeUnknown if reply.status >= 500 else _PROXY_ERRORS.get(reply.status)
         if kind is not None:
             error = kind(error.detail, status=reply.status, retry_after_ms=error.retry_after_ms)
-    error.retry_after_ms = error.retry_after_ms or _number(reply.retry_after, 7) * 1_000
+    header_ms = _number(reply.retry_after, _RETRY_AFTER_DIGITS) * 1_000
+    error.retry_after_ms = error.retry_after_ms or header_ms
     return error
 
 
@@ -595,20 +667,26 @@ def log_index(text: str) -> int:
 
 
 def _number(text: str, max_digits: int) -> int:
-    """Parse a number from a header; 0 if it is not one."""
+    """Parse a number from a header; 0 if it is not one. `int` raises for "²" or a huge length."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= max_digits else 0
 
 
 def _rejection_error(
     error: errors.TimeballError, reply: Reply, attempts: Attempts, call: HttpCall[Any]
 ) -> errors.TimeballError:
-    """Return a rejection, or `OutcomeUnknown` if an earlier attempt may have been applied."""
-    by_erase = error.reason == errors.STORE_CHANGED  # the node has not looked for the first attempt
-    if not (call.writes and attempts.maybe_applied) or (reply.idempotent and not by_erase):
+    """Return a rejection, or `OutcomeUnknown` if it says nothing about a lost attempt.
+
+    For example, a delete is applied but its response is lost. The repeat's `NotFound` is then
+    caused by the first attempt. An invalid request, in contrast, was invalid both times.
+    """
+    if not (call.writes and attempts.maybe_applied):
         return error
-    from_proxy = type(error) is errors.TimeballError
+    by_erase = error.reason == errors.STORE_CHANGED  # the node has not looked for the first attempt
+    if reply.idempotent and not by_erase:
+        return error
+    from_proxy = type(error) is errors.TimeballError  # no node has seen the repeat
     by_state = isinstance(error, errors.PreconditionFailed | errors.Conflict | errors.NotFound)
-    by_key = isinstance(error, errors.ACCESS_ERRORS)  # it may have been revoked meanwhile
+    by_key = isinstance(error, errors.ACCESS_ERRORS)  # the API key may have been revoked meanwhile
     # A lost create may arrive after its queue has been resumed.
     may_differ = call.repeat is not Repeat.ALWAYS_SAFE or isinstance(error, errors.QueueDraining)
     if not (from_proxy or by_key or by_erase or (by_state and may_differ)):
@@ -649,7 +727,7 @@ def _exhausted_error(
     if call.writes and attempts.maybe_applied:
         kind = errors.OutcomeUnknown
     elif kind is errors.OutcomeUnknown:
-        kind = errors.Unavailable
+        kind = errors.Unavailable  # a read has no outcome that could be unknown
     last = kind(message, retry_after_ms=error.retry_after_ms, leader=error.leader)
     if kind is not type(error):  # otherwise it would only repeat the message
         last.__cause__ = error

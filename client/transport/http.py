@@ -1,6 +1,17 @@
 """The transports of `Client` and `SyncClient`, which run a flow over keep-alive connections.
 
-Only their pools differ: one waits in an event loop, and the other blocks its thread.
+A *flow* is the retry loop of one call, without I/O. It asks for one request (`Send`) or one `Pause`
+at a time. A transport never sends again by itself, because only the flow knows whether a repeat is
+safe. So a network error is not raised, but returned to the flow as a `NoReply`.
+
+The two transports differ only in their pools: one waits in an event loop, and the other blocks its
+thread. A plain request goes through `send`, its `ConnectionQueue` if it has one, and `_exchange`.
+
+    ticket      has the time limits of one request, which its waits in this client may move
+    spare time  how far a wait that is no outage may move the call's deadline (`Ticket.excuse`)
+    link        this process's use of a directory (`dir:`); it starts that directory's node
+    injected    said of an error that no node has caused, such as a signal handler's. It ends only
+                the call of its own thread, and not those that share the request.
 """
 
 from __future__ import annotations
@@ -79,9 +90,10 @@ class HttpTransport:
     _pools: PerLoop[AsyncPool] | PerProcess[SyncPool]
 
     def __init__(self, trust: TrustStore, urls: Sequence[str]) -> None:
-        """`urls` are those of the client. That of a directory is the only one."""
+        """`urls` are those of the client. If one names a directory, there is no other."""
         self._endpoints = Endpoints(trust, urls)
         self._links: PerProcess[DirectoryLink] | None = None
+        """None unless the address is a directory."""
         if urls and is_directory(urls[0]):
             self._links = PerProcess(partial(DirectoryLink, urls[0]))
         self._closed = False
@@ -93,11 +105,14 @@ class HttpTransport:
     async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         pool: Pool[Any] = self._pools.get()
+        # With no time left for the call, the wait for a connection ends with the attempt.
         ticket = Ticket(send._replace(left_ms=0), pool.now_s(), pool.queues.stalls)
-        calls = self._calls()
+        calls = self._calls_in_flight()
         calls.add(ticket)
         try:
-            opened = await self._wait_for_node(pool, ticket) or await self._open(pool, ticket)
+            opened: OpenedStream | Reply | NoReply | None = await self._wait_for_node(pool, ticket)
+            if opened is None:
+                opened = await self._open(pool, ticket)
         finally:
             calls.discard(ticket)
         return opened if isinstance(opened, OpenedStream) else ticket.with_queued_time(opened)
@@ -106,17 +121,22 @@ class HttpTransport:
         """Send one request to one node, once; redirects are never followed."""
         pool: Pool[Any] = self._pools.get()
         ticket = Ticket(send, pool.now_s(), pool.queues.stalls)
-        reply: Reply | NoReply
-        calls = self._calls()
+        calls = self._calls_in_flight()
+        # This comes before the check that the node is up, or another thread could release the
+        # directory in between.
         calls.add(ticket)
         try:
-            if self._links is not None and (failure := await self._wait_for_node(pool, ticket)):
-                reply = failure
-            elif (queue := pool.queues.requests.get(send.traffic)) is None:
-                reply = await self._exchange(pool, ticket)
-            else:
-                reply = await self._exchange_in_turn(pool, ticket, queue)
-        except TimeballError as error:  # only a flow raises those of the request
+            reply: Reply | NoReply | None = None
+            if self._links is not None:
+                reply = await self._wait_for_node(pool, ticket)
+            if reply is None:
+                queue = pool.queues.requests.get(send.traffic)
+                if queue is None:  # this class has no limit, as with long polls
+                    reply = await self._exchange(pool, ticket)
+                else:
+                    reply = await self._exchange_in_turn(pool, ticket, queue)
+        except TimeballError as error:
+            # Only the flow turns a response into such an error, so this one came from outside.
             mark_injected(error)
             raise
         finally:
@@ -124,15 +144,19 @@ class HttpTransport:
         return ticket.with_queued_time(reply)
 
     def release_directory(self) -> None:
-        """See `DirectoryLink.release`; from any thread."""
+        """Let a directory's node end until the next call, unless one is in flight. Thread-safe."""
         if self._links is not None:
             self._links.get().release()
 
-    def _calls(self) -> set[object]:
-        """Return the calls in flight, which only a directory keeps."""
+    def _calls_in_flight(self) -> set[object]:
+        """Return the calls that keep a directory's node alive. Without one, nothing reads them."""
         return set() if self._links is None else self._links.get().calls
 
     def _take(self, pool: Pool[C], url: str) -> C | None:
+        """Return an idle connection, but none from before a directory was opened again.
+
+        The directory may have been deleted and created again. The old one's node must get no job.
+        """
         while (connection := pool.take(url)) is not None:
             if self._links is None or connection.idle_since_s >= self._links.get().opened_s:
                 return connection
@@ -143,9 +167,11 @@ class HttpTransport:
         self, pool: Pool[C], ticket: Ticket, queue: ConnectionQueue
     ) -> Reply | NoReply:
         try:
-            if failure := await queue.enter(ticket, pool.now_s):
+            failure = await queue.enter(ticket, pool.now_s)
+            if failure is not None:
                 return failure
             reply = await self._exchange(pool, ticket)
+            # If the node is silent, those that wait for it fail over now, and not a few at a time.
             queue.record(ticket, reply, pool.now_s)
             return reply
         finally:
@@ -156,12 +182,16 @@ class HttpTransport:
 
         The time until the node's latest progress is spare too, so only a node that hangs fails it.
         """
-        if self._links is None or (link := self._links.get()).is_up:
+        if self._links is None:
+            return None
+        link = self._links.get()
+        if link.is_up:
             return None
         spare_ms = ticket.send.spare_ms
         try:
             while not (self._closed or link.is_up or link.poll(pool.now_s())):
-                if (progress_ms := (link.progressed_s - ticket.began_s) * 1_000) > 0:
+                progress_ms = (link.progressed_s - ticket.began_s) * 1_000
+                if progress_ms > 0:
                     ticket.send = ticket.send._replace(spare_ms=spare_ms + round(progress_ms))
                 ticket.excuse(pool.now_s() - ticket.began_s)
                 if pool.now_s() >= ticket.deadline_s:
@@ -169,7 +199,9 @@ class HttpTransport:
                 await self._sleep(POLL_S)
         except UnusableDirectory as error:
             return NoReply(FailureKind.UNUSABLE, str(error))
-        finally:  # also after a failure, or the wait would count as a freeze
+        finally:
+            # Also after a failure: the flow would take an attempt that has outlasted its limit
+            # for a freeze of this process, and extend the call.
             ticket.excuse(pool.now_s() - ticket.began_s)
             ticket.restart(pool.now_s())
         return None
@@ -183,6 +215,7 @@ class HttpTransport:
             self._links.get().close()
 
     async def _open(self, pool: Pool[C], ticket: Ticket) -> OpenedStream | Reply | NoReply:
+        """Open a stream. It keeps its connection and closes it, so it takes none from the pool."""
         send = ticket.send
         connection = await self._connect_in_turn(pool, ticket, may_reuse=False)
         if isinstance(connection, NoReply):
@@ -193,11 +226,11 @@ class HttpTransport:
             while not (response.complete or 200 <= response.status < 300):
                 await connection.wait(ticket.until_s)
             if response.status >= 300:
-                return _noted(response.reply(), send, pool, connection)
-            stream = OpenedStream(connection, response, pool.now_s, self._calls())
+                return _avoid_if_failed(response.reply(), send, pool, connection)
+            stream = OpenedStream(connection, response, pool.now_s, self._calls_in_flight())
             return stream
         except OSError as error:
-            return _noted(interrupted(error, send.timeout_ms), send, pool, connection)
+            return _avoid_if_failed(interrupted(error, send.timeout_ms), send, pool, connection)
         finally:
             if stream is None:
                 connection.close()
@@ -206,7 +239,9 @@ class HttpTransport:
         if self._closed:
             raise closed_error()
         send = ticket.send
-        connection = self._take(pool, send.url) or await self._connect_in_turn(pool, ticket)
+        connection: C | NoReply | None = self._take(pool, send.url)
+        if connection is None:
+            connection = await self._connect_in_turn(pool, ticket)
         if isinstance(connection, NoReply):
             return connection
         try:
@@ -214,50 +249,58 @@ class HttpTransport:
             while not response.complete:
                 await connection.wait(ticket.until_s)
         except OSError as error:
-            if self._closed:
+            if self._closed:  # `close` has broken the connection, so no retry must follow
                 raise closed_error() from None
-            return _noted(interrupted(error, send.timeout_ms), send, pool, connection)
+            return _avoid_if_failed(interrupted(error, send.timeout_ms), send, pool, connection)
         finally:
+            # The pool closes it if the response is unfinished, as after a cancellation.
             pool.put(send.url, connection)
-        return _noted(response.reply(), send, pool, connection)
+        return _avoid_if_failed(response.reply(), send, pool, connection)
 
     async def _connect_in_turn(
         self, pool: Pool[C], ticket: Ticket, *, may_reuse: bool = True
     ) -> C | NoReply:
+        """Open a connection, a few at a time. The handshakes of a burst would time out together."""
         url = ticket.send.url
         queue = pool.queues.handshakes(ticket.send)
         try:
-            if failure := await queue.enter(ticket, pool.now_s):
+            failure = await queue.enter(ticket, pool.now_s)
+            if failure is not None:
                 return failure
+            # Another request may have finished during the wait, which saves a handshake.
             freed = self._take(pool, url) if may_reuse else None
             began_s = pool.now_s()
             connection = freed or await self._connect(pool, url, ticket.until_s)
             queue.record(ticket, connection, pool.now_s)
             was_slow = pool.now_s() - began_s > CONNECT_TIMEOUT_MS / 1_000
             if was_slow and not isinstance(connection, NoReply):
-                ticket.restart(pool.now_s())  # a slow lookup must not cut a long poll short
+                # The name lookup was slow. With only the rest of its time, a long poll would time
+                # out just before its response.
+                ticket.restart(pool.now_s())
             return connection
         finally:
             queue.leave(ticket)
 
     async def _connect(self, pool: Pool[C], url: str, until_s: float) -> C | NoReply:
-        if not self._closed:
-            try:
-                if self._links is None:
-                    connection = await pool.connect(url, until_s)
-                else:
-                    connection = await pool.adopt(self._links.get().connect())
-            except OSError as error:
-                return unreachable(error, self._endpoints.trust)
-            if not self._closed:
-                return connection
+        if self._closed:
+            raise closed_error()
+        try:
+            if self._links is None:
+                connection = await pool.connect(url, until_s)
+            else:
+                connection = await pool.adopt(self._links.get().connect())
+        except OSError as error:
+            return unreachable(error, self._endpoints.trust)
+        if self._closed:  # `close` ran during the handshake, and may have missed this one
             connection.close()
-        raise closed_error()
+            raise closed_error()
+        return connection
 
 
 class AsyncTransport(HttpTransport):
     """Sends requests over a separate pool for each event loop and process that uses it.
 
+    A connection works only in its own loop, and a forked child must not read its parent's.
     In each pool at most `connections` calls are in flight, and as many requests about leases.
     """
 
@@ -277,7 +320,7 @@ class AsyncTransport(HttpTransport):
 class SyncTransport(HttpTransport):
     """Sends requests from any thread, and keeps at most `connections` idle connections.
 
-    Its coroutines never suspend, so one step finishes them; see `SyncClient`.
+    Its coroutines block and never suspend, so one step finishes them without an event loop.
     """
 
     _pools: PerProcess[SyncPool]
@@ -302,7 +345,7 @@ class SyncTransport(HttpTransport):
     async def _sleep(self, seconds: float) -> None:
         try:
             running.sleep(seconds, self._pause)
-        except TimeballError as error:
+        except TimeballError as error:  # a sleep has no errors of its own
             mark_injected(error)
             raise
 
@@ -318,7 +361,7 @@ class OpenedStream:
         calls: set[object],
     ) -> None:
         self._calls = calls
-        calls.add(self)
+        calls.add(self)  # a directory's node must stay while the stream is open
         self._connection = connection
         self._response = response
         self._now_s = now_s
@@ -327,8 +370,10 @@ class OpenedStream:
         """Wait for the next part: empty at the end, NoReply when the stream broke."""
         until_s = self._now_s() + limit_ms / 1_000
         try:
-            while not (part := self._response.take()) and not self._response.complete:
+            part = self._response.take()
+            while not part and not self._response.complete:
                 await self._connection.wait(until_s)
+                part = self._response.take()
         except OSError as error:
             return interrupted(error, limit_ms)
         return part
@@ -339,8 +384,13 @@ class OpenedStream:
         self._connection.close()
 
 
-def _noted(reply: Reply | NoReply, send: Send, pool: Pool[C], connection: C) -> Reply | NoReply:
-    """Return the reply. If its node has failed, the retry gets a connection to another."""
+def _avoid_if_failed(
+    reply: Reply | NoReply, send: Send, pool: Pool[C], connection: C
+) -> Reply | NoReply:
+    """Return the reply. If its node has failed, make the retry use a connection to another.
+
+    Behind a single URL, such as a load balancer's, a kept connection leads to the same node again.
+    """
     if needs_another_node(send, reply):
         pool.avoid(send.url, connection)
     return reply

@@ -1,7 +1,13 @@
-"""The blocking connections of one client in one process.
+"""The blocking connections of one `SyncClient` in one process.
 
 They are kept alive and shared by all threads. A connection belongs to one thread while its request
-is in flight.
+is in flight. The transport calls `take` or else `connect`, then `request`, then `wait` until the
+response is complete, and then `put`. Some methods are `async` only so that the same transport code
+also serves an event loop's pool. They block, and never suspend.
+
+A signal handler or gevent may raise an error into a blocking call, even a `TimeoutError`. Such an
+*injected* error is marked, so that it reaches the caller. Otherwise it would be taken for a failure
+of the network, and swallowed by a retry.
 """
 
 from __future__ import annotations
@@ -32,15 +38,22 @@ class SyncConnection:
     def __init__(self, sock: socket.socket, address: str, now_ms: Callable[[], int]) -> None:
         self.sock = sock
         self.address = address
-        self.idle_since_s = self._expires_s = 0.0
+        """The IP address of the peer; empty for a Unix socket."""
+        self.idle_since_s = 0.0
+        self._expires_s = 0.0
+        """When the socket's current operation times out, by `_socket_time_s`."""
         self._now_ms = now_ms
         self._unsent = b""
-        self._response = Response()  # an interruption may come before the first request
-        self._is_refused = self._streaming = False
+        self._response = Response()  # `release` reads it, even if no request was made
+        self._is_refused = False
+        """Whether the peer has closed before it had the whole request."""
+        self._streaming = False
 
     def request(self, data: bytes, *, streaming: bool = False) -> Response:
-        """Begin an exchange. The first `wait` writes the request."""
-        self._unsent, self._response, self._streaming = data, Response(), streaming
+        """Begin an exchange. The first `wait` writes the request, because it has the time limit."""
+        self._response = Response()
+        self._unsent = data
+        self._streaming = streaming
         return self._response
 
     async def wait(self, until_s: float) -> None:
@@ -49,27 +62,32 @@ class SyncConnection:
             self._send(until_s)
             data = self._receive(until_s)
         except OSError as error:
-            _check_source(error, self._expires_s)
+            _raise_if_not_from_socket(error, self._expires_s)
             raise
         self._response.feed(data)
 
     def _send(self, until_s: float) -> None:
-        if data := self._unsent:
-            self._unsent = b""
-            try:
-                self._timed(until_s).sendall(data)
-            except (ConnectionError, ssl.SSLEOFError):
-                # A proxy may respond (413, say) and close before it has read the whole request.
-                # Reading then gives that response, or the error.
-                self._is_refused = True
+        data = self._unsent
+        if not data:
+            return
+        self._unsent = b""
+        try:
+            self._timed(until_s).sendall(data)
+        except (ConnectionError, ssl.SSLEOFError):
+            # A proxy may respond (413, say) and close before it has read the whole request.
+            # Reading then gives that response, or the error.
+            self._is_refused = True
 
     def _receive(self, until_s: float) -> bytes:
-        if (check := periodic_check()) is not None:
+        check = periodic_check()
+        if check is not None:
+            # Nothing can wake a blocked read. So it waits in slices if the calling task may be
+            # cancelled meanwhile, or if Ctrl-C would be missed, as on Windows.
             while (slice_end_s := self._now_ms() / 1_000 + SLICE_S) < until_s:
                 try:
                     return self._timed(slice_end_s).recv(READ_BYTES)
                 except TimeoutError as error:
-                    _check_source(error, self._expires_s)
+                    _raise_if_not_from_socket(error, self._expires_s)
                 check()
         return self._timed(until_s).recv(READ_BYTES)
 
@@ -79,6 +97,9 @@ class SyncConnection:
 
     def is_quiet(self) -> bool:
         """Whether an idle connection is still open and has received nothing.
+
+        No thread watches an idle socket. A request on one that the peer has closed would fail with
+        an unknown outcome, and stray bytes would be taken for its response.
 
         A non-blocking read works on every platform: Windows has no `select.poll`, and
         `select.select` fails for high descriptors elsewhere.
@@ -91,9 +112,10 @@ class SyncConnection:
         return False
 
     def close(self) -> None:
-        """Close at once. The node sees it even if a forked child has inherited the socket.
+        """Close at once. `shutdown` ends the connection even if a forked child has the socket too.
 
-        A stream closes only this process's descriptor, because this may be that child.
+        A stream skips it. A child may close a stream that it has inherited, and must not end its
+        parent's.
         """
         if not self._streaming:
             with contextlib.suppress(OSError):
@@ -104,16 +126,21 @@ class SyncConnection:
         """Limit the socket's next operation to the time that is left."""
         left_s = until_s - self._now_ms() / 1_000
         self._expires_s = _socket_time_s() + left_s
-        if left_s <= 0:
+        if left_s <= 0:  # a timeout of zero would make the socket non-blocking
             raise TimeoutError
         self.sock.settimeout(left_s)
         return self.sock
 
 
 class SyncPool:
-    """Opens connections, and keeps at most `max_idle` idle ones."""
+    """Opens connections, and keeps at most `max_idle` idle ones.
+
+    The newest idle connection is used first and the oldest is dropped first, so a few stay in use
+    and the rest of a burst's expire. The lock guards only the list, and is never held during I/O.
+    """
 
     def __init__(self, endpoints: Endpoints, max_idle: int, now_ms: Callable[[], int]) -> None:
+        # Calls need no limit, because each thread makes only one at a time.
         self.queues = ConnectionQueues(loop=None, connections=None)
         self._endpoints = endpoints
         self._max_idle = max_idle
@@ -123,7 +150,9 @@ class SyncPool:
         self._lock = threading.Lock()
 
     def __del__(self) -> None:
-        for _, connection in self._idle:  # closes only this process's descriptor
+        # There is no `shutdown`: a forked child may drop its copy of the pool, and the parent still
+        # uses these connections.
+        for _, connection in self._idle:
             connection.sock.close()
 
     def now_s(self) -> float:
@@ -133,6 +162,7 @@ class SyncPool:
     def take(self, url: str) -> SyncConnection | None:
         """Remove and return the most recently used idle connection to a node."""
         while (connection := self._pop(url)) is not None:
+            # A firewall may have dropped an old connection silently, which no read would show.
             if time.monotonic() - connection.idle_since_s < MAX_IDLE_S and connection.is_quiet():
                 return connection
             connection.close()
@@ -146,7 +176,7 @@ class SyncPool:
                 self._idle.append((url, connection))
                 if len(self._idle) <= self._max_idle:
                     return
-                _, connection = self._idle.pop(0)
+                _, connection = self._idle.pop(0)  # the oldest is closed instead
         connection.close()
 
     def avoid(self, url: str, failed: SyncConnection) -> None:
@@ -156,13 +186,15 @@ class SyncPool:
 
     async def connect(self, url: str, until_s: float) -> SyncConnection:
         """Connect to the first address of the host that works. Raises OSError."""
-        self._endpoints.prefetch()
+        self._endpoints.prefetch()  # for all nodes, so that a slow resolver delays no failover
         endpoint = self._endpoints[url]
         tls = self._endpoints.trust.context() if endpoint.tls else None
         left_s = until_s - self.now_s()
         found = _names.resolve_blocking(endpoint.host, endpoint.port, left_s, _wait_for_lookup)
-        ordered = self._endpoints.in_order(url, found)
+        ordered = self._endpoints.in_order(url, found)  # those that have failed come last
         for info in ordered:
+            address = info[4][0]
+            # An address that is silent must leave time for the next one.
             limit_s = min(CONNECT_TIMEOUT_MS / 1_000, until_s - self.now_s())
             if limit_s <= 0:
                 raise TimeoutError
@@ -170,14 +202,18 @@ class SyncPool:
             try:
                 sock = _open_socket(info, endpoint.host, tls, limit_s)
             except OSError as error:
+                # Other classes are not checked: a SOCKS socket's own errors have no `errno`.
                 if isinstance(error, TimeoutError | InterruptedError):
-                    _check_source(error, expires_s)  # a SOCKS socket's errors have no `errno`
-                self._endpoints.avoid(url, info[4][0])
+                    _raise_if_not_from_socket(error, expires_s)
+                self._endpoints.avoid(url, address)
+                # A TLS error names its cause, which the next address's error would hide.
                 if info is ordered[-1] or isinstance(error, ssl.SSLError):
                     raise
                 continue
-            connection = SyncConnection(sock, info[4][0], self._now_ms)
-            if self.now_s() >= until_s:  # an exchange that times out would count as sent
+            connection = SyncConnection(sock, address, self._now_ms)
+            if self.now_s() >= until_s:
+                # A timeout here says that nothing was sent. One in the exchange would leave the
+                # outcome of a write unknown.
                 connection.close()
                 raise TimeoutError
             return connection
@@ -195,11 +231,14 @@ class SyncPool:
     def _pop(self, url: str) -> SyncConnection | None:
         with self._lock:
             for place in reversed(range(len(self._idle))):
-                if self._idle[place][0] == url:
-                    return self._idle.pop(place)[1]
+                idle_url, connection = self._idle[place]
+                if idle_url == url:
+                    del self._idle[place]
+                    return connection
         return None
 
     def _close_idle(self, address: str | None) -> None:
+        """Close the idle connections to an address, or with None all of them."""
         with self._lock:
             closing = [one for one in self._idle if address in (None, one[1].address)]
             self._idle = [one for one in self._idle if one not in closing]
@@ -208,6 +247,7 @@ class SyncPool:
 
 
 def _wait_for_lookup(ended: Future[None], limit_s: float) -> None:
+    """Wait for the thread that resolves a name. This wait notices a cancelled task and Ctrl-C."""
     signal = ThreadSignal()
     ended.add_done_callback(lambda _: signal.set())
     try:
@@ -218,11 +258,15 @@ def _wait_for_lookup(ended: Future[None], limit_s: float) -> None:
 
 
 def _socket_time_s(clock: Callable[[], float] = time.monotonic) -> float:
-    """Read the clock of socket timeouts. freezegun does not replace a default argument."""
+    """Read the clock of socket timeouts, which goes on while a user's test freezes the time.
+
+    freezegun does not replace a default argument. With its clock, a real timeout would seem to come
+    early, and be taken for an injected error.
+    """
     return clock()
 
 
-def _check_source(error: OSError, expires_s: float) -> None:
+def _raise_if_not_from_socket(error: OSError, expires_s: float) -> None:
     """Mark and raise an error that is not the socket's, such as an alarm handler's TimeoutError.
 
     A socket's own errors have an `errno`, except for its timeout at `expires_s`.
@@ -241,7 +285,10 @@ def _open_socket(
         sock.settimeout(limit_s)
         sock.connect(info[4])
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return sock if tls is None else tls.wrap_socket(sock, server_hostname=host.rstrip("."))
+        if tls is None:
+            return sock
+        # A certificate has the name without the dot that ends a fully qualified one.
+        return tls.wrap_socket(sock, server_hostname=host.rstrip("."))
     except BaseException:
         sock.close()
         raise
