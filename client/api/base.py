@@ -1,4 +1,15 @@
-"""`BaseClient`: node URLs, timeouts, request ids and the request path shared by all methods."""
+"""`BaseClient`: node URLs, timeouts, request ids and the request path shared by all methods.
+
+A method of `Client` builds an `HttpCall` and passes it to `_call`. That adds a request id and a
+deadline, and has the transport run the *flow*: the retry loop, which does no I/O itself.
+
+    route          a client's transport, its retry state (`Policy`) and its `Environment`
+    guard          set by a test, to send the calls of every client to a test cluster or refuse them
+    seen index     the highest log index in this client's responses. Its reads wait for a node to
+                   reach that, so it reads its own writes on any node.
+    failover wait  a short time limit for web applications. A call that uses it up opens the
+                   *breaker*, and later calls then fail at once until a node is ready.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +66,10 @@ _SIGNALS: dict[type, Callable[[], Signal]] = {
     AsyncTransport: LoopSignal,
     SyncTransport: ThreadSignal,
 }
+"""How a shared wait is woken, by the transport of its caller."""
 _UUID_FIXED_BITS = 0xF << 76 | 0x3 << 62
 _UUID_VERSION_4 = 0x4 << 76 | 0x2 << 62
+"""The version and the variant of a random UUID (RFC 9562)."""
 GATHER_MS = 2
 """The default time for which a worker collects reports into one batch."""
 
@@ -161,17 +174,21 @@ class BaseClient:
         self.direct_urls: tuple[str, ...] = ()
         """The URLs at which another client reaches this cluster; none with a custom transport."""
         self._own = route
+        """The route that it was built with. Calls use `_route`, which may differ."""
         self._uses_network = isinstance(route.transport, HttpTransport)
         self._named_by_test = settings.is_given and guards.is_constructed_by_test()
+        """Whether a test itself gave it URLs, and so may mean them beside a virtual cluster."""
         self._long_polls = PerProcess(LongPolls)
         self._own_claims = OwnClaims()
-        scope = PerLoop if isinstance(route.transport, AsyncTransport) else PerProcess
-        self._waits: PerLoop[dict[bool, SharedWaits]] | PerProcess[dict[bool, SharedWaits]] = scope(
-            dict
-        )
+        self._waits: PerLoop[dict[bool, SharedWaits]] | PerProcess[dict[bool, SharedWaits]]
         """The shared waits, by whether the failover wait applies to them."""
+        if isinstance(route.transport, AsyncTransport):
+            self._waits = PerLoop(dict)  # a task can wake only those of its own event loop
+        else:
+            self._waits = PerProcess(dict)
         self._forwarded: Mapping[str, Callable[..., Any]] = {}
         self._origin: Any = None
+        """The client that really sends the calls, if this one only forwards them."""
         if isinstance(route.transport, Forwarder):
             self._origin = route.transport.origin
             self._forward(route.transport.methods)
@@ -194,6 +211,11 @@ class BaseClient:
 
     @property
     def _route(self) -> guards.Route:
+        """The route of a call that begins now.
+
+        It is chosen for each call. One client may serve both a site and its tasks, and a client
+        that was made at import must still obey the guard of a later test.
+        """
         own = self._own
         if own.policy.breaker is not None and (WORKER_LOOP.get() or calling_execution()):
             # A worker must outlast an outage, and a task would use up its attempts.
@@ -203,15 +225,18 @@ class BaseClient:
         return own
 
     def _shared_waits(self) -> SharedWaits | None:
-        """Return the waits that the caller can join. A custom transport has none."""
+        """Return the waits that the caller can join. A custom or a test's transport has none."""
         transport, policy, _ = self._route
         if transport is not self._own.transport or type(transport) not in _SIGNALS:
             return None
         groups = self._waits.get()
-        key = policy.breaker is not None
-        return groups.get(key) or groups.setdefault(
-            key, SharedWaits(_SIGNALS[type(transport)], policy.now_ms)
-        )
+        # One member sends the request for its whole group, so all must have the same time limits.
+        has_breaker = policy.breaker is not None
+        group = groups.get(has_breaker)
+        if group is None:
+            new = SharedWaits(_SIGNALS[type(transport)], policy.now_ms)
+            group = groups.setdefault(has_breaker, new)  # another thread may have been faster
+        return group
 
     @property
     def _transport(self) -> Transport:
@@ -239,7 +264,9 @@ class BaseClient:
     @property
     def seen_index(self) -> int:
         """The highest log index that this client has seen in a response."""
-        return self._policy.seen.value if self._origin is None else int(self._origin.seen_index)
+        if self._origin is None:
+            return self._policy.seen.value
+        return int(self._origin.seen_index)
 
     @seen_index.setter
     def seen_index(self, index: int) -> None:
@@ -268,6 +295,7 @@ class BaseClient:
     async def close(self) -> None:
         """Close all connections."""
         try:
+            # The claims that callers have cancelled are withdrawn first, which needs connections.
             if self._is_blocking:
                 self._own_claims.finish_threads()
             else:
@@ -279,13 +307,16 @@ class BaseClient:
         """Return a new request id: a random version-4 UUID in hexadecimal."""
         if type(self.rng) is SystemRandom:  # it has no state that a fork could copy
             bits = int.from_bytes(os.urandom(16))
-        else:
+        else:  # a test has given a seeded generator
             self._check_fork()
             bits = self.rng.getrandbits(128)
         return f"{bits & ~_UUID_FIXED_BITS | _UUID_VERSION_4:032x}"
 
     def _check_fork(self) -> None:
-        """Stop using the parent's generator in a forked child, where it would repeat its ids."""
+        """Stop using the parent's generator in a forked child, where it would repeat its ids.
+
+        The cluster would take the child's write for a repeat of the parent's, and not apply it.
+        """
         if os.getpid() != self._pid:
             self.rng = SystemRandom()
             self._own = self._own._replace(policy=self._own.policy._replace(rng=self.rng))
@@ -313,10 +344,15 @@ class BaseClient:
     ) -> T:
         """Create something. Every release recognises a repeat of this by its request id."""
         request_id = request_id or self.new_request_id()
-        repeat = Repeat.ALWAYS_SAFE
-        return await self._call(
-            HttpCall("POST", path, response_type, body, request_id, repeat=repeat)
+        call = HttpCall(
+            method="POST",
+            path=path,
+            response_type=response_type,
+            body=body,
+            request_id=request_id,
+            repeat=Repeat.ALWAYS_SAFE,
         )
+        return await self._call(call)
 
     def _pages(
         self,
@@ -330,6 +366,7 @@ class BaseClient:
         """Read a list page by page. `consistency` is None for one that only the leader has."""
 
         def read(cursor: str | None) -> Awaitable[P]:
+            # The seen index is read for each page, so no page is older than the one before it.
             fresh = {} if consistency is None else self._freshness(consistency, min_index)
             call = read_call(path, page_type, {**query, **fresh, "cursor": cursor})
             return self._call(call._replace(prefer=prefer))
@@ -337,46 +374,57 @@ class BaseClient:
         return paginate(read)
 
     async def _call(self, call: HttpCall[T], timeout_ms: Duration | None = None) -> T:
+        """Send a call with all its retries, and return the decoded response."""
         if type(self.rng) is not SystemRandom:
             self._check_fork()
-        if guards.BEFORE_WRITE and call.writes:
+        if guards.BEFORE_WRITE and call.writes:  # a deploy check refuses writes here, by raising
             for check in guards.BEFORE_WRITE.copy():
                 check()
+        # The id is set before the first attempt, so that all have the same one. A write that is
+        # always safe has its id already, or a fencing token instead.
         if call.writes and not call.request_id and call.repeat is not Repeat.ALWAYS_SAFE:
             call = call._replace(request_id=self.new_request_id())
+
         route = self._route
         transport: Transport = route.transport
         limit_ms = self.timeout_ms
         if timeout_ms is not None:
             limit_ms = max(1, duration_ms(timeout_ms, "timeout_ms"))
         now_ms = route.policy.now_ms()
+        # All requests of one method share a deadline, or it would take a multiple of its timeout.
         ends_ms = call_deadline.limit(now_ms + call.wait_ms + limit_ms)
         if call.wait_ms and now_ms + call.wait_ms >= ends_ms:
             call = call._replace(wait_ms=0)  # the deadline comes before the end of the wait
-        ends_ms -= call.wait_ms
+        ends_ms -= call.wait_ms  # the flow adds the wait to its limit again
         steps = flow(call, route.policy, max(1, ends_ms - now_ms), self.attempt_timeout_ms)
         try:
+            # A test cluster's transport runs whole jobs, which must not inherit this deadline.
             return await call_deadline.hidden_from(transport.drive(steps))
         except Unavailable as error:
-            drop_frames(error)
+            drop_frames(error)  # the client's own frames do not explain an outage
             raise
         except InvalidRequest as error:
             explain_newer_options(error)
-            body = comparing_headers(call.body, error) or without_apps(call.body, error)
-            if body is None or body == call.body:
+            # An older server may have refused only what newer clients add to a create. That was
+            # not applied, so the call is made again in the form that such a server knows.
+            older_body = comparing_headers(call.body, error) or without_apps(call.body, error)
+            if older_body is None or older_body == call.body:
                 raise
-        return await self._call(call._replace(body=body), max(1, ends_ms - route.policy.now_ms()))
+        left_ms = max(1, ends_ms - route.policy.now_ms())
+        return await self._call(call._replace(body=older_body), left_ms)
 
 
 def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None]) -> HttpCall[T]:
     """Build a GET request. `seen_index` in the query is a log index that this client has seen.
 
-    A strong read is always at least that fresh, so it can serve as a fallback. It cannot replace
-    the caller's own `min_index`, which may be in the future.
+    A node that is behind waits for that index. It may never reach it, as after the cluster was
+    replaced. A strong read is always fresh enough, so `strong_path` is the fallback. It cannot
+    replace the caller's own `min_index`, which may be in the future.
     """
     given = {name: query_value(name, value) for name, value in query.items() if value is not None}
-    if isinstance(job := given.get("job"), str):
-        given["job"] = job_id_of(job)
+    job = given.get("job")
+    if isinstance(job, str):
+        given["job"] = job_id_of(job)  # a handle's id names an execution
     seen_index = given.pop("seen_index", 0)
     min_index = given.get("min_index", 0)
     strong_path = ""
@@ -384,7 +432,11 @@ def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None
         strong_path = target(path, given | {"consistency": "strong"})
         given["min_index"] = seen_index
     return HttpCall(
-        "GET", target(path, given), response_type, writes=False, strong_path=strong_path
+        method="GET",
+        path=target(path, given),
+        response_type=response_type,
+        writes=False,
+        strong_path=strong_path,
     )
 
 
@@ -426,12 +478,13 @@ async def paginate(fetch: Callable[[str | None], Awaitable[P]]) -> AsyncIterator
             warned = True
             warnings.warn(message, IncompleteHistoryWarning, stacklevel=caller_level())
         yield page
-        if (cursor := page.cursor) is None:
+        cursor = page.cursor
+        if cursor is None:
             return
-        call_deadline.renew()
+        call_deadline.renew()  # a list may have any length, so each page gets the whole timeout
 
 
 def log_warnings(texts: list[str]) -> None:
-    """Log the warnings of a request that has succeeded, which must not raise."""
+    """Log the warnings of a request that has succeeded. `warnings.warn` could raise instead."""
     for text in texts:
         logging.getLogger("timeball.client").warning("%s", text)

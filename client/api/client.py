@@ -1,4 +1,13 @@
-"""`Client`, the asynchronous client. It creates jobs, and inherits the methods of each resource."""
+"""`Client`, the asynchronous client. It creates jobs, and inherits the methods of each resource.
+
+`SyncClient` runs these same coroutines over a blocking transport. A plain `create` passes the
+middleware, is encoded in `_create_one`, and is sent alone by `BaseClient._create`. Only creates
+that overlap in time go to a *batcher*, which lets them share one request.
+
+`@facts.changes` marks a write, so that a durable task's replay gets its stored result instead of
+making it again. The creates opt out of one deadline for the whole method (`one_deadline`), because
+middleware and any number of batches take their own time.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +62,8 @@ from timeball.client.transport.outage import remedy
 from timeball.client.transport.scopes import PerLoop, PerProcess
 
 _ONE_TIME = (type(None), At, After)
+"""The schedules of the jobs that may share a request. With recurring ones, a node may write a batch
+in several parts, and after a lost response one part's result says nothing about the others."""
 
 
 class Client(
@@ -147,17 +158,34 @@ class Client(
         nodes = Nodes(settings.urls)
         backoff = backoff or Backoff()
         rng = rng or SystemRandom()
+        # Resolved settings come from a caller that has chosen the failover wait too. So a worker, a
+        # relay or a command does not get the one that a site has set in the environment.
         reads_environment = transport is None and not isinstance(urls, ConnectionSettings)
         wait_ms = resolve_failover_wait(failover_wait_ms, use_environment=reads_environment)
         breaker = Breaker(wait_ms) if wait_ms else None
-        may_be_dev = settings.may_be_dev and not wait_ms
+        may_be_dev = settings.may_be_dev and not wait_ms  # a failover wait is a sign of production
         advice = remedy(may_be_dev=may_be_dev, is_default=settings.is_default)
         route = Route(
-            transport or AsyncTransport(connections, settings.trust, nodes.urls),
-            Policy(nodes, backoff, rng, now_ms, SeenIndex(), authorization, breaker, advice),
-            surroundings or Environment(),
+            transport=transport or AsyncTransport(connections, settings.trust, nodes.urls),
+            policy=Policy(
+                nodes=nodes,
+                backoff=backoff,
+                rng=rng,
+                now_ms=now_ms,
+                seen=SeenIndex(),
+                authorization=authorization,
+                breaker=breaker,
+                advice=advice,
+            ),
+            environment=surroundings or Environment(),
         )
-        super().__init__(settings, route, timeout_ms, attempt_timeout_ms, read_your_writes)
+        super().__init__(
+            settings=settings,
+            route=route,
+            timeout_ms=timeout_ms,
+            attempt_timeout_ms=attempt_timeout_ms,
+            read_your_writes=read_your_writes,
+        )
         if self.timeout_ms < 1 or self.attempt_timeout_ms < 1 or connections < 1:
             raise ValueError("timeout_ms, attempt_timeout_ms and connections must be at least 1")
         if transport is None:
@@ -179,6 +207,7 @@ class Client(
 
     async def close(self) -> None:
         """Send the creates that this event loop is gathering, then close all connections."""
+        # Their callers only wait for the timer, and would otherwise find the client closed.
         if self._gathers and isinstance(self._batchers, PerLoop):
             await self._batchers.get().flush()
         await super().close()
@@ -233,23 +262,31 @@ class Client(
         return await chain(self._middleware, partial(self._create_one, request_id))(job)
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
+        """Send one job, alone or in a request that it shares with concurrent calls."""
         if job.idempotency_key is not None:
-            job = ignoring_headers(job)
-        body = encode_request(job)
-        if self._batchers is None or request_id is not None:
+            job = ignoring_headers(job)  # a repeat has another trace, and is still a duplicate
+        body = encode_request(job)  # first, so that a bad value fails only its own call
+        if self._batchers is None or request_id is not None:  # a shared request has its own id
             created = await self._create("/v1/jobs", messages.JobCreated, body, request_id)
         else:
-            # The interruption of one task must not end a request that others share.
-            has_company = (self._gathers or bool(self._creating)) and WATCH.get() is None
+            may_share = (
+                # The only call in progress has nothing to wait for.
+                (self._gathers or bool(self._creating))
+                # A task's blocking call is watched, and raises if that task is interrupted. This
+                # must not end a request that others share.
+                and WATCH.get() is None
+            )
             self._creating.append(None)
             try:
-                if has_company and isinstance(job.schedule, _ONE_TIME) and self._route is self._own:
+                # A batch has one route. That of this call differs if a test redirects it, or if a
+                # task makes it and is exempt from the failover wait.
+                if may_share and isinstance(job.schedule, _ONE_TIME) and self._route is self._own:
                     created = await self._batchers.get().create(self, body)
                 else:
                     created = await self._create("/v1/jobs", messages.JobCreated, body, None)
             finally:
                 self._creating.pop()
-        if created.queue_lacks:
+        if created.queue_lacks:  # such as a worker; the job exists, so this is only logged
             self._warn_of(job.queue, created.queue_lacks)
         return created
 
@@ -268,7 +305,7 @@ class Client(
             try:
                 results.extend(await self._create_batch(batch))
             except TimeballError as error:
-                if results:
+                if results:  # a caller that repeats the whole list would create those twice
                     error.add_note(
                         f"The first {len(results)} jobs were already submitted; "
                         f"indexes in this error are relative to jobs[{len(results)}]."
@@ -280,8 +317,13 @@ class Client(
         return results
 
     async def _create_batch(self, jobs: msgspec.Raw) -> list[messages.JobCreated]:
-        body = encode_request({"jobs": jobs, "request_id": self.new_request_id()})
         call = HttpCall(
-            "POST", "/v1/jobs/batch", messages.JobsCreated, body, repeat=Repeat.ALWAYS_SAFE
+            method="POST",
+            path="/v1/jobs/batch",
+            response_type=messages.JobsCreated,
+            body=encode_request({"jobs": jobs, "request_id": self.new_request_id()}),
+            repeat=Repeat.ALWAYS_SAFE,  # by the request id in its body
         )
+        # The cluster need not remember a batch whose jobs it has all refused. `send_batch` keeps
+        # such a refusal from being final while a lost attempt may still create them.
         return await send_batch(self, call, self.timeout_ms)

@@ -1,10 +1,13 @@
-"""Chooses the current client. The first of these that exists is used:
+"""Chooses the current client, which `enqueue` uses. The first of these that exists is used:
 
 1. in a task, its worker's client, or that of a `use_client` block inside the task
 2. the client of the latest `use_client` block, or of the worker that owns this process
 3. the settings given to `configure`, and those of the Timeball backend in Django's `TASKS`
 4. the client of a `Worker` that runs in this process, for the threads that its tasks start
-5. the client that is given no arguments; see `connection.named_urls`
+5. the client that is given no arguments, which follows `TIMEBALL_URLS`
+
+Each source gives a *pair*: a `Client` and a `SyncClient` of one cluster. Only the first source is
+in a context variable. The others are global, because a new thread does not inherit its context.
 
 A worker that takes its address from the program counts only for the threads of its tasks, while the
 program has that address. So other code has the same client with or without that worker, and its
@@ -54,17 +57,22 @@ _VARIABLES = (
     connection.FAILOVER_WAIT_VARIABLE,
 )
 _DJANGO_TIMEOUT_MS = 10_000
+"""The default of the backend's `REQUEST_TIMEOUT_MS`, so both kinds of task have the same limit."""
 BACKEND_WHERE = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE")
 """The options of a Django backend that are the fields of `Where`."""
 
 
 class Configuration:
-    """The arguments of a client. Files and the environment are read on first use."""
+    """The arguments of a client. Files and the environment are read on first use.
+
+    `configure` runs at import, perhaps before the program has loaded its `.env` or its secrets.
+    """
 
     def __init__(self, where: Where, **options: Any) -> None:
         self.where = where
         self.options = options
         self._cached: tuple[list[object], Pair] | None = None
+        """The clients and the inputs that they were built from, which threads replace as one."""
         self._worker_loop: object = None
 
     def connection(self) -> ConnectionSettings:
@@ -79,15 +87,17 @@ class Configuration:
             connection.address_inputs(),
             *map(os.environ.get, _VARIABLES),
         ]
-        if (cached := self._cached) is None or cached[0] != inputs:
+        cached = self._cached
+        if cached is None or cached[0] != inputs:
             wait_ms = configured_failover_wait(self.options.get("failover_wait_ms"))
             options = self.options | {"failover_wait_ms": wait_ms}
-            cached = self._cached = inputs, shared_pair(self.connection(), **options)
+            cached = inputs, shared_pair(self.connection(), **options)
+            self._cached = cached
             self.refuse_waits_in(self._worker_loop)
         return cached[1]
 
     def release_directory(self, urls: Sequence[str]) -> None:
-        """See the function of this name."""
+        """If its clients exist and use this directory, let its node end until their next call."""
         if self._cached is not None:
             pair = self._cached[1]
             if pair.client.connection_settings.urls == urls:
@@ -103,12 +113,15 @@ class Configuration:
 
 _in_task: ContextVar[Pair | None] = ContextVar("timeball_client", default=None)
 _overrides: list[Pair] = []
+"""Source 2, latest last."""
 _workers: list[LoopPair] = []
+"""Source 4, latest last."""
 _configured: Configuration | None = None
 _failover_wait_ms: int | None = None
 """From `configure`. It names no cluster, so it applies to whichever client is chosen."""
 _compared: set[object] = set()
-"""What `warn_if_variable_is_ignored` has seen. A relative path may differ after a `chdir`."""
+"""The addresses that `warn_if_variable_is_ignored` has compared. Each is compared only once,
+because a relative path that was equal would differ after a `chdir`, and cause a false warning."""
 _of_django: Configuration | None = None
 _of_environment = Configuration(Where())
 
@@ -148,6 +161,8 @@ def configure(
         ValueError: A URL or the failover wait is invalid. The rest is checked on first use.
     """
     global _configured, _failover_wait_ms
+    # All is parsed before anything is stored. So an invalid call changes nothing, and a relative
+    # directory is fixed before any `chdir`.
     wait = either("failover_wait", failover_wait, failover_wait_ms)
     wait_ms = None if wait is None else resolve_failover_wait(wait)
     default_urls = None if default is None else connection.parse_urls(default)
@@ -155,10 +170,13 @@ def configure(
         urls = connection.parse_urls(urls)
     where = Where(urls, api_key, api_key_file, ca_file)
     options: dict[str, Any] = {} if middleware is None else {"middleware": tuple(middleware)}
-    if (timeout_ms := either("timeout", timeout, timeout_ms)) is not None:
+    timeout_ms = either("timeout", timeout, timeout_ms)
+    if timeout_ms is not None:
         options["timeout_ms"] = timeout_ms
 
     is_bare = where == Where() and not options and wait_ms is None and default_urls is None
+    # A new address keeps nothing, least of all the API key of another cluster. Any other call keeps
+    # the rest, so that one which only sets a timeout does not move the jobs elsewhere.
     starts_over = is_bare or urls is not None
     if starts_over:
         _compared.clear()
@@ -166,10 +184,12 @@ def configure(
     elif _configured is not None:
         where = where.over(_configured.where)
         options = _configured.options | options
-    if options.get("middleware") == ():
+    if options.get("middleware") == ():  # it has removed the earlier one, and is no setting itself
         del options["middleware"]
-    is_given = where != Where() or options
-    _configured = Configuration(where, **options) if is_given else None
+    if where != Where() or options:
+        _configured = Configuration(where, **options)
+    else:
+        _configured = None  # an empty one would hide the sources below it
     if starts_over or wait_ms is not None:
         _failover_wait_ms = wait_ms
     if starts_over or default_urls is not None:
@@ -218,7 +238,7 @@ def use_client(
     if _in_task.get() is None:
         with _listed(_overrides, pair):
             yield
-    else:
+    else:  # a global override would lose against the worker's client, and affect other threads
         previous = _in_task.set(pair)
         try:
             yield
@@ -234,7 +254,8 @@ def set_for_tasks(client: Client) -> None:
 
 def is_in_worker() -> bool:
     """Whether the caller is a worker or one of its handlers."""
-    return isinstance(pair := _in_task.get(), LoopPair) and pair.is_worker
+    pair = _in_task.get()
+    return isinstance(pair, LoopPair) and pair.is_worker
 
 
 @contextmanager
@@ -254,7 +275,11 @@ def working_with(
 
 
 def _guard_worker_loop() -> None:
-    """Have the default client refuse a blocking wait in a worker's loop, as that worker's does."""
+    """Have the default client refuse a blocking wait in a worker's loop, as that worker's does.
+
+    Beside a worker that is only for tasks, other code in its loop gets the default client. A wait
+    there would block the loop that has to run the job.
+    """
     pairs = [*_overrides, *_workers]
     loops = [each.sync_client._worker_loop for each in pairs if each.is_only_for_tasks]
     _of_environment.refuse_waits_in(loops[-1] if loops else None)
@@ -302,6 +327,7 @@ def configured_failover_wait(of_django: Duration | None = None) -> int:
 def worker_connection(*where: Any) -> ConnectionSettings:
     """Return a worker's cluster from the arguments of `resolve`, or else from `configure`."""
     if _configured is not None and all(each is None for each in where):
+        # No test has named these URLs to the worker, so a test's cluster may still replace them.
         return replace(_configured.connection(), is_given=False)
     return resolve(*where)
 
@@ -316,13 +342,17 @@ def _listed(pairs: list[Any], pair: Pair) -> Iterator[None]:
 
 
 def _current() -> Pair:
-    if (pair := _in_task.get()) is not None:
-        return pair
+    """Return the first of the five sources that exists."""
+    in_task = _in_task.get()
+    if in_task is not None:
+        return in_task
+    # A script that uses a client is not warned that it has only started its schedules, and ended.
     CALLER.has_used_client = True
     for override in _overrides[::-1]:  # a copy, because another thread may empty the list
         if _serves_caller(override):
             return override
-    if (configured := _configuration()) is not None:
+    configured = _configuration()
+    if configured is not None:
         return configured.pair()
     for worker in _workers[::-1]:
         if worker.is_running and _serves_caller(worker):
@@ -331,11 +361,18 @@ def _current() -> Pair:
 
 
 def _serves_caller(pair: Pair) -> bool:
-    return not pair.is_only_for_tasks or is_in_thread_of_task() or not _has_programs_address(pair)
+    """Whether the calling thread may use a worker's or an override's clients."""
+    if not pair.is_only_for_tasks or is_in_thread_of_task():
+        return True
+    # If the program's address has changed, the jobs of its own client would miss this worker.
+    return not _has_programs_address(pair)
 
 
 def _has_programs_address(pair: Pair) -> bool:
-    """A worker may have been started in `use_client`, or before a change of the environment."""
+    """Whether a worker's clients have the address and the API key of the program's own.
+
+    A worker may have been started in `use_client`, or before a change of the environment.
+    """
     try:
         own = (_configuration() or _of_environment).pair().client.connection_settings
     except ValueError:
@@ -352,20 +389,25 @@ def _configuration() -> Configuration | None:
     global _of_django
     if _configured is not None and _configured.where.names_cluster:
         return _configured
-    for given in backend_options():
-        where = Where(*map(given.get, BACKEND_WHERE))
-        options = {
-            "timeout_ms": given.get("REQUEST_TIMEOUT_MS") or _DJANGO_TIMEOUT_MS,
-            "failover_wait_ms": given.get("FAILOVER_WAIT_MS"),
-        }
-        if _configured is not None:
-            where = _configured.where.over(where)
-            options = _configured.options
-        known = _of_django
-        if known is None or (known.where, known.options) != (where, options):
-            known = _of_django = Configuration(where, **options)
-        return known
-    return _configured
+    backends = backend_options()
+    if not backends:
+        return _configured
+    backend = backends[0]
+    where = Where(*map(backend.get, BACKEND_WHERE))
+    options = {
+        "timeout_ms": backend.get("REQUEST_TIMEOUT_MS") or _DJANGO_TIMEOUT_MS,
+        "failover_wait_ms": backend.get("FAILOVER_WAIT_MS"),
+    }
+    if _configured is not None:
+        where = _configured.where.over(where)
+        options = _configured.options
+    # The settings are read for each call, because a test may override them. The clients and their
+    # connections are kept while the settings are the same.
+    known = _of_django
+    if known is None or (known.where, known.options) != (where, options):
+        known = Configuration(where, **options)
+        _of_django = known
+    return known
 
 
 def warn_if_variable_is_ignored(given: Urls) -> None:

@@ -1,4 +1,15 @@
-"""Client methods that read, search and wait for executions, and that read their statistics."""
+"""Client methods that read, search and wait for executions, and that read their statistics.
+
+A wait for a result (`wait`, and then `_long_poll`) is normally one *long poll*: a read to which the
+node responds when the execution has ended, or after some seconds. Each needs a connection, so only
+a few waits have their *own poll*. Further ones join the *shared waits*, which are checked together.
+
+    withdrawn      said of a planned execution that a change of its job's schedule has replaced
+    deadline       the time limit that all requests of one method share. A wait may last for days,
+                   so it renews the deadline for each poll.
+    freeze         a time in which this process did not run. It does not count against a wait.
+    failover wait  a short time limit that web applications set; the policy then has a `breaker`
+"""
 
 from __future__ import annotations
 
@@ -77,6 +88,8 @@ def search_parameters(query: str | None, filters: SearchFilters) -> dict[str, An
 
 
 def _conditions(path: str, value: Any) -> Iterator[str]:
+    """Yield a condition `"a.b"="text"` for each plain value within an argument."""
+    # An empty container would give no condition, so the search would silently match everything.
     if not path or value in ({}, [], ()):
         raise InvalidRequest.at(
             "args", f"expected a name and a value, got {path!r}: {messages.clip(repr(value), 50)}"
@@ -126,22 +139,29 @@ class ExecutionCalls(StoreCalls):
         start_ms = self._policy.now_ms()
         by_ms = start_ms + duration_ms(wait_ms, "wait_ms")
 
+        # A wait with a limit names what holds it up in its timeout. An endless one must log that.
+        is_endless = by_ms - start_ms >= messages.MAX_DELAY_MS
+
         def poll(path: str) -> Awaitable[messages.ExecutionView]:
             return self._long_poll(
-                path,
-                messages.WaitTarget(path.rpartition("/")[2]),
-                messages.ExecutionView,
-                {},
-                lambda view: view.state in messages.ENDED,
-                max(by_ms - self._policy.now_ms(), 0),
-                diagnoses=by_ms - start_ms >= messages.MAX_DELAY_MS,  # no timeout will name a fault
+                path=path,
+                target=messages.WaitTarget(path.rpartition("/")[2]),
+                response_type=messages.ExecutionView,
+                query={},
+                has_ended=lambda view: view.state in messages.ENDED,
+                wait_ms=max(by_ms - self._policy.now_ms(), 0),  # a replacement gets only the rest
+                diagnoses=is_endless,
             )
 
         view = await self._following(execution_id, poll)
         return await self._load_result(view, self._deadline_after_wait(by_ms))
 
     def _deadline_after_wait(self, by_ms: int) -> int:
-        """Return the deadline for what follows a wait that was to end by `by_ms`."""
+        """Return the deadline for loading a stored result, after a wait that was to end by `by_ms`.
+
+        The whole call takes at most its wait and one timeout, even if the last poll was late. After
+        a freeze that time may be over already, so the timeout then counts from now.
+        """
         now_ms = self._policy.now_ms()
         ended_ms = now_ms if call_deadline.frozen_ms() else min(by_ms, now_ms)
         return ended_ms + self.timeout_ms
@@ -157,12 +177,17 @@ class ExecutionCalls(StoreCalls):
 
         def read(path: str) -> Awaitable[messages.ExecutionWait]:
             call = read_call(f"{path}/wait-reason", messages.ExecutionWait, {})
+            # Thousands of waits may time out at once, and must not take the connections of calls.
             return self._call(call._replace(traffic=TrafficClass.WAITS), timeout_ms)
 
         return (await self._following(execution_id, read)).wait_reason
 
     async def _following(self, given: str, read: Callable[[str], Awaitable[T]]) -> T:
-        """Request an execution's path, or that of the execution that the id stands for."""
+        """Request an execution's path, or that of the execution that the id stands for.
+
+        A stored id stays valid after a reschedule, and may be a job's. In both cases the node's 404
+        names the execution in `replaced_by`. That one may be withdrawn in turn, hence the loop.
+        """
         while True:
             try:
                 return await read(f"/v1/executions/{segment(given)}")
@@ -235,7 +260,10 @@ class ExecutionCalls(StoreCalls):
         return await self._following(await self._execution_id(given), send)
 
     async def _execution_to_change(self, given: str) -> messages.ExecutionView:
-        """Like a strong `execution`, but no other run of a schedule stands for a withdrawn one."""
+        """Like a strong `execution`, but no other run of a schedule stands for a withdrawn one.
+
+        Only a schedule's runs have an `origin`. The change would hit one that the caller never saw.
+        """
         execution = await self.execution(given, consistency="strong")
         if execution.origin and execution.execution_id != given:
             raise NotFound(f"execution {given} was withdrawn when its schedule was changed")
@@ -266,12 +294,13 @@ class ExecutionCalls(StoreCalls):
     ) -> T:
         """Read a resource until it has ended or `wait_ms` has passed.
 
-        A wait that `diagnoses` logs once what holds up its execution, if that is a fault.
+        A wait that `diagnoses` logs once what holds up its execution, if that is a fault. It first
+        stays quiet for a while, because most waits end by themselves.
         """
         now_ms = self._policy.now_ms
         limit = WaitLimit(now_ms() + duration_ms(wait_ms, "wait_ms"))
         if guards.BEFORE_WAIT and wait_ms:
-            guards.before_wait()
+            guards.before_wait()  # warns of a wait that keeps its own worker from starting, say
         polls = self._long_polls.get()
         shared = self._shared_waits()
         early_returns = 0
@@ -283,55 +312,82 @@ class ExecutionCalls(StoreCalls):
             until_ms = limit.by_ms if quiet_until_ms is None else quiet_until_ms
             round_began_ms = now_ms()
             frozen_before_ms = call_deadline.frozen_ms()
-            with shared.own_polls.reserve() if shared else nullcontext(True) as has_own_poll:
+
+            own_poll = shared.own_polls.reserve() if shared else nullcontext(True)
+            with own_poll as has_own_poll:
                 if shared and not has_own_poll and now_ms() < until_ms:
                     wait = await shared.wait(target, until_ms, self._check_waits)
                     call_deadline.renew()
                     if wait.execution is not None:
                         return cast("T", wait.execution)
                     if not wait.is_released and until_ms < limit.by_ms:
-                        continue
+                        continue  # only the quiet time is over
+                    # Otherwise one read of its own gives this wait its result, state or error.
                 call = read_call(path, response_type, {**query, "seen_index": self.seen_index})
-                with polls.reserve() if has_own_poll else nullcontext(False) as may_wait:
+                # The process limits its long polls too, so that they leave it file descriptors.
+                long_poll = polls.reserve() if has_own_poll else nullcontext(False)
+                with long_poll as may_wait:
                     began_ms = now_ms()
-                    call = self._prepare_poll(call, began_ms, until_ms, limit.by_ms, may_wait)
+                    call = self._prepare_poll(
+                        call,
+                        now_ms=began_ms,
+                        until_ms=until_ms,
+                        by_ms=limit.by_ms,
+                        may_wait=may_wait,
+                    )
                     view = await self._call(call)
             limit.excuse(now_ms() - round_began_ms, call_deadline.frozen_ms() - frozen_before_ms)
             if has_ended(view) or now_ms() >= limit.by_ms:
                 return view
-            early_returns = 0 if 0 < call.wait_ms <= now_ms() - began_ms else early_returns + 1
+
+            # A node responds at once if it has too many waiting requests, or is stopping. Without a
+            # pause that grows with each such early return, this loop would flood it.
+            has_waited = 0 < call.wait_ms <= now_ms() - began_ms
+            early_returns = 0 if has_waited else early_returns + 1
             if early_returns or now_ms() < until_ms:
                 with polls.pause(early_returns) as pause_ms:
-                    pause_ms = max(0, min(pause_ms, limit.by_ms - now_ms()))
-                    began_ms = now_ms()
-                    await call_deadline.hidden_from(self._pause(pause_ms))
-                    took_ms = now_ms() - began_ms
-                    limit.excuse(took_ms, frozen_ms(took_ms, pause_ms))
+                    await self._pause_wait(pause_ms, limit, now_ms)
             call_deadline.renew()  # the process may have been stopped beyond it
 
+    async def _pause_wait(self, pause_ms: int, limit: WaitLimit, now_ms: Callable[[], int]) -> None:
+        """Sleep between two polls, but not beyond the wait's end. A freeze moves that end."""
+        pause_ms = max(0, min(pause_ms, limit.by_ms - now_ms()))
+        began_ms = now_ms()
+        await call_deadline.hidden_from(self._pause(pause_ms))
+        took_ms = now_ms() - began_ms
+        limit.excuse(took_ms, frozen_ms(took_ms, pause_ms))
+
     def _prepare_poll(
-        self, call: HttpCall[T], now_ms: int, until_ms: int, by_ms: int, may_wait: bool
+        self, call: HttpCall[T], *, now_ms: int, until_ms: int, by_ms: int, may_wait: bool
     ) -> HttpCall[T]:
         """Return a poll up to `until_ms`, and set its deadline. The whole wait ends at `by_ms`."""
-        call = self._held_for(call, until_ms - now_ms if may_wait else 0)
-        # A wait that was rounded up must not extend the deadline.
+        call = self._as_long_poll(call, until_ms - now_ms if may_wait else 0)
+        # A wait that was rounded up must not extend the deadline. But even the last poll needs some
+        # time for its response.
         response_ms = min(self.timeout_ms, _MIN_RESPONSE_MS)
         call_deadline.limit(max(by_ms + self.timeout_ms, now_ms + response_ms))
+        # The caller means to wait anyway, so this read may queue for a connection for that long.
         spare_ms = max(0, by_ms - now_ms - call.wait_ms)
         return call._replace(
             traffic=TrafficClass.WAITS, spare_ms=spare_ms, on_freeze=call_deadline.on_freeze()
         )
 
-    def _held_for(self, call: HttpCall[T], wait_ms: int) -> HttpCall[T]:
+    def _as_long_poll(self, call: HttpCall[T], wait_ms: int) -> HttpCall[T]:
         """Make a read a long poll of up to about `wait_ms`."""
         max_wait_s = getattr(self._transport, "max_wait_s", MAX_WAIT_S)  # longer in a test
         if self._policy.breaker is not None:
-            max_wait_s = 1  # only the end of a poll shows that its node hangs
-        if (wait_s := min(_wait_s(wait_ms, self.timeout_ms), max_wait_s)) <= 0:
+            # Only the end of a poll shows that its node hangs, and a failover wait is short.
+            max_wait_s = 1
+        wait_s = min(_wait_s(wait_ms, self.timeout_ms), max_wait_s)
+        if wait_s <= 0:
             return call
         return call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
 
     async def _check_waits(self, targets: list[messages.WaitTarget]) -> messages.ReadyWaits:
+        """Check the shared waits in one request: a read, which is a POST only for its long body.
+
+        It queues behind no other request. If the route is missing, each wait polls by itself.
+        """
         call = read_call("/v1/waits/check", messages.ReadyWaits, {"seen_index": self.seen_index})
         body = encode_request(messages.WaitCheck(targets))
         call = call._replace(
@@ -342,7 +398,8 @@ class ExecutionCalls(StoreCalls):
     async def _diagnose(self, execution_id: str) -> bool:
         """Log a fault that holds up an execution. Return False if too many waits are asking."""
         shared = self._shared_waits()
-        with shared.diagnoses.reserve() if shared else nullcontext(True) as may_ask:
+        turn = shared.diagnoses.reserve() if shared else nullcontext(True)
+        with turn as may_ask:
             if may_ask:
                 asking = self.wait_reason(execution_id, timeout_ms=REASON_TIMEOUT_MS)
                 log_if_fault(execution_id, await known_reason(asking))
@@ -391,7 +448,10 @@ class ExecutionCalls(StoreCalls):
             "limit": page_size,
         }
         path = "/v1/executions"
-        async for page in self._pages(path, messages.ExecutionList, query, consistency, min_index):
+        pages = self._pages(
+            path, messages.ExecutionList, query, consistency=consistency, min_index=min_index
+        )
+        async for page in pages:
             for execution in page.executions:
                 yield execution
 
@@ -433,7 +493,10 @@ class ExecutionCalls(StoreCalls):
             page_size: Executions per request. `consistency` and `min_index` apply to each page.
         """
         given = search_parameters(query, filters) | {"limit": page_size}
-        async for page in self._pages(_SEARCH, messages.SearchPage, given, consistency, min_index):
+        pages = self._pages(
+            _SEARCH, messages.SearchPage, given, consistency=consistency, min_index=min_index
+        )
+        async for page in pages:
             for execution in page.executions:
                 yield execution
 
@@ -511,9 +574,9 @@ class ExecutionCalls(StoreCalls):
 def _wait_s(wait_ms: int, timeout_ms: int) -> int:
     """Return a wait in the whole seconds that a node takes.
 
-    It is rounded up if `timeout_ms` covers that and a response. Otherwise the caller polls during
-    the last fraction of a second.
+    It is rounded up if `timeout_ms` covers the excess and a response, so that the call still ends
+    within its wait and its timeout. Otherwise the caller polls during the last part of a second.
     """
-    seconds = -(-wait_ms // 1_000)
+    seconds = (wait_ms + 999) // 1_000
     fits = seconds * 1_000 - wait_ms + _MIN_RESPONSE_MS <= timeout_ms
     return seconds if fits else wait_ms // 1_000

@@ -1,8 +1,15 @@
 """`SyncClient`: the methods of `Client` as blocking calls.
 
 No method is written twice. A `Client` method awaits only its transport, and the synchronous
-transport never suspends, so one step runs the coroutine to completion. `blocking` wraps a method
-like that, and keeps its signature and docstring. A test calls every method.
+transport blocks instead of suspending. So one step runs the coroutine to completion (`run_sync`).
+That needs no event loop and no thread, so it also works inside a running loop and after a fork.
+`blocking` wraps a method like that, and keeps its signature and docstring. A test calls them all.
+
+    stepped   the `Client` whose coroutines a `SyncClient` runs
+    wait      a call that waits for what a job does, and not only for a response. It may be refused
+              in a worker's event loop, which may have to run the very job that it waits for.
+    watch     ends the blocking call of a task that is cancelled or has lost its lease. Nothing can
+              wake a blocked thread, so such a call blocks in short slices, and checks in between.
 """
 
 from __future__ import annotations
@@ -48,6 +55,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _ID_ARGUMENTS = ("execution_id", "message_id", "workflow_id", "bulk_id")
+"""The keywords that name what a method waits for, in the order of its parameters."""
 
 
 def blocking(
@@ -73,7 +81,7 @@ def _wrap(method: Callable[..., Any], *, is_iterator: bool) -> Callable[..., Any
                 return client._iterate(method, args, kwargs)
             return client._invoke(method, args, kwargs)
         except Unavailable as error:
-            drop_frames(error)
+            drop_frames(error)  # the client's own frames do not explain an outage
             raise
 
     call.__name__ = method.__name__
@@ -99,7 +107,7 @@ class SyncClient:
     """
 
     _worker_loop: object = None
-    """The `loop_and_thread` of the worker whose client this is."""
+    """The event loop and thread of the worker whose client this is. It refuses all waits there."""
 
     def __init__(
         self,
@@ -120,9 +128,18 @@ class SyncClient:
         pause: Callable[[float], None] = time.sleep,
         transport: Transport | None = None,
     ) -> None:
+        # Both are resolved here, because `Client` ignores the environment if it gets a transport.
         settings = resolve(urls, api_key, api_key_file, ca_file, use_environment=transport is None)
         reads_environment = transport is None and not isinstance(urls, ConnectionSettings)
         wait_ms = resolve_failover_wait(failover_wait_ms, use_environment=reads_environment)
+        if not transport:
+            transport = SyncTransport(
+                connections=connections,
+                now_ms=monotonic_ms,
+                pause=pause,
+                trust=settings.trust,
+                urls=settings.urls,
+            )
         self.stepped = Client(
             settings,
             timeout_ms=timeout_ms,
@@ -134,8 +151,7 @@ class SyncClient:
             backoff=backoff,
             rng=rng,
             now_ms=monotonic_ms,
-            transport=transport
-            or SyncTransport(connections, monotonic_ms, pause, settings.trust, settings.urls),
+            transport=transport,
         )
         self.stepped._is_blocking = True
 
@@ -170,11 +186,14 @@ class SyncClient:
     ) -> Any:
         """Run a coroutine method of `Client` to its end."""
         name = method.__name__
+        # A proxy, or the client of an outbox, has replaced some methods by those of another client.
         bound = self.stepped._forwarded.get(name) or MethodType(method, self.stepped)
         is_wait = facts.of(name).waits
         if is_wait:
-            self._wait_check(name, args, kwargs)()
-        if (watch := watch_for_call(is_wait=is_wait)) is None:
+            check = self._wait_check(name, args, kwargs)
+            check()
+        watch = watch_for_call(is_wait=is_wait)
+        if watch is None:  # the caller is no task
             return run_sync(bound(*args, **kwargs))
         with watching(watch):
             return run_sync(bound(*args, **kwargs))
@@ -187,21 +206,23 @@ class SyncClient:
         bound = self.stepped._forwarded.get(name) or MethodType(method, self.stepped)
         is_wait = facts.of(name).waits
         check = self._wait_check(name, args, kwargs) if is_wait else lambda: None
-        return _stepped(bound(*args, **kwargs), is_wait, check)
+        return _iterate_blocking(bound(*args, **kwargs), is_wait, check)
 
     def _wait_check(
         self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Callable[[], None]:
+        """Return a function that refuses this wait, or warns of it, if it blocks an event loop."""
         ids = [*args, *(kwargs[name] for name in _ID_ARGUMENTS if name in kwargs)]
-        return partial(
-            self._check_wait, method, kwargs, cache(lambda: self._has_ended(method, ids))
-        )
+        # This costs a request. So it is made only in an event loop, and once for a whole stream.
+        has_ended = cache(lambda: self._has_ended(method, ids))
+        return partial(self._check_wait, method, kwargs, has_ended)
 
     def _has_ended(self, method: str, ids: Sequence[Any]) -> bool:
-        """Whether what a method waits for is known to have happened."""
+        """Whether what a method waits for is known to have happened. Such a call blocks nothing."""
         try:
             match method, ids:
                 case "wait" | "stream", [execution_id, *_]:
+                    # A follower that lags could have a wait refused whose job has ended.
                     return self.execution(execution_id, consistency="strong").state in ENDED
                 case "wait_for_reply", [execution_id, message_id]:
                     request = self.wait_for_reply(execution_id, message_id, wait_ms=0)
@@ -211,12 +232,13 @@ class SyncClient:
                 case "wait_for_bulk", [bulk_id]:
                     return self.bulk_action(bulk_id).state != "running"
         except (TimeballError, TimeoutError) as error:  # the latter: a row is still in its outbox
-            raise_if_injected(error)
+            raise_if_injected(error)  # a signal handler's error is not the response to this read
         return False
 
     def _check_wait(
         self, method: str, kwargs: Mapping[str, Any], has_ended: Callable[[], bool] = lambda: False
     ) -> None:
+        # A worker's own poll, such as a claim, waits for no job that its event loop must run.
         refused_in = None if facts.of(method).for_workers else self._worker_loop
         check_wait(facts.wait_limit(method, kwargs), refused_in, has_ended)
 
@@ -362,6 +384,7 @@ class SyncClient:
     load = blocking(Client.load)
     clean_store = blocking(Client.clean_store)
     reset_stores = blocking(Client.reset_stores)
+    # Tasks and workers call these private methods, on either kind of client.
     _pause = blocking(Client._pause)
     _has_store = blocking(Client._has_store)
     _check_result = blocking(Client._check_result)
@@ -389,25 +412,27 @@ class SyncClient:
     take_snapshot = blocking(Client.take_snapshot)
 
 
-def _stepped(
+def _iterate_blocking(
     items: AsyncGenerator[Any, Any], is_wait: bool, check: Callable[[], None]
 ) -> Iterator[Any]:
     """Iterate over items whose generator never suspends. Closing it releases its connection.
 
-    A stream is one long call. In a list, each item is a call, so a clean-up may take its time.
+    A stream is one long call with one watch. In a list, each item gets a new watch with its own
+    grace period, so a cancelled task can still read a long list while it cleans up.
     `check` runs before each item, because any thread may advance the iterator.
     """
     watch: Watch | None = None
     try:
         while True:
             check()
-            watch = watch if watch and is_wait else watch_for_call(is_wait=is_wait)
+            if watch is None or not is_wait:
+                watch = watch_for_call(is_wait=is_wait)
             if watch is None:
                 item = run_sync(items.asend(None))
             else:
                 with watching(watch):
                     item = run_sync(items.asend(None))
-            yield item
+            yield item  # outside `watching`: the caller's own code is no part of this call
     except StopAsyncIteration:
         return
     finally:
@@ -421,6 +446,7 @@ def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
     except StopIteration as stop:
         value: T = stop.value
         return value
+    # It has suspended, and no event loop will resume it. Only a user's middleware can cause that.
     coroutine.close()
     raise RuntimeError("middleware of a SyncClient may await nothing but call_next; use Client")
 
