@@ -59,7 +59,7 @@ class Hooks:
     @property
     def retry_on(self) -> tuple[type[BaseException], ...] | None:
         """The errors of a task's hooks that are retried; None for all."""
-        policy = self.task._limits
+        policy = self.task._policy
         return None if policy is None else policy.strict_retry_on
 
     def add(self, kind: HookKind, hook: Hook) -> None:

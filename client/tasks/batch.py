@@ -201,8 +201,8 @@ class BatchTask(Task[[T], R]):
         if (masker := call.masker()) is not None:
             for job in jobs:  # the error of one may quote the item of another
                 job.notes[MASKER_NOTE] = masker
-        if self._limits is not None:
-            limited = self._limits.call if blocking else self._limits.call_async
+        if self._policy is not None:
+            limited = self._policy.call if blocking else self._policy.call_async
             function = partial(limited, function, call)
         try:
             with _as_batch(jobs, call):

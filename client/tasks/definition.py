@@ -1,10 +1,25 @@
-"""`Task`: a function whose calls can be submitted as jobs."""
+"""`Task`: a function whose calls can be submitted as jobs.
+
+A task is used at both ends of a job's way. In the caller, `submit` checks the arguments, puts them
+into the payload (an `Envelope`), creates the job, and returns its handle. In the worker, the
+handler that `_handler` has chosen decodes the payload, calls the function, and encodes the result.
+A call with only *simple* values, such as numbers and strings that fit their annotations, needs no
+conversion. It takes a short way at both ends: see `_envelope` and `_handle_simple`.
+
+Methods that take a client serve both kinds: they return a coroutine for a `Client`, and the value
+for a `SyncClient`. So they build the call as a `partial`, and `then` runs it in the right way.
+
+    periodic task  has a recurring schedule in its decorator, whose one job its workers *declare*
+    copy           what `with_options` and `using` return. It shares all but what they change, so
+                   `options is declared_options` holds only while no option was changed.
+    outbox         a table to which `using` writes jobs, in the caller's database transaction
+"""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
@@ -100,6 +115,7 @@ Options = CreateKeywords
 """The options of a task's jobs: the arguments of `Client.create`, except the payload."""
 
 _recordings: list[list[Task[..., Any]]] = []
+"""A list for each open `recording_definitions` block. Blocks may be nested."""
 
 
 @contextmanager
@@ -114,10 +130,15 @@ def recording_definitions() -> Iterator[list[Task[..., Any]]]:
 
 @internal
 class _WorkerSide:
-    """The part of a `Task` that workers, test clusters and deploy checks use."""
+    """The part of a `Task` that workers, test clusters and deploy checks use.
+
+    `@internal` hides it from an editor's completion. An assignment in `Task` would show an
+    attribute again, so `Task` sets these through `vars(self)`.
+    """
 
     _parameters: Parameters
     fit: Fit
+    """Says whether a job's arguments fit this version of the function, or it must be declined."""
     handling: HandlerSpec
     declared_options: Options
     """The options of the decorator. A copy made by `with_options` keeps them."""
@@ -171,28 +192,22 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         self.app = app
         self.headers: Mapping[str, str] = {}
         self._sent_headers = {} if app is None else {APP_HEADER: app.name}
-        self._hooks = Hooks(self, app and app._hooks)
+        """`headers` and the app's name, so that no other app's task of this name runs the job."""
+        self._hooks = Hooks(self, None if app is None else app._hooks)
         checked = checked_options(options or {}, self.name, DECORATOR_ONLY, app)
         self.options = cast("Options", checked)
         check_schedule(self.options.get("schedule"), self.name)
-        self._limits: TaskPolicy | None = None
-        if not isinstance(strict_retry, bool):
-            raise TypeError(f"task {self.name!r}: strict_retry is a bool, got {strict_retry!r}")
-        if retry_on is not None or soft_timeout_ms is not None or strict_retry:
-            self._limits = TaskPolicy(self.name, retry_on, soft_timeout_ms, strict_retry)
-            if strict_retry:
-                self.options["retry"] = self._limits.job_retry(self.options.get("retry"))
-            if (
-                timeout_ms := self._limits.hard_timeout(self.options.get("timeout_ms"))
-            ) is not None:
-                self.options["timeout_ms"] = timeout_ms
+        self._policy = self._apply_policy(retry_on, soft_timeout_ms, strict_retry)
+        """None unless it has `retry_on`, a soft timeout or `strict_retry`."""
+
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(
                 f"task {self.name!r} is a generator, so a call would not run its body; "
                 "return a list instead of yielding"
             )
         is_lenient = only_warns(check_arguments, f"task {self.name!r}")
-        if isinstance(function, Task) and not is_lenient:  # its parameters cannot be checked
+        # A task's own signature hides that of its function, so the arguments could not be checked.
+        if isinstance(function, Task) and not is_lenient:
             raise TypeError(
                 f"{self.name!r} is a task already, so it takes no second decorator; to give "
                 "it another schedule, call its declare_schedule(NAME, SCHEDULE)"
@@ -209,10 +224,12 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             raise TypeError(f"task {self.name!r}: strict_replay is a bool, got {strict_replay!r}")
         if isinstance(revision, bool) or not isinstance(revision, int | str | None):
             raise TypeError(f"task {self.name!r}: revision is an int or a str, got {revision!r}")
+        # A durable run compares this with the code that has stored its checkpoints.
         self._parameters.code = LoadedCode(function, strict_replay, revision)
         warn_if_refused(self.options, self.name)
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result, is_lenient)
+
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
         self._parameters.modules = (self.__module__,)
@@ -226,11 +243,29 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             declared_options=self.options,
             declared_schedules=[],
         )
-        note_definition(self)
+
+        # These come last, so that a definition which raises is known nowhere.
+        note_definition(self)  # a reaction decodes the ended job's arguments by its task
         if app is not None:
-            note_queue_of_app(self.queue)
+            note_queue_of_app(self.queue)  # the program may start its worker after its first job
         for recording in _recordings:
             recording.append(self)
+
+    def _apply_policy(
+        self, retry_on: RetryOn | None, soft_timeout_ms: Duration | None, strict_retry: bool
+    ) -> TaskPolicy | None:
+        """Return the rules that the worker applies, and set the job options that follow."""
+        if not isinstance(strict_retry, bool):
+            raise TypeError(f"task {self.name!r}: strict_retry is a bool, got {strict_retry!r}")
+        if retry_on is None and soft_timeout_ms is None and not strict_retry:
+            return None
+        policy = TaskPolicy(self.name, retry_on, soft_timeout_ms, strict_retry)
+        if strict_retry:  # no handler sees a timeout or a dead process, so the job must list them
+            self.options["retry"] = policy.job_retry(self.options.get("retry"))
+        timeout_ms = policy.hard_timeout(self.options.get("timeout_ms"))
+        if timeout_ms is not None:  # a task can ignore a soft timeout, so a hard one follows
+            self.options["timeout_ms"] = timeout_ms
+        return policy
 
     def __repr__(self) -> str:
         return f"<task {self.name!r} of queue {self.queue!r}>"
@@ -299,17 +334,19 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         check_debounce(options.get("debounce"), self._parameters.signature, self.name)
         checked = checked_options(with_start(options), self.name, CALL_ONLY, self.app)
         check_limits(checked.get("limits"), self._parameters, self.name)
-        if self._limits is not None:
-            self._limits.hard_timeout(checked.get("timeout_ms"))
+        if self._policy is not None:
+            self._policy.hard_timeout(checked.get("timeout_ms"))  # raises unless above the soft one
             if "retry" in checked:
-                checked["retry"] = self._limits.job_retry(checked["retry"])
+                checked["retry"] = self._policy.job_retry(checked["retry"])
+        # `__init__` would define a second task. The copy shares the handler instead, which a worker
+        # process imports by the original's name.
         changed: Task[P, R] = object.__new__(type(self))
-        # The copy shares the handler, which a worker process imports by the original's name.
         vars(changed).update(vars(self), options={**self.options, **checked})
         changed._given_options = self._given_options.union(checked)
         if headers is not None:
-            merged = {**self.headers, **headers} if isinstance(headers, Mapping) else headers
-            changed.headers = checked_headers(merged, self.name)
+            if isinstance(headers, Mapping):  # anything else is left for the check to refuse
+                headers = {**self.headers, **headers}
+            changed.headers = checked_headers(headers, self.name)
             changed._sent_headers = {**self._sent_headers, **changed.headers}
         return changed
 
@@ -348,23 +385,27 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                 unchanged.
             TimeballError: As for `Client.create`.
         """
-        if not hasattr(client, "create"):
+        if not hasattr(client, "create"):  # not `isinstance`, so that a test's mock passes
             raise TypeError(
                 f"{self.name}: the first argument must be a Client or a SyncClient, got "
                 f"{type(client).__name__}; write {self.name}.submit(client, ...)"
             )
         payload = self._envelope(args, kwargs)
         options: Mapping[str, Any] = self.options
-        if "limits" in options or "batch" in options:
+        if "limits" in options or "batch" in options:  # their keys may depend on the arguments
             options = self._call_options(options, args, kwargs)
-        if "schedule" in self.declared_options and (forms := self._declarations(payload)):
-            create = partial(self._submit_declared, client, forms, payload, options)
-            return self._bound(client, create, is_declared=True)
+        if "schedule" in self.declared_options:
+            forms = self._declarations(payload)
+            if forms:  # a plain create would add a second recurring job beside the workers'
+                create = partial(self._submit_declared, client, forms, payload, options)
+                return self._create_with_handle(client, create, is_declared=True)
+
+        # The wrappers run from the last to the first: hooks, the app's middleware, the client.
         target = client if self.app is None else creator(self.app, client)
         create = partial(target.create, payload=payload, **options)
-        if needs_preparing(self):
+        if needs_preparing(self):  # there are hooks, or a trace or running job to inherit from
             create = partial(create_prepared, client, self, create)
-        return self._bound(client, create)
+        return self._create_with_handle(client, create)
 
     @overload
     def submit_many(
@@ -427,8 +468,10 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
 
         def finish(handles: Any) -> Any:
             for at, task in tasks.items():
+                # A handle warns a task that waits for its own queue, so it must know the job's. The
+                # indexes mean nothing if middleware has dropped or added jobs.
                 if task.queue != self.queue and len(handles) == len(jobs):
-                    read = partial(task._result, client)  # it warns of a wait in its own queue
+                    read = partial(task._result, client)
                     handles[at] = bind(client, read, lambda: True, handles[at])
             if waiting is not None:
                 waiting.raise_if_given_up(handles)
@@ -437,7 +480,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
 
         if self._connection is not None:
             refuse_other_use(self.name, client)  # now, and not when the coroutine is awaited
-        return then(client, partial(self._bound, client, create), finish)
+        return then(client, partial(self._create_with_handle, client, create), finish)
 
     def _jobs_of_calls(self, calls: Calls) -> tuple[list[NewJob], dict[int, Task[P, R]]]:
         """Return the jobs of a batch, and by index the copies of this task that have prepared them.
@@ -455,7 +498,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
                     if self._hooks.before_enqueue or job.queue != self.queue:
                         tasks[index] = task
                     jobs.append(job)
-                elif unique:
+                elif unique:  # the cluster would take all but the first for duplicates
                     raise TypeError(
                         f"{self.name}: all of these jobs would get the same {min(unique)}; make "
                         "each call with task.with_options(idempotency_key=...).prepare(...)"
@@ -514,6 +557,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
             NotFound: The execution does not exist, is no longer retained, or is another task's.
         """
         wait_ms = wait_limit(wait_ms)
+        # An execution shows no task if the name is very long, or its job is from an early release.
         names = ("", self.name, *self.aliases)
         warn_if_blocking(self.name, self.queue, wait_ms)
         return wait_for_result(
@@ -539,18 +583,24 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         """
         if self._connection is not None:
             refuse_other_use(self.name)
-        sent = self._bind(args, kwargs)
+        sent = self._by_name(args, kwargs)
         if INPUTS in sent:
             raise TypeError(f"{self.name}: the keyword {INPUTS!r} is reserved")
-        given = dict(sent)
-        outputs = dict(sent := with_outputs_apart(self._parameters, sent))
+        given = dict(sent)  # for the hooks, which cannot decode outputs from the payload
+
+        # Other steps' outputs do not exist yet. They are taken out of the arguments, and listed
+        # under `INPUTS` for the worker to fill in.
+        sent = with_outputs_apart(self._parameters, sent)
+        outputs = dict(sent)
         inputs, parents = take_outputs(sent)
         headers = describe_outputs(self._parameters, {name: outputs[name] for name in inputs})
         plain, types = self._parameters.encode(sent, later=frozenset(inputs))
         if inputs:
             plain[INPUTS] = inputs
+
         options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
         if isinstance(options.get("schedule"), Recurring):
+            # The decorator's schedule is for the task's own job. Any other was meant for this step.
             if options["schedule"] is not self.declared_options.get("schedule"):
                 raise TypeError(
                     f"{self.name}: a step cannot recur; to schedule the whole workflow, use "
@@ -561,9 +611,21 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         options = dict(self._step_options(options, sent, later))
         for guard in guards.ACTIVE:
             guard.note_task(self)
-        call = Envelope(self.name, plain, self._sent_headers | headers, types, self._marks(plain))
+        call = Envelope(
+            task=self.name,
+            args=plain,
+            headers=self._sent_headers | headers,
+            types=types,
+            sensitive=self._sensitive_names(plain),
+        )
         job = NewStep(payload=call, **options)
-        return Step(self.name, job, parents, self._result_type, OutgoingCall(self, job, given))
+        return Step(
+            task=self.name,
+            job=job,
+            parents=parents,
+            decode=self._result_type,
+            call=OutgoingCall(self, job, given),
+        )
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
         """Return the payload for a call with these arguments. Validates them like `submit`.
@@ -572,25 +634,40 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         """
         call = self._envelope(args, kwargs)
         if self.options:
-            vars(call)["task_options"] = self.options  # for the warning of `put_job`
+            vars(call)["task_options"] = self.options  # `put_job` warns that they are not applied
         return call
 
     def _envelope(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Envelope:
-        for guard in guards.ACTIVE:
+        """Check the arguments of a call, and return its payload."""
+        for guard in guards.ACTIVE:  # a test's cluster learns here which tasks it must run
             guard.note_task(self)
-        is_plain = not self.sensitive and "debounce" not in self.options
-        if is_plain and (simple := self._simple.encode(args, kwargs)) is not None:
-            return Envelope(self.name, simple, {**self._sent_headers})
-        plain, types = self._parameters.encode(self._bind(args, kwargs))
-        return Envelope(self.name, plain, {**self._sent_headers}, types, self._marks(plain))
+        # The short way neither marks sensitive arguments, nor adds the defaults for a debounce.
+        if not self.sensitive and "debounce" not in self.options:
+            simple = self._simple.encode(args, kwargs)
+            if simple is not None:
+                return Envelope(self.name, simple, {**self._sent_headers})
+        plain, types = self._parameters.encode(self._by_name(args, kwargs))
+        return Envelope(
+            task=self.name,
+            args=plain,
+            headers={**self._sent_headers},  # a copy, so that no payload shares the task's dict
+            types=types,
+            sensitive=self._sensitive_names(plain),
+        )
 
-    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def _by_name(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return a call's arguments by name. Omitted ones get the worker's own defaults."""
         sent = self._parameters.bind(args, kwargs)
         debounce = self.options.get("debounce")
-        return with_debounced_defaults(sent, debounce, self._parameters) if debounce else sent
+        if debounce:  # a call that omits a default must merge with one that passes it
+            return with_debounced_defaults(sent, debounce, self._parameters)
+        return sent
 
-    def _marks(self, args: dict[str, Any]) -> tuple[str, ...]:
-        """A payload without `args` is a task's call to older servers only if it has no mark."""
+    def _sensitive_names(self, args: dict[str, Any]) -> tuple[str, ...]:
+        """Return the names to mask, but none for a call without arguments.
+
+        Its payload has no `args`. With `sensitive`, older servers would not take it for a task's.
+        """
         return self.sensitive if args else ()
 
     def _arguments_in(self, payload: object) -> dict[str, Any]:
@@ -603,20 +680,25 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
     def _as_reaction(self) -> Reaction:
         return reaction_of(self)
 
-    def _bound(
+    def _create_with_handle(
         self, client: Client | SyncClient, create: Callable[[], Any], is_declared: bool = False
     ) -> Any:
-        if self._connection is not None:
+        """Call `create`, and turn the job or jobs that it returns into handles."""
+        if self._connection is not None:  # any client but the outbox's would ignore the transaction
             refuse_other_use(self.name, client)
         schedule = self.options.get("schedule")
         if isinstance(schedule, Recurring) and schedule is self.declared_options.get("schedule"):
+            # The caller may have expected one run now, and has got a recurring job.
             warn = partial(with_periodic_warning, self.name, is_declared)
             create = partial(then, client, create, warn)
         read = partial(self._result, client)
         return then(client, create, partial(bind, client, read, self._may_have_duplicates))
 
     def _may_have_duplicates(self) -> bool:
-        """Whether an enqueue can return an existing job. Hooks and middleware may add a key."""
+        """Whether an enqueue can return an existing job. Hooks and middleware may add a key.
+
+        If it cannot, the handle's `status` is always "created", and reading it is a mistake.
+        """
         return bool(
             self.options.keys() & {"idempotency_key", "request_id", "debounce"}
             or isinstance(self.declared_options.get("schedule"), Recurring)
@@ -625,16 +707,24 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         )
 
     def _declarations(self, call: Envelope) -> list[DeclaredJob]:
-        """Return what workers declare under each name, if this is that call on a schedule."""
+        """Return what workers declare under each name, if this is that call on a schedule.
+
+        There is one form for each alias, because the job may still have an earlier name.
+        """
         given = {k: v for k, v in self.declared_options.items() if v is not None}
-        recurs = all(isinstance(o.get("schedule"), Recurring) for o in (given, self.options))
-        if recurs and not call.args and given.keys() <= DECLARABLE:
-            with suppress(InvalidRequest, TypeError, ValueError):  # the create reports it
-                module = owner_module(self, imported_name(self.__module__))
-                names = (self.name, *self.aliases)
-                options = with_call_limits(given, self._parameters)
-                return [declared_job(module, Envelope(name), options) for name in names]
-        return []
+        if not isinstance(given.get("schedule"), Recurring):
+            return []
+        if not isinstance(self.options.get("schedule"), Recurring):
+            return []  # as in `enqueue`, which runs it once
+        if call.args or not given.keys() <= DECLARABLE:
+            return []  # no worker declares such a job
+        try:
+            module = owner_module(self, imported_name(self.__module__))
+            names = (self.name, *self.aliases)
+            options = with_call_limits(given, self._parameters)
+            return [declared_job(module, Envelope(name), options) for name in names]
+        except (InvalidRequest, TypeError, ValueError):
+            return []  # the plain create reports what is invalid
 
     def _submit_declared(
         self,
@@ -643,6 +733,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         call: Envelope,
         given: Mapping[str, Any],
     ) -> Any:
+        """Send the request that workers send, so that there is one job whichever comes first."""
         options = {k: v for k, v in given.items() if v is not None}
         request_id = options.pop("request_id", None)
 
@@ -681,32 +772,47 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         self, options: dict[str, Any], sent: Mapping[str, Any], later: Collection[str]
     ) -> Mapping[str, Any]:
         """Like `_call_options`. `later` names the arguments that are other steps' results."""
-        if limits := options.get("limits"):
+        limits = options.get("limits")
+        if limits:
             options["limits"] = limits_of_call(limits, self._parameters, sent, later)
         return options
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
-        may_be_simple = self._limits is None and not (
-            self.sensitive or self._parameters.shape.needs_positions
+        """Choose the function that a worker calls for each job.
+
+        The simple handlers skip the policy, the masking of sensitive arguments, and the passing of
+        arguments by position. So they are only for tasks that need none of these.
+        """
+        may_be_simple = (
+            self._policy is None
+            and not self.sensitive
+            and not self._parameters.shape.needs_positions
         )
         if is_async(self.function):
-            general = partial(run_async, self._hooks, self._handle_async)
-            return self._handle_simple_async if may_be_simple else general
-        if may_be_simple and run_in != "process":  # a process must be sent the hooks
+            if may_be_simple:
+                return self._handle_simple_async
+            return partial(run_async, self._hooks, self._handle_async)
+        # A process imports only the task's module, and would miss hooks that others have added. The
+        # general handler has them as an argument, so they are sent with it.
+        if may_be_simple and run_in != "process":
             return self._handle_simple
         return partial(run_plain, self._hooks, self._handle)
 
     def _handle_simple(self, context: ExecutionContext) -> object:
-        if self._hooks.of_run or (args := self._simple.decode(context.delivery.payload)) is None:
+        """Run a job with few calls, which dominate the cost of a short one."""
+        # Hooks are checked for each job, because they may be added after the task is defined.
+        args = None if self._hooks.of_run else self._simple.decode(context.delivery.payload)
+        if args is None:  # also for a payload with headers or types, or with a wrong argument
             return run_plain(self._hooks, self._handle, context)
         function: Callable[..., Any] = self.function
-        context.task_call = self._parameters, args
+        context.task_call = self._parameters, args  # for what the task calls, such as `hold_limit`
         result = function(**args)
         kind = self._result_type
         return result if type(result) in kind.simple_types else kind.encode(result)
 
     async def _handle_simple_async(self, context: ExecutionContext) -> object:
-        if self._hooks.of_run or (args := self._simple.decode(context.delivery.payload)) is None:
+        args = None if self._hooks.of_run else self._simple.decode(context.delivery.payload)
+        if args is None:
             return await run_async(self._hooks, self._handle_async, context)
         function: Callable[..., Any] = self.function
         context.task_call = self._parameters, args
@@ -719,10 +825,13 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         return self.options, self._parameters
 
     def _handle(self, context: ExecutionContext) -> object:
+        """Run any job of a plain function: also a reaction, or a step that takes outputs."""
         function: Callable[..., R] = self._parameters.shape.by_name(self.function)
-        if self._limits is not None:
-            context.retry_on = None  # that of its hooks does not cover the decoding
-            function = partial(self._limits.call, function, context)
+        if self._policy is not None:
+            # An error of decoding is retried whatever `retry_on` says: during a deploy, another
+            # worker may understand the job. The policy sets it again when the function starts.
+            context.retry_on = None
+            function = partial(self._policy.call, function, context)
         envelope = envelope_of(context.payload)
         if envelope.ending is not None:
             kwargs = run_sync(reaction_arguments(self, envelope, context, blocking=True))
@@ -731,15 +840,17 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P], _WorkerSide):
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
         context.task_call = self._parameters, kwargs
+        # The caller's code may name other arguments than this version. A reaction has the ended
+        # job's arguments, which `reaction_arguments` has marked.
         if (self.sensitive or envelope.sensitive) and envelope.ending is None:
             mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
         return self._result_type.encode(function(**kwargs))
 
     async def _handle_async(self, context: ExecutionContext) -> object:
         function: Callable[..., Any] = self._parameters.shape.by_name(self.function)
-        if self._limits is not None:
-            context.retry_on = None  # that of its hooks does not cover the decoding
-            function = partial(self._limits.call_async, function, context)
+        if self._policy is not None:
+            context.retry_on = None  # as in `_handle`
+            function = partial(self._policy.call_async, function, context)
         envelope = envelope_of(context.payload)
         if envelope.ending is not None:
             kwargs = await reaction_arguments(self, envelope, context, blocking=False)
@@ -758,4 +869,4 @@ def result_type_of(task: Task[..., Any]) -> ResultType:
     return task._result_type
 
 
-explain_attributes(Task, "a task", TASK_ATTRIBUTES)
+explain_attributes(Task, "a task", TASK_ATTRIBUTES)  # such as Celery's `delay`

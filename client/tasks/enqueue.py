@@ -1,10 +1,23 @@
-"""The methods of `Task` that use the current client: `enqueue` and its relatives."""
+"""The methods of `Task` that use the current client: `enqueue` and its relatives.
+
+A job's way begins here. Each method does two things, and leaves the rest to one that takes a
+client, such as `Task.submit`:
+
+1. It drops the recurring schedule of the decorator (`_without_recurrence`), so the job runs once.
+2. It chooses the client. That is normally the current one, which `configure` or the environment
+   sets. In a database transaction, it is one that inserts the job into the *outbox*: a table from
+   which workers send the committed jobs to the cluster.
+
+Each method has an overload for async functions, so that the handle of an `async def` task has the
+type of the awaited result, and not of the coroutine. The leading parameters are positional-only,
+because every keyword belongs to the user's function.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable, Mapping
 from functools import partial
-from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
+from typing import Any, Generic, NamedTuple, ParamSpec, Self, TypeVar, overload
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import Duration
@@ -14,8 +27,9 @@ from timeball.client.messages import NewJob, Recurring
 from timeball.client.outbox import destination
 from timeball.client.tasks.app_middleware import around_create
 from timeball.client.tasks.full_queues import WhenFull
+from timeball.client.tasks.job_lookups import find_job
 from timeball.client.tasks.prepared import PreparedCall
-from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, find_job
+from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob
 from timeball.client.transport.outage import drop_frames
 
 P = ParamSpec("P")
@@ -32,6 +46,7 @@ class EnqueueMethods(Generic[P, R]):
 
     app: Any
     _connection: destination.Borrowed | None = None
+    """The application's database connection, in a copy that `using` has made."""
 
     def using(self, connection: object, /) -> Self:
         """Return a copy whose `enqueue` methods write to the outbox in a connection's transaction.
@@ -43,6 +58,8 @@ class EnqueueMethods(Generic[P, R]):
             connection: A session or connection of SQLAlchemy, a connection of psycopg 3, `sqlite3`
                 or Django, or the alias of a Django database. An async one needs `aenqueue`.
         """
+        # All threads share the task, so the connection goes into a copy. `__init__` would define
+        # the task again, and `copy.copy` returns the same one, which is pickled by name.
         bound = object.__new__(type(self))
         vars(bound).update(vars(self), _connection=destination.borrow(connection))
         return bound
@@ -68,9 +85,9 @@ class EnqueueMethods(Generic[P, R]):
             TimeballError: As for `Client.create`.
         """
         try:
-            return _once(self).submit(self._sync_client(), *args, **kwargs)
+            return _without_recurrence(self).submit(self._sync_client(), *args, **kwargs)
         except Unavailable as error:
-            drop_frames(error)
+            drop_frames(error)  # the client's own frames do not explain an outage
             raise
 
     @overload
@@ -82,7 +99,7 @@ class EnqueueMethods(Generic[P, R]):
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Like `enqueue`, for async code. It uses `current_client`."""
         try:
-            return await _once(self).submit(await self._client(), *args, **kwargs)
+            return await _without_recurrence(self).submit(await self._client(), *args, **kwargs)
         except Unavailable as error:
             drop_frames(error)
             raise
@@ -97,9 +114,9 @@ class EnqueueMethods(Generic[P, R]):
             TypeError: As for `enqueue`.
             InvalidRequest: An argument or an option is invalid.
         """
-        task = _once(self)
+        task = _without_recurrence(self)
         options = {k: v for k, v in task.options.items() if v is not None}
-        if "request_id" in options:
+        if "request_id" in options:  # it names a whole request, which the jobs of a batch share
             raise TypeError(f"{task.name}: a job of a batch has no request_id; use idempotency_key")
         return PreparedCall(task, task._new_job(args, kwargs, options))
 
@@ -117,7 +134,8 @@ class EnqueueMethods(Generic[P, R]):
     ) -> JobsOf[SyncTaskJob[R]]: ...
     def enqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Enqueue one job per call, in batches. See `submit_many` for the arguments and result."""
-        return _once(self).submit_many(self._sync_client(), calls, **_unless_default(when_full))
+        task = _without_recurrence(self)
+        return task.submit_many(self._sync_client(), calls, **_unless_default(when_full))
 
     @overload
     async def aenqueue_many(
@@ -133,7 +151,7 @@ class EnqueueMethods(Generic[P, R]):
     ) -> JobsOf[TaskJob[R]]: ...
     async def aenqueue_many(self, calls: Calls, /, *, when_full: WhenFull = "refuse") -> Any:
         """Like `enqueue_many`, for async code."""
-        task = _once(self)
+        task = _without_recurrence(self)
         return await task.submit_many(await self._client(), calls, **_unless_default(when_full))
 
     @overload
@@ -187,8 +205,9 @@ class EnqueueMethods(Generic[P, R]):
             KeyReused: A job of another task or queue has the key.
             Conflict: The job has too many unread messages.
         """
-        message = {"message_id": message_id, "value_type": value_type}
-        return _send_or_start(_once(self), self._sync_client(), key, args, topic, value, message)
+        task = _without_recurrence(self)
+        message = _Message(topic, value, message_id, value_type)
+        return _send_or_start(task, self._sync_client(), key=key, args=args, message=message)
 
     @overload
     async def asend_or_start(
@@ -227,8 +246,9 @@ class EnqueueMethods(Generic[P, R]):
     ) -> Any:
         """Like `send_or_start`, for async code."""
         client = await self._client()
-        message = {"message_id": message_id, "value_type": value_type}
-        return await _send_or_start(_once(self), client, key, args, topic, value, message)
+        task = _without_recurrence(self)
+        message = _Message(topic, value, message_id, value_type)
+        return await _send_or_start(task, client, key=key, args=args, message=message)
 
     @overload
     def job(self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /) -> SyncTaskJob[T]: ...
@@ -246,6 +266,7 @@ class EnqueueMethods(Generic[P, R]):
         Raises:
             NotFound: There is no such job, it is no longer retained, or it is another task's.
         """
+        # One coroutine serves both forms. With a blocking client it never suspends.
         return run_sync(find_job(self, job_id, blocking=True))
 
     @overload
@@ -270,6 +291,7 @@ class EnqueueMethods(Generic[P, R]):
     def get_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> R: ...
     def get_result(self: Any, execution_id: str, /, *, wait_ms: Duration | None = None) -> Any:
         """Wait for an execution and return its result: `result` with the current client."""
+        # The id may name a row in an outbox, which the cluster does not know.
         client = destination.reading_client(execution_id, self.app, blocking=True)
         return self.result(client, execution_id, wait_ms=wait_ms)
 
@@ -297,30 +319,53 @@ class EnqueueMethods(Generic[P, R]):
         return await destination.enqueuing_client(self._connection, self.app)
 
 
-def _send_or_start(
-    task: Any, client: Any, key: str, args: Any, topic: str, value: Any, message: dict[str, Any]
-) -> Any:
-    """Give the job its task's options, hooks and middleware, as `Task.submit` does."""
+class _Message(NamedTuple):
+    topic: str
+    value: Any
+    message_id: str | None
+    value_type: Any
+
+
+def _send_or_start(task: Any, client: Any, *, key: str, args: Any, message: _Message) -> Any:
+    """Return a handle, or with a `Client` a coroutine.
+
+    The job may be new, so it gets its task's options, hooks and middleware, as in `Task.submit`.
+    They run in this order: the hooks (`send_prepared`), the app's middleware, and the request.
+    """
     task = task.with_options(idempotency_key=key)
+    # A request id is no field of a job. The message's id makes this request safe to repeat.
     options = {k: v for k, v in task.options.items() if v is not None and k != "request_id"}
     job = task._job_of_call(tuple(args) if isinstance(args, list) else args, options)
 
     def send(job: NewJob) -> Any:
-        return client.send_or_start(job, topic, value, aliases=task.aliases, **message)
+        return client.send_or_start(
+            job,
+            message.topic,
+            message.value,
+            aliases=task.aliases,  # the key's job may be from before a rename of the task
+            message_id=message.message_id,
+            value_type=message.value_type,
+        )
 
-    def create(jobs: list[NewJob]) -> Any:
+    def through_middleware(jobs: list[NewJob]) -> Any:
         return around_create(task.app, client, send, jobs[0])
 
-    return task._bound(client, partial(send_prepared, client, [OutgoingCall(task, job)], create))
+    create = partial(send_prepared, client, [OutgoingCall(task, job)], through_middleware)
+    return task._create_with_handle(client, create)
 
 
 def _unless_default(when_full: WhenFull) -> dict[str, WhenFull]:
-    """A user's wrapper or mock of `submit_many` may take only the client and the calls."""
+    """Return the keyword only if it is set: a user's wrapper of `submit_many` may lack it."""
     return {} if when_full == "refuse" else {"when_full": when_full}
 
 
-def _once(task: Any) -> Any:
-    """Return the task without the recurring schedule of its decorator."""
+def _without_recurrence(task: Any) -> Any:
+    """Return the task without the recurring schedule of its decorator.
+
+    Workers declare that schedule, and an enqueue means "run it now as well". A recurring schedule
+    from `with_options` is another object. It is refused: dropping it would ignore what the caller
+    asked for, and keeping it would add an endless job with each call.
+    """
     schedule = task.options.get("schedule")
     if not isinstance(schedule, Recurring):
         return task

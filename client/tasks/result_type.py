@@ -1,8 +1,15 @@
 """Checks a task's result in its worker, and decodes it for the caller that reads it.
 
-The rule is that of arguments: the worker decodes its own result and compares it with the original.
-The work is done by then, so a difference does not fail the attempt. It is stored beside the result
-as `ResultTypes`, from which a reader restores the value or raises.
+A result must arrive equal to what the task returned, or else raise. MessagePack alone would change
+it silently: a date may become a string, a tuple a list, a subclass its base. So the worker decodes
+its own result and compares it with the original, as an enqueue does with arguments. The work is
+done by then, and a retry would repeat it, so a difference does not fail the attempt. It is stored
+beside the result as `ResultTypes`, from which a reader restores the value or raises.
+
+    plain    the result as a reader gets it from MessagePack, before the annotation is applied
+    hint     restores the type of one part, where the annotation does not (a tuple under `Any`)
+    altered  says what differs, if even the hints do not restore the value
+    simple   a type such as `int` or `str` that fits the annotation and needs no conversion
 """
 
 from __future__ import annotations
@@ -42,15 +49,21 @@ from timeball.client.values.value_types import (
 )
 
 _defined: weakref.WeakValueDictionary[int, ResultType] = weakref.WeakValueDictionary()
+"""Those of all tasks, in order of definition. It is weak, so that it keeps no task alive."""
 _numbers = itertools.count()
 
 
 class ResultType:
-    """The return type of one task. It is resolved on first use, so any annotation is accepted."""
+    """The return type of one task. It is resolved on first use, so any annotation is accepted.
+
+    At its definition, a task may name a class that is not imported yet. And a task whose results
+    nobody reads must work whatever its annotation is.
+    """
 
     def __init__(
         self, function: Callable[..., Any], task: str, is_checked: bool, only_warns: bool = False
     ) -> None:
+        """`is_checked` is the task's `check_result`, and `only_warns` `check_arguments="warn"`."""
         self._only_warns = only_warns
         self._function = function
         self.task = task
@@ -61,9 +74,14 @@ class ResultType:
 
     @staticmethod
     def find(task: str, key: str) -> ValueType | None:
-        """Return the type with this `ValueType.key` that a task of this process returns."""
-        for reference in reversed(_defined.valuerefs()):
-            if (each := reference()) is not None and each.task == task:
+        """Return the type with this `ValueType.key` that a task of this process returns.
+
+        A workflow's step needs it to restore its parent's output. Several tasks may have the name,
+        as after a reload; the latest one has the classes that are in use.
+        """
+        for reference in reversed(_defined.valuerefs()):  # a copy: other threads may define tasks
+            each = reference()
+            if each is not None and each.task == task:
                 with suppress(TypeError):
                     if each.type.key == key:
                         return each.type
@@ -83,69 +101,80 @@ class ResultType:
             return ANY
 
     def encode(self, result: Any) -> Any:
-        """Return a return value itself, or `Prepared` if it is stored in another form."""
-        stored = self._stored(result)
+        """Return a return value itself, or `Prepared` if it is stored in another form.
+
+        `Prepared` keeps the original, because middleware must see what the task returned. For the
+        same reason a `ResultNotStored` is not raised here: middleware may yet replace the result.
+        """
+        stored = self._stored_form(result)
         return result if stored is result else Prepared(result, stored, self.encode)
 
-    def _stored(self, result: Any) -> Any:
-        if result is None or isinstance(result, msgspec.Raw):
+    def _stored_form(self, result: Any) -> Any:
+        """Return what the worker reports: a value, a value with its types, or `ResultNotStored`."""
+        if result is None or isinstance(result, msgspec.Raw):  # the latter is encoded already
             return result
-        kind, other_keys = self._prepared
+        kind, other_keys = self._encoding  # first, because it fills `simple_types`
         if type(result) in self.simple_types:
             return result
         try:
             stored, packed = _pack(kind, result, other_keys)
+            # Bytes and text arrive as they are, and may be large, so they are not copied.
             plain = stored if type(stored) in (bytes, str) else msgspec.msgpack.decode(packed)
         except Exception as error:  # noqa: BLE001 (encoding runs the user's code)
-            return ResultNotStored(_fault(kind, result, error))
+            return ResultNotStored(_explain_encoding_error(kind, result, error))
         if len(packed) > MAX_STORED_BYTES:
-            return stored
+            return stored  # the report refuses it for its size, so a comparison would be wasted
         has_timestamps = utc_offsets.TIMESTAMP.search(packed) is not None
-        del packed
-        types = _describe(result, plain, kind) if self.is_checked else ResultTypes()
-        if self._only_warns and self.is_checked:
-            types = self._unchecked(result, plain, kind, types)
-        if has_timestamps and self.is_checked:
-            with suppress(TypeError, ValueError):  # only MessagePack can encode it
-                builtins = with_native_types(kind.adapt(result), str_keys=other_keys)
-                types = msgspec.structs.replace(types, utc_offsets=utc_offsets.offsets_in(builtins))
+        del packed  # it may be hundreds of MiB, and the comparison makes another copy
+
+        types = ResultTypes()
+        if self.is_checked:
+            types = _types_to_restore(result, plain, kind)
+            if self._only_warns:
+                types = self._allow_misfit(result, plain, kind, types)
+            if has_timestamps:
+                types = _with_utc_offsets(types, result, kind, other_keys)
+        # Most results need no types, and stay bare for readers in any language. One that happens to
+        # look like a value with types is wrapped anyway, or its reader would unwrap it.
         if types == ResultTypes() and split_result(plain)[1] is None:
             return stored
-        typed = {TYPES_KEY: types, "value": stored}
         if types.hints and len(encode_request(types)) > MAX_PAYLOAD_BYTES:
+            # Without its hints the value would arrive changed, so its reader raises instead.
             problem = "result: no room to store the types within it; annotate the return type"
-            typed[TYPES_KEY] = ResultTypes(altered=types.altered or problem)
-        return typed
+            types = ResultTypes(altered=types.altered or problem)
+        return {TYPES_KEY: types, "value": stored}
 
-    def _unchecked(
+    def _allow_misfit(
         self, result: Any, plain: Any, kind: ValueType, types: ResultTypes
     ) -> ResultTypes:
-        """Return the types with which a plain result that does not fit arrives as it is."""
-        try:
+        """Return the types with which a plain result that does not fit arrives as it is.
+
+        This is for old code with wrong annotations. Its reader is told to ignore the annotation.
+        """
+        with suppress(ValueError):
             kind.decode(plain)
             if not types.altered:
-                return types
-        except ValueError:
-            pass
-        if (own := compare_result(result, plain, ANY)).altered:
-            return types
+                return types  # it fits
+        unannotated = compare_result(result, plain, ANY)
+        if unannotated.altered:
+            return types  # it would arrive changed, which even "warn" does not allow
         problem = (
             f"the {type(result).__name__} that {self.task} returns does not fit its annotation"
         )
         log_misfit(self.task, problem)
-        return ResultTypes(own.hints, actual_type=UNCHECKED)
+        return ResultTypes(unannotated.hints, actual_type=UNCHECKED)
 
     def __call__(self, stored: Any, types: ResultTypes | None = None) -> Any:
         """Return the value that the task returned. Raises TypeError if that is not possible."""
         remedy = "client.execution(...).result has the stored value"
-        if types is None:
+        if types is None:  # an older node does not take them out of the value
             stored, types = split_result(stored)
         if types is not None and types.altered:
             raise TypeError(
                 f"the result of task {self.task!r} was not stored as it was returned "
                 f"({types.altered}); {remedy}"
             )
-        if stored is None and self._only_warns:
+        if stored is None and self._only_warns:  # None is stored unchecked, and so never marked
             return None
         try:
             return decode_result(self.type, stored, types)
@@ -156,11 +185,11 @@ class ResultType:
             ) from None
 
     @functools.cached_property
-    def _prepared(self) -> tuple[ValueType, bool]:
+    def _encoding(self) -> tuple[ValueType, bool]:
         """The type to encode by, and whether it has dict keys that must become strings."""
         try:
             kind = self.type
-        except TypeError:  # `__call__` reports it
+        except TypeError:  # the reader reports it; the finished job must not fail for it
             kind = ANY
         self.simple_types |= kind.simple_types
         return kind, has_other_keys(kind.kind)
@@ -168,6 +197,9 @@ class ResultType:
 
 def _pack(kind: ValueType, result: Any, other_keys: bool) -> tuple[Any, bytes]:
     """Return a result in a form that can be encoded, and its encoding."""
+    # Most results are encoded directly. That would succeed, but in the wrong form, if keys must
+    # become strings, if a codec or Pydantic has its own form for a class that msgspec knows, or if
+    # a numpy array stands where the annotation has a list.
     if not (other_keys or codecs.hidden or kind.has_dumpers):
         with suppress(InvalidRequest):
             packed = encode_request(result)
@@ -177,16 +209,16 @@ def _pack(kind: ValueType, result: Any, other_keys: bool) -> tuple[Any, bytes]:
     return msgspec.msgpack.decode(packed), packed
 
 
-def _fault(kind: ValueType, result: Any, error: Exception) -> str:
+def _explain_encoding_error(kind: ValueType, result: Any, error: Exception) -> str:
     """Return which part of a result cannot be encoded, and what to do."""
     if inspect.iscoroutine(result):
-        result.close()
+        result.close()  # or Python would also warn that it was never awaited
         return (
             f"it returned the coroutine {result.__qualname__}, which has not run; await it in an "
             "`async def` task. A decorator of such a task needs an `async def` wrapper"
         )
     try:
-        to_plain(kind.adapt(result))
+        to_plain(kind.adapt(result))  # this slower way names the part, which msgspec does not
     except Altered as altered:
         return f"{altered.within('result').field}: {altered.detail}"
     except Exception:  # noqa: BLE001, S110 (the same error again)
@@ -194,11 +226,28 @@ def _fault(kind: ValueType, result: Any, error: Exception) -> str:
     return f"result: {type(error).__name__}: {error}"
 
 
-def _describe(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
+def _types_to_restore(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
     """Return what a reader needs besides `plain` to get `result`, or why it cannot."""
     types = compare_result(result, plain, kind)
-    if types.altered and (actual := type_of(result)) is not None:
-        other = compare_result(result, plain, actual)
-        if not other.altered:
-            return ResultTypes(other.hints, types.altered, actual.key)
-    return types
+    if not types.altered:
+        return types
+    # The annotation does not restore it, but the value's own type may. It stays altered for this
+    # task's readers. A later step whose parameter has that type can still take it.
+    actual = type_of(result)
+    if actual is None:
+        return types
+    as_actual = compare_result(result, plain, actual)
+    if as_actual.altered:
+        return types
+    return ResultTypes(as_actual.hints, types.altered, actual.key)
+
+
+def _with_utc_offsets(
+    types: ResultTypes, result: Any, kind: ValueType, other_keys: bool
+) -> ResultTypes:
+    """Add the offsets that timestamps lack, or midnight in Tokyo would arrive as the day before."""
+    try:
+        builtins = with_native_types(kind.adapt(result), str_keys=other_keys)
+        return msgspec.structs.replace(types, utc_offsets=utc_offsets.offsets_in(builtins))
+    except (TypeError, ValueError):  # only MessagePack can encode it, so its times arrive in UTC
+        return types

@@ -1,9 +1,22 @@
-"""The handle of a task's job: its state, progress and result, and how a stored id finds it."""
+"""The handle of a task's job: its state, progress and result.
+
+`enqueue` returns a handle, which `bind` makes from the cluster's response. `result` goes through
+`_BoundJob._read` and the task to `wait_for_result`, which waits and decodes. The logic is written
+once, in the coroutines of `_BoundJob`. `TaskJob` awaits them. `SyncTaskJob` runs them in one step
+with `run_sync`, because with a blocking client they never suspend.
+
+Two cases complicate a handle:
+
+- A job that was enqueued in a database transaction is at first only a *row* in the outbox, until a
+  worker *relays* it to the cluster. Reads meanwhile raise `Unsent`: `RowPending`, or `RowRefused`.
+- A durable task may be replayed after the job has left the history. So its reads are `remembered`:
+  they stay live, but fall back on the earlier response. `by_handle` marks a read as a handle's,
+  which may repeat even the outcome of a job that is gone.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import (
@@ -21,14 +34,12 @@ from typing import (
 from msgspec.structs import astuple
 
 from timeball.client.api import facts
-from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
 from timeball.client.api.handle_checks import explain_mistakes
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
-from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.definitions.times import Duration, duration_ms
-from timeball.client.errors import NotFound, TimeballError, from_problem
+from timeball.client.errors import NotFound, from_problem
 from timeball.client.messages import (
     ENDED,
     AttemptView,
@@ -39,7 +50,6 @@ from timeball.client.messages import (
     Replayed,
     ResultTypes,
     SleepEnded,
-    clip,
 )
 from timeball.client.messages.durations import either
 from timeball.client.outbox.destination import (
@@ -47,17 +57,16 @@ from timeball.client.outbox.destination import (
     RowPending,
     RowRefused,
     Unsent,
-    finding_client,
     reading_client,
     wait_limit,
 )
 from timeball.client.runtime.internals import internal
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.replies import Asking, SyncAsking
-from timeball.client.tasks.schedule_lookups import app_queue
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
 
 _RELAY_WAIT_MS = 100
+"""How long `_locate` waits for a row's job. It is short, as the same call awaits the job's end."""
 _POLLS_OF_A_WAIT = 3
 """A task that finds a job scheduled this often is waiting for it."""
 
@@ -88,7 +97,7 @@ class TaskFailed(Exception):
     """
 
     def __init__(self, task: str, execution: ExecutionView) -> None:
-        super().__init__(task, execution)
+        super().__init__(task, execution)  # as the `args`, so that it can be pickled
         self.execution = execution
         last = _last_failure(execution)
         self.error_type = last.error_type if last else ""
@@ -106,6 +115,7 @@ class TaskFailed(Exception):
 
 
 def _last_failure(execution: ExecutionView) -> AttemptView | None:
+    """Return the latest attempt that has an error. A later one may have been released."""
     return next((each for each in reversed(execution.attempts) if each.error_type), None)
 
 
@@ -120,7 +130,8 @@ def wait_for_result(
 ) -> Any:
     """Return a decoded result, or with a `Client` a coroutine. Raises `TaskFailed` or TimeoutError.
 
-    With `names`, the job of any other task raises `NotFound`.
+    With `names`, the job of any other task raises `NotFound`. That is for an id from the caller,
+    whose result would otherwise be shown, and decoded by the wrong type.
     """
 
     async def read() -> Any:
@@ -128,8 +139,13 @@ def wait_for_result(
         if names is not None and execution.task not in names:
             raise NotFound(f"task {task!r} has no job {execution_id!r}")
         if execution.state not in ENDED:
-            ask = partial(invoke, client, "wait_reason", timeout_ms=REASON_TIMEOUT_MS)
-            reason = await known_reason(ask(execution.execution_id)) if wait_ms else None
+            reason = None
+            if wait_ms:  # a caller that only checks may do so often, and gets no second request
+                # The caller's time is up already, so this has a short limit, and may fail.
+                request = invoke(
+                    client, "wait_reason", execution.execution_id, timeout_ms=REASON_TIMEOUT_MS
+                )
+                reason = await known_reason(request)
             raise TimeoutError(with_reason(_describe_unfinished(task, execution), reason))
         if execution.state != "succeeded":
             raise TaskFailed(task, execution)
@@ -165,7 +181,7 @@ def _warn_of_held_slot(context: Any, task: str) -> None:
 
 @internal
 class _Binding:
-    """Makes handles."""
+    """Makes handles. It is a base of its own only to keep `of` out of an editor's completion."""
 
     __slots__ = ()
 
@@ -179,20 +195,26 @@ class _Binding:
 class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
     """A `JobCreated` that remembers its task and client.
 
-    They are not fields, so it is encoded and printed as a `JobCreated`. Handles of one execution
-    are equal, however they were obtained.
+    They are not fields, so it is encoded and printed as a `JobCreated`. The struct is frozen, so
+    they are kept in `vars(self)`: `client`, and `read`, which waits for the result and decodes it.
+    A copy that msgspec has made lacks both.
+
+    Handles of one execution are equal, however they were obtained: that of an enqueue has other
+    fields than that of `Task.job`. A job that a batch has refused has a `problem` and no id.
     """
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, _BoundJob) and self.id:
             return self.id == other.id
-        return astuple(self) == astuple(other) if isinstance(other, JobCreated) else NotImplemented
+        if isinstance(other, JobCreated):
+            return astuple(self) == astuple(other)
+        return NotImplemented
 
     def __hash__(self) -> int:
-        return JobCreated.__hash__(self)
+        return JobCreated.__hash__(self)  # by id; defining `__eq__` has removed the inherited one
 
     def __ne__(self, other: object) -> bool:
-        return not self == other
+        return not self == other  # the struct's own `!=` would compare the fields
 
     def __repr__(self) -> str:
         return repr(JobCreated(*astuple(self)))
@@ -201,7 +223,7 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
         return JobCreated, astuple(self)  # a client cannot be pickled
 
     def __copy__(self) -> Self:
-        return self
+        return self  # it is frozen, and a real copy would lose its client
 
     @property
     def id(self) -> str:
@@ -211,7 +233,7 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
     def _read(self, wait_ms: Duration) -> Any:
         if self.problem is not None:
             raise from_problem(self.problem)
-        if not self.execution_id:
+        if not self.execution_id:  # a recurring job need not have one
             raise ValueError(
                 f"job {self.job_id} has no execution yet: pass an id from "
                 "client.executions(job=...) to task.result(client, execution_id)"
@@ -221,6 +243,7 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
         return vars(self)["read"](self.execution_id, wait_ms=wait_ms)
 
     async def _call(self, method: str, /, **options: Any) -> Any:
+        """Call a method of the handle's client with its id."""
         if self.problem is not None:
             raise from_problem(self.problem)
         if vars(self).get("client") is None:
@@ -236,9 +259,9 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
     async def _read_state(self, **freshness: Any) -> JobState:
         try:
             execution: ExecutionView = await self._call("execution", **freshness)
-        except RowPending:
+        except RowPending:  # to the caller, a committed row is a job that waits
             return "scheduled"
-        except RowRefused:
+        except RowRefused:  # like a dead letter, it stays until an operator retries it
             return "dead"
         if execution.state == "leased":  # a short task ends before it is marked as running
             return "running"
@@ -247,10 +270,11 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
         return cast("JobState", execution.shown_state)
 
     def _warn_if_polling(self, execution: ExecutionView) -> None:
-        """Like `warn_if_blocking`. A durable task may free its slot between two polls."""
+        """Like `warn_if_blocking`. A durable task is exempt: it may free its slot between polls."""
         context = calling_execution()
         if context and context.queue == execution.queue and context.durable is None:
-            vars(self)["polls"] = polls = vars(self).get("polls", 0) + 1
+            polls = vars(self).get("polls", 0) + 1
+            vars(self)["polls"] = polls
             if polls == _POLLS_OF_A_WAIT:
                 _warn_of_held_slot(context, execution.task)
 
@@ -262,23 +286,32 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
             leases = (await self._call("execution")).attempts
         except Unsent:
             return None
-        own = [each.progress for each in leases if each.attempt == leases[-1].attempt]
-        return next((each for each in reversed(own) if each is not None), None)
+        # A durable task's attempt has a lease for each resumption, and its progress carries over.
+        # That of an earlier attempt does not.
+        for lease in reversed(leases):
+            if lease.attempt == leases[-1].attempt and lease.progress is not None:
+                return lease.progress
+        return None
 
     async def _cancel(self, force: bool) -> bool:
         return await self._cancel_by_handle(self.id, force)
 
     @facts.changes(shown_as="cancel", one_deadline=False)
     async def _cancel_by_handle(self, _job_id: str, force: bool) -> bool:
-        """A replay recognises this call by its arguments, and must get the same answer."""
+        """Cancel the job, and return whether this call has ended it.
+
+        The read and the cancel are logged as one change, or a durable task's replay would find the
+        job ended and get False. The log recognises the call by its arguments, hence `_job_id`.
+        """
         # The cluster responds "cancelled" to every cancel of a job, not only to the first.
         was_open = await self._state(consistency="strong") not in ENDED
         try:
-            return (await self._call("cancel", force=force)).status != "finished" and was_open
+            cancelled = await self._call("cancel", force=force)
         except (NotFound, RowRefused):  # a job in the archive can only be read
             if await self._state() not in ENDED:
                 raise
             return False
+        return cancelled.status != "finished" and was_open
 
     async def _set_paused(self, method: str, **options: Any) -> bool:
         changed: PauseChanged = await self._call(method, **options)
@@ -287,7 +320,7 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
     async def _move(self, method: str, **when: Any) -> bool:
         try:
             return bool(await self._call(method, **when))
-        except RowRefused:
+        except RowRefused:  # it counts as dead
             return False
 
     async def _continue(self, drop_messages: bool, **options: object) -> Self:
@@ -298,12 +331,16 @@ class _BoundJob(JobCreated, _Binding, frozen=True, gc=True, dict=True):
         return self.of(created, vars(self)["read"], client)
 
     async def _locate(self) -> tuple[Any, str]:
-        """Return a client that reads streams, and the execution. An outbox's row must be sent."""
+        """Return a client that reaches the cluster itself, and the execution's id there.
+
+        The client of an outbox's handle passes on only simple calls, and no stream. So this first
+        finds the row's job, and raises `RowPending` if there is none yet.
+        """
         client = vars(self).get("client")
         if self.problem is None and client is not None and not self.id.startswith(ID_PREFIX):
             return client, self.id
         found = (await self._call("wait", wait_ms=_RELAY_WAIT_MS)).execution_id
-        return reading_client(found, None, isinstance(client, SyncClient)), found
+        return reading_client(found, app=None, blocking=isinstance(client, SyncClient)), found
 
     async def _send(self, **message: Any) -> MessageSent:
         sent: MessageSent = await self._call("send_message", **message)
@@ -390,7 +427,12 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
             TimeoutError: The job did not end within `wait`. It keeps running.
         """
         return SyncStreamReader(
-            self._locate, name, item_type, after, follow, either("wait", wait, wait_ms)
+            locate=self._locate,
+            name=name,
+            kind=item_type,
+            after=after,
+            follow=follow,
+            wait_ms=either("wait", wait, wait_ms),
         )
 
     def cancel(self, *, force: bool = False) -> bool:
@@ -525,7 +567,12 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
     ) -> StreamReader[Any]:
         """Like `SyncTaskJob.stream`, for ``async for``."""
         return StreamReader(
-            self._locate, name, item_type, after, follow, either("wait", wait, wait_ms)
+            locate=self._locate,
+            name=name,
+            kind=item_type,
+            after=after,
+            follow=follow,
+            wait_ms=either("wait", wait, wait_ms),
         )
 
     async def cancel(self, *, force: bool = False) -> bool:
@@ -577,73 +624,7 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         )
 
 
-explain_mistakes(SyncTaskJob, TaskJob)
-
-
-async def find_job(task: Any, given: str, blocking: bool) -> Any:
-    """Return a handle; see `Task.job`. The error does not show whether another task has the id."""
-    with suppress(NotFound):
-        client = finding_client(given, task.app, blocking)
-        if await facts.is_own(
-            given, f"{task.name} in {task.queue}", partial(_is_job_of, task, client, given)
-        ):
-            created = JobCreated("created", job_id_of(given), given)
-            return bind(client, partial(task._result, client), lambda: False, created)
-    hint = ""
-    if getattr(calling_execution(), "durable", None) is not None:
-        hint = ". In a durable task, keep the handle or the value from before the wait"
-    raise NotFound(
-        f"task {task.name!r} has no job {clip(given, 80)!r} in queue {task.queue!r}, or it is no "
-        "longer retained. For a job in another queue, use "
-        f"with_options(queue=...).job(...){hint}"
-    )
-
-
-def _may_use(task: Any, queue: str) -> bool:
-    """Whether a queue is the task's, or may have been.
-
-    `App("shop", queue=tenant)` is one of several deployments, which must not see each other's jobs.
-    """
-    if task.app is None or "queue" in task._given_options:
-        return bool(queue == task.queue)
-    return queue == task.queue or app_queue(task) in (queue, "default", task.app.name)
-
-
-async def _is_job_of(task: Any, client: Client | SyncClient, given: str) -> bool:
-    """The read is strong: another process may have created the job."""
-    names = (task.name, *task.aliases)
-    try:
-        execution = await invoke(client, "execution", given, consistency="strong")
-    except Unsent as unsent:  # the outbox is the app's own
-        return unsent.row.name in names and _may_use(task, unsent.row.queue)
-    is_in_queue = execution.queue == task.queue
-    if execution.task not in ("", *names) or not _may_use(task, execution.queue):
-        return False
-    if execution.task and is_in_queue:
-        return True
-    job = await invoke(client, "job", given)
-    # Only the payload has a long name, or that of a job from before 0.4.
-    name = execution.task or (isinstance(job.payload, dict) and job.payload.get("task"))
-    if name not in names or is_in_queue:
-        return name in names
-    if job.app != task.app.name:
-        return False
-    # A replay keeps a job that it has found, also while the workers of a former release serve it.
-    was_found = any(facts.was_own(given, f"{each} in ") for each in names)
-    return was_found or not await _has_other_fleet(task, client, execution)
-
-
-async def _has_other_fleet(
-    task: Any, client: Client | SyncClient, execution: ExecutionView
-) -> bool:
-    """Whether a job's queue is another tenant's, rather than one that the task has left."""
-    described = {"app": task.app.name, "task": execution.task, "own_queue": task.queue}
-    try:
-        return bool(await invoke(client, "other_fleet", execution.queue, **described))
-    except TimeballError as error:
-        if lacks_route(error):
-            return False
-        raise
+explain_mistakes(SyncTaskJob, TaskJob)  # habits from other task queues, such as polling `status`
 
 
 def bind(
@@ -652,10 +633,14 @@ def bind(
     status_may_differ: Callable[[], bool],
     created: Any,
 ) -> Any:
-    """Give a `JobCreated`, or each in a list, the methods of a handle. Keep a test double."""
+    """Give a `JobCreated`, or each in a list, the methods of a handle.
+
+    `status` is the outcome of the enqueue, and users mistake it for the job's state. Reading it
+    warns, unless `status_may_differ` says that it can be more than "created", as with a key.
+    """
     if isinstance(created, list):
-        return list(map(partial(bind, client, read, lambda: True), created))  # any may be refused
-    if not isinstance(created, JobCreated):
+        return [bind(client, read, lambda: True, each) for each in created]  # any may be refused
+    if not isinstance(created, JobCreated):  # a user's test has replaced the client by a mock
         return created
     kind = TaskJob if isinstance(client, Client) else SyncTaskJob
     job: _BoundJob = kind.of(created, read, client)
@@ -663,6 +648,8 @@ def bind(
     return job
 
 
+# A `list` is invariant, so a program that annotates a batch as `list[JobCreated]` would not pass
+# its type checker with a list of handles.
 if TYPE_CHECKING:
 
     class JobsOf(list[JobCreated], Generic[J]):

@@ -1,4 +1,17 @@
-"""The type that `App.running` returns. The worker's package, a layer above, implements it."""
+"""`Running`, the type that `App.running` returns, and what tasks know of such a worker.
+
+`app.running()` runs a worker inside the user's own program. That worker reads the app's tasks and
+schedules once, when it starts. Whatever is defined afterwards is *late*: the worker ignores it, so
+the definition warns. The worker's package is a layer above this one, and tasks cannot import it. So
+the worker implements `Running` there, and the two sides share the variables of this module.
+
+A notebook is different, because its user defines a task in one *cell* and calls `start` again in
+the next. A warning at once would be false, so it waits. For example:
+
+    cell 1   app.running().start()      the worker adds the app to `SERVED_APPS`
+    cell 2   @app.task(schedule=...)    the task is late; its warning goes to `LATE_IN_CELLS`
+    cell 3   app.running().start()      removes that warning, which is logged after 30 s otherwise
+"""
 
 from __future__ import annotations
 
@@ -10,16 +23,24 @@ from typing import Self
 from timeball.client.runtime.later import soon_or_at_exit
 
 SERVED_APPS: list[object] = []
-"""The apps whose worker runs in this process, with all the tasks that they had at its start."""
+"""The apps whose worker runs in this process, once for each worker. `App` warns of a late task of
+these. A worker of only some queues is not listed, because a late task may be another worker's."""
 SCHEDULED_APPS: list[object] = []
-"""Those of them whose worker declares schedules."""
+"""Those of them whose worker declares schedules. For any other, a late schedule changes nothing."""
+
+# These two are by the app's name, because a cell that runs again makes a new `App` of that name.
+# Each `start` removes the entries of its app.
 DEFINED_IN_CELLS: dict[str, set[str]] = {}
-"""By an app's name, the tasks that a notebook has defined since that app's last `start`."""
+"""The tasks that a notebook has defined since the last `start`. The worker still has the old code
+of these, and warns when it is used."""
 LATE_IN_CELLS: dict[str, str] = {}
-"""By an app's name, the warning of a schedule that its next `start` would make needless."""
+"""The warning of a late schedule, while it waits for a `start` that would make it needless."""
 _NEXT_CELL_S = 30.0
+"""The time that a person gets to run the cell with `start`."""
+
 IMPORTED_NS = time.time_ns()
-"""About when this process loaded its tasks. A file that has changed later may have newer code."""
+"""About when this process loaded its tasks. A file that has changed later may have newer code, so
+under a reloader, this process's worker yields to one that has loaded that."""
 
 
 def late_warning(what: str) -> str:
@@ -32,18 +53,24 @@ def late_warning(what: str) -> str:
 
 
 def log_late_schedule(app: str, what: str, *, is_in_cell: bool) -> None:
-    """Log `late_warning`. A notebook first gets the time to call `start` again."""
+    """Log `late_warning`. A notebook first gets the time to call `start` again.
+
+    A schedule needs this more than a task does: no enqueue will ever find that it has no worker.
+    """
     log = logging.getLogger("timeball.worker")
-
-    def log_unless_started() -> None:
-        if text := LATE_IN_CELLS.pop(app, None):
-            log.warning("%s", text)
-
     if not is_in_cell:
         log.warning("%s", late_warning(what))
-    elif app not in LATE_IN_CELLS:
-        LATE_IN_CELLS[app] = late_warning(what)
-        soon_or_at_exit(log_unless_started, _NEXT_CELL_S)
+        return
+    if app in LATE_IN_CELLS:
+        return  # one warning is enough, because the same `start` fixes all
+
+    def log_unless_started() -> None:
+        text = LATE_IN_CELLS.pop(app, None)
+        if text is not None:
+            log.warning("%s", text)
+
+    LATE_IN_CELLS[app] = late_warning(what)
+    soon_or_at_exit(log_unless_started, _NEXT_CELL_S)  # the timer's thread does not delay an exit
 
 
 class Running(ABC):

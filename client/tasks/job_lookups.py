@@ -1,0 +1,98 @@
+"""Finds the handle of a task's job from a stored id; see `Task.job`.
+
+An id may come from a URL, and ids can be guessed. So a task finds only its own jobs, and not those
+of another task or of another *tenant*: a deployment of the same app with queues of its own. But a
+deploy may also move a task to another queue, and its earlier jobs must still be found. What tells
+the two apart is whether workers with other code (another *fleet*) serve the job's queue.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from timeball.client.api import facts
+from timeball.client.api.base import job_id_of
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient, invoke
+from timeball.client.compatibility.older_servers import lacks_route
+from timeball.client.errors import NotFound, TimeballError
+from timeball.client.messages import ExecutionView, JobCreated, clip
+from timeball.client.outbox.destination import Unsent, finding_client
+from timeball.client.runtime.running import calling_execution
+from timeball.client.tasks.results import bind
+from timeball.client.tasks.schedule_lookups import app_queue
+
+
+async def find_job(task: Any, given: str, blocking: bool) -> Any:
+    """Return a handle; see `Task.job`. The error does not show whether another task has the id."""
+    with suppress(NotFound):
+        client = finding_client(given, task.app, blocking)
+        owner = f"{task.name} in {task.queue}"  # a durable run stores the answer under this text
+        if await facts.is_own(given, owner, partial(_is_job_of, task, client, given)):
+            created = JobCreated("created", job_id_of(given), given)
+            return bind(client, partial(task._result, client), lambda: False, created)
+    hint = ""
+    if getattr(calling_execution(), "durable", None) is not None:
+        hint = ". In a durable task, keep the handle or the value from before the wait"
+    raise NotFound(
+        f"task {task.name!r} has no job {clip(given, 80)!r} in queue {task.queue!r}, or it is no "
+        "longer retained. For a job in another queue, use "
+        f"with_options(queue=...).job(...){hint}"
+    )
+
+
+def _may_use(task: Any, queue: str) -> bool:
+    """Whether a queue is the task's, or may have been.
+
+    `App("shop", queue=tenant)` is one of several deployments, which must not see each other's jobs.
+    """
+    if queue == task.queue:
+        return True
+    if task.app is None or "queue" in task._given_options:  # the caller has named the queue
+        return False
+    own_queue = app_queue(task)
+    may_be_tenant = own_queue not in ("default", task.app.name)
+    return queue == own_queue or not may_be_tenant
+
+
+async def _is_job_of(task: Any, client: Client | SyncClient, given: str) -> bool:
+    """Whether the id is this task's. The read is strong: another process may have created it."""
+    names = (task.name, *task.aliases)
+    try:
+        execution = await invoke(client, "execution", given, consistency="strong")
+    except Unsent as unsent:  # the outbox is the app's own
+        return unsent.row.name in names and _may_use(task, unsent.row.queue)
+    is_in_queue = execution.queue == task.queue
+    if execution.task not in ("", *names) or not _may_use(task, execution.queue):
+        return False
+    if execution.task and is_in_queue:
+        return True
+    job = await invoke(client, "job", given)
+    # Only the payload has a long name, or that of a job from before 0.4.
+    name = execution.task
+    if not name and isinstance(job.payload, dict):
+        name = job.payload.get("task")
+    if name not in names:
+        return False
+    if is_in_queue:
+        return True
+    if job.app != task.app.name:
+        return False
+    # A replay keeps a job that it has found, also while the workers of a former release serve it.
+    was_found = any(facts.was_own(given, f"{each} in ") for each in names)
+    return was_found or not await _has_other_fleet(task, client, execution)
+
+
+async def _has_other_fleet(
+    task: Any, client: Client | SyncClient, execution: ExecutionView
+) -> bool:
+    """Whether a job's queue is another tenant's, rather than one that the task has left."""
+    described = {"app": task.app.name, "task": execution.task, "own_queue": task.queue}
+    try:
+        return bool(await invoke(client, "other_fleet", execution.queue, **described))
+    except TimeballError as error:
+        if lacks_route(error):  # an older server cannot tell
+            return False
+        raise
