@@ -370,19 +370,26 @@ async def test_a_deadline_is_a_failure_in_a_thread_or_a_process(tmp_path, run_in
     one = hooks_elsewhere.recorded if run_in == "process" else hooks_elsewhere.recorded_in_thread
     one = one.with_options(headers={"file": str(file)}, deadline_ms=60_000, **options)
 
+    async def pass_time(virtual_s):
+        threading.Event().wait(0.01)
+        await asyncio.sleep(virtual_s)
+
     async def until(kind):
         while kind not in file.read_text():
-            threading.Event().wait(0.01)
-            await asyncio.sleep(0.005 if kind == "before_run" or action == "stop" else 0.5)
+            await pass_time(0.005 if kind == "before_run" or action == "stop" else 0.5)
 
     async with VirtualCluster(patience_s=0.02) as cluster, Worker(cluster.client(), tasks=[one]):
         job = await one.submit(cluster.client(), action)
         await until("before_run")
         view = await cluster.client().execution(job.execution_id)
         while not view.cancel_requested:
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(0.1)
             view = await cluster.client().execution(job.execution_id)
         await until("after_run")
+        # A stopping worker would skip the process's grace period in virtual time. If it killed the
+        # process before that has reported its hooks, it would call them again.
+        while await job.state() != "cancelled":
+            await pass_time(0.005)
     calls = [line.split()[:2] for line in file.read_text().splitlines()]
     assert calls[1:] == [["on_failure", "ExecutionCancelled"], ["after_run", "ExecutionCancelled"]]
 
