@@ -83,8 +83,7 @@ class Rosters:
             roster = self.of(queue)
             by_tag = self._known[queue] = {}
             for profile in {*current, *roster.active, *roster.draining}:
-                for key in (None, *profile.tags):
-                    by_tag.setdefault(key, []).append(profile)
+                _add_by_tag(by_tag, profile)
         return by_tag.get(tag, ())
 
     def claiming(self, queue: str) -> Sequence[Profile]:
@@ -112,13 +111,20 @@ class Rosters:
 
     def set_profile(self, presence: Presence, profile: Profile) -> None:
         """Note what a worker says that it can run."""
+        queue = presence.queue
+        is_new = not self._workers.has_profile(queue, profile)
         self._workers.set_profile(presence, profile)
-        self._known.pop(presence.queue, None)
-        if (roster := self._filed_by.get(presence.queue)) is not None:
+        if self._is_harmless(queue, profile):
+            # To list all profiles again for each arrival would take the square of the fleet.
+            if is_new and queue in self._known:
+                _add_by_tag(self._known[queue], profile)
+            return
+        self._known.pop(queue, None)
+        if (roster := self._filed_by.get(queue)) is not None:
             if profile not in roster.current:
-                self._refresh(presence.queue)
-        elif profile.app_names and not self._is_harmless(presence.queue, profile):
-            self._refresh(presence.queue)
+                self._refresh(queue)
+        elif profile.app_names:
+            self._refresh(queue)
 
     def _is_harmless(self, queue: str, profile: Profile) -> bool:
         """Each worker of a fleet may have a tag of its own, and they all come to a new leader."""
@@ -187,7 +193,7 @@ class Rosters:
         for entry in entries if state.level >= feature_levels.WORKER_PROFILES else ():
             queue = entry.queue
             profile = entry.profile
-            if self._stored.get(queue, ())[-1:] == [profile]:
+            if self._stored.get(queue, ())[-1:] == [profile] or self._is_full(queue, profile):
                 continue
             if not _is_new(roster := self.of(queue), profile):
                 continue
@@ -205,6 +211,21 @@ class Rosters:
                 added.append(new)
                 dropped += [_to_stored(queue, one).key for one in old]
         return RecordProfiles(added, dropped) if added else None
+
+    def _is_full(self, queue: str, profile: Profile) -> bool:
+        """Whether other profiles, which all have workers, take every stored place of a queue.
+
+        That is so in a fleet whose workers have tags of their own, where a roster is expensive.
+        """
+        stored = self._stored.get(queue, ())
+        if len(stored) < MAX_PROFILES_PER_QUEUE or profile in stored:
+            return False
+        return all(self._workers.has_profile(queue, one) for one in stored)
+
+
+def _add_by_tag(by_tag: dict[str | None, list[Profile]], profile: Profile) -> None:
+    for key in (None, *profile.tags):
+        by_tag.setdefault(key, []).append(profile)
 
 
 def _is_new(roster: Roster, profile: Profile) -> bool:

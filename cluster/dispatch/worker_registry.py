@@ -198,6 +198,18 @@ class WorkerRegistry:
         """Return whether a queue has a current worker, whatever its tasks."""
         return bool(self.profiles(queue))
 
+    def has_profile(self, queue: str, profile: Profile) -> bool:
+        """Return whether one of a queue's current entries has this profile."""
+        groups = self._groups.get(queue)
+        group = None if groups is None else groups.get(profile)
+        if group is None:
+            return False
+        now_ms = self.monotonic_ms()
+        for presence in reversed(group.members):  # noqa: SIM110 (compiled, `any` would test all)
+            if presence.until_ms > now_ms:
+                return True
+        return False
+
     def profiles(self, queue: str) -> Sequence[Profile]:
         """Return the profiles of a queue's current entries, which may include `UNKNOWN`.
 

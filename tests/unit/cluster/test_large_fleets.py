@@ -106,6 +106,22 @@ async def test_new_leader_takes_the_last_first_claims_as_cheaply_as_the_first(ha
     assert costs[-1] <= 1.2 * costs[1]
 
 
+@virtual
+async def test_workers_with_tags_of_their_own_arrive_as_cheaply_last_as_first():
+    nodes, costs = await AuthNodes().start(), []
+    for start in range(0, 600, 100):
+        with counted_lines() as count:
+            for number in range(start, start + 100):
+                tag = f"host:{number}"
+                await nodes.admin("PUT", f"/v1/workers/w{number}", description(tag))
+                job = {"queue": "q", "task": TASKS[0], "requires": [tag]}
+                assert not (await nodes.admin("POST", "/v1/jobs", job)).get("queue_lacks")
+        costs.append(count[0])
+    assert costs[-1] <= 1.2 * costs[1]
+    job = {"queue": "q", "task": TASKS[0], "requires": ["host:600"]}
+    assert (await nodes.admin("POST", "/v1/jobs", job))["queue_lacks"] == ["tags host:600"]
+
+
 @pytest.mark.parametrize("has_own_tag", [False, True])
 @virtual
 async def test_fleet_with_many_queues_and_tasks_pushes_no_worker_from_the_list(has_own_tag):
