@@ -136,6 +136,7 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
         prefers_leader=endpoint.prefers_leader,
         plain=endpoint.kind == "plain",
         write=endpoint.kind == "write",
+        enqueues=endpoint.enqueues,
     )
 
 

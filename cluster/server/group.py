@@ -374,8 +374,15 @@ class RaftGroup(StateObserver):
         may_rest = self.serving and len(self.consensus.members.nodes) == 1
         self.pacer.note(self.state.applied_index if may_rest else None, now_s)
 
+    def admits_enqueue(self) -> bool:
+        """Count a request that adds jobs, and return False if the leader is overrun by them."""
+        if self.dispatcher.admits_new_work():
+            return True
+        self.refusals += 1
+        return False
+
     def _refuses_new_work(self) -> bool:
-        if self.dispatcher.admits_new_work() and not self.commit.congested:
+        if not self.commit.congested:
             return False
         self.refusals += 1
         return True

@@ -177,6 +177,7 @@ class Node:
                 serving=lambda: group.serving,
                 has_space=group.has_space,
                 applied_index=lambda: group.consensus.applied_index,
+                admits_enqueue=group.admits_enqueue,
                 forwarder=self.forwarder,
                 no_space_error=(raft or RaftSettings()).no_space_error,
             ),

@@ -159,6 +159,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """For a read: followers forward it while there is a leader, which knows more."""
     long_poll: bool = False
     """Whether a client that half-closes its connection always counts as disconnected."""
+    enqueues: bool = False
+    """Whether it only adds jobs, so that an overrun leader may refuse it (decision 0058)."""
     ignores_query: bool = False
     """Whether any query string is accepted, because probes and scrapers add their own."""
 

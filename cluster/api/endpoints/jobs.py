@@ -138,6 +138,7 @@ class PendingCreate(Deferred):
     """,
     permission=permissions.SUBMIT,
     audit="people",
+    enqueues=True,
     body=messages.NewJob,
     parameters=(IDEMPOTENCY_KEY_HEADER, REQUEST_ID_HEADER),
     replies={
@@ -186,6 +187,7 @@ def _propose_job(call: ApiCall) -> PendingCreate:
     """,
     permission=permissions.SUBMIT,
     audit="people",
+    enqueues=True,
     body=messages.NewJobs,
     parameters=(REQUEST_ID_HEADER, PREFER_MINIMAL),
     replies={200: Reply(messages.JobsCreated, "One result per job, in order (see `Prefer`).")},

@@ -108,6 +108,7 @@ async def list_tasks(call: ApiCall) -> messages.TaskList:
     """,
     permission=permissions.SUBMIT,
     audit="people",
+    enqueues=True,
     body=messages.NewTaskJob,
     parameters=(IDEMPOTENCY_KEY_HEADER, REQUEST_ID_HEADER),
     replies={

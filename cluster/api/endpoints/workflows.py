@@ -91,6 +91,7 @@ _PARENTS = number_parameter(
     keys of jobs, and a limited API key shares it only with keys that have the same limits.
     """,
     permission=permissions.SUBMIT,
+    enqueues=True,
     audit="people",
     idempotent=True,
     body=messages.NewWorkflow,

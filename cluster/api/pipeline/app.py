@@ -67,6 +67,7 @@ from timeball.cluster.http.interface import (
 )
 from timeball.cluster.http.messages import Format, Request, Response
 from timeball.cluster.raft.errors import NO_SPACE_TO_LEAD, DiskFull, NotLeader
+from timeball.cluster.raft.errors import Overloaded as LeaderOverloaded
 from timeball.cluster.runtime.eager_task import EagerTask
 from timeball.cluster.runtime.inline_future import Watcher
 
@@ -95,6 +96,8 @@ class GroupAccess:
     applied_index: Callable[[], int]
     forwarder: Forwarder
     no_space_error: str = NO_SPACE_TO_LEAD
+    admits_enqueue: Callable[[], bool] = lambda: True
+    """Counts a request that adds jobs, and returns False if the leader is overrun by them."""
 
     def position(self) -> str:
         """Return the value of the applied-index header.
@@ -148,6 +151,7 @@ class ApiApplication(Application):
         self._checks_host: bool = self._origins.checks_host
         self._before_handler = before_handler
         self._settled: list[RequestTask] = []
+        self._overrun_responses: dict[Format, Response] = {}
         self.responses: Final = responses or BufferPool()
         self.encoder: Final = ResponseEncoder()
         self.open_requests: Final = OpenRequests()
@@ -197,6 +201,20 @@ class ApiApplication(Application):
         response = problem_response(public, _error_format(request))
         response.headers[APPLIED_INDEX] = self.group.position()
         return response
+
+    def overrun_response(self, form: Format) -> Response:
+        """Return the refusal of an overrun leader.
+
+        It is rendered once and not raised. Otherwise refusing a job would cost almost as much as
+        running it, and the more jobs were offered, the fewer would finish.
+        """
+        known = self._overrun_responses.get(form)
+        if known is None:
+            known = problem_response(as_timeball_error(LeaderOverloaded()), form)
+            self._overrun_responses[form] = known
+        headers = known.headers.copy()
+        headers[APPLIED_INDEX] = self.group.position()
+        return Response(known.status, known.body, known.content_type, headers)
 
     def count(self, route: Route | None, status: int) -> None:
         """Count a response."""
@@ -269,7 +287,9 @@ class RequestTask(PendingResponse, Watcher):
             else:
                 if not route.plain:
                     _negotiate(request)
-                if not (route.leader or route.prefers_leader) or application.group.serving():
+                if route.enqueues and not application.group.admits_enqueue():
+                    self._rendered = application.overrun_response(request.response_format)
+                elif not (route.leader or route.prefers_leader) or application.group.serving():
                     begun = route.handler(request)
         except Exception as error:  # noqa: BLE001 — all are rendered
             self._render_error(error)

@@ -42,6 +42,8 @@ class Route:
     """Whether it has one fixed format, without content negotiation."""
     write: bool = False
     """Whether a lost response leaves the outcome unknown."""
+    enqueues: bool = False
+    """Whether an overrun leader may refuse it without calling the handler."""
 
 
 class _Shape:
