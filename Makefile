@@ -57,7 +57,7 @@ FIRST ?= 0
 .PHONY: demo bench figures wheel core core-0 core-1 test check static test-virtual test-realtime \
 	release-check test-interpreted test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest test-macos test-windows test-hosts \
 	lint types types-python types-systems types-ui layers docs \
-	format fuzz simulate chaos chaos-haproxy timetables mutants model cost record-cost setup chromium spin valgrind \
+	format format-ui fuzz simulate chaos chaos-haproxy timetables mutants model cost record-cost setup chromium spin valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
@@ -98,8 +98,11 @@ core: core-1
 
 # The quick tests, or all that TESTS names. tests/support/selection.py has the tier of each test.
 ifdef TESTS
-# Tests beyond the quick ones may need the extra `dev`, of which some packages are only for Linux.
-test: $(if $(filter Linux,$(shell uname)),$(TOOLS),$(TEST_TOOLS)) $(EVERYDAY_CORE)
+# Only tests beyond the quick ones may need the extra `dev`. Some of its packages are only for Linux.
+test: $(TEST_TOOLS) $(EVERYDAY_CORE)
+ifeq ($(shell uname),Linux)
+	@$(SCRIPT) tests/support/selection.py $(TESTS) || $(MAKE) --silent $(TOOLS)
+endif
 	$(PYTEST) $(PARALLEL) $(TESTS)
 else
 test: $(TEST_TOOLS) $(EVERYDAY_CORE)
@@ -268,11 +271,13 @@ docs: $(TOOLS)
 	PYTHONPATH=docs $(BIN)/python -m sitegen
 	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
-format: $(TOOLS) $(NODE_TOOLS)
-	$(NODE_BIN)/biome check --write
+format: $(TEST_TOOLS)
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 	PYTHONPATH=docs $(BIN)/python -m sitegen.reference_tables
+
+format-ui: $(NODE_TOOLS)
+	$(NODE_BIN)/biome check --write
 
 simulate: $(TOOLS) $(FAST_CORE)
 	$(SCRIPT) tests/simulation/simulate.py --seeds $(SEEDS) --first $(FIRST)

@@ -97,6 +97,33 @@ def test_make_test_runs_every_tier_of_what_it_is_given():
     assert "--tier" not in arguments
 
 
+def extras_installed_by(*targets):
+    """Return the extras that make would install into an environment that is out of date."""
+    commands = recipes("--always-make", *targets)
+    return set(re.findall(r"--editable '\.\[(\w+)\]'", commands))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux: only there is `dev` installed")
+@pytest.mark.parametrize(
+    ("tests", "extras"),
+    [
+        ("tests/unit/wheel", {"test"}),
+        ("-x -k client tests/unit/wheel/test_wheel.py::test_one", {"test"}),
+        ("tests/raft --tier quick", {"test"}),
+        ("tests/unit/wheel tests/unit/client/agents", {"test", "dev"}),
+        ("tests/raft/members/test_raft_changes_real.py", {"test", "dev"}),  # is marked `slow`
+        ("-k wheel", {"test", "dev"}),
+    ],
+)
+def test_make_test_installs_the_extra_dev_only_beyond_the_quick_tests(tests, extras):
+    assert extras_installed_by("test", f"TESTS={tests}") == extras
+
+
+def test_make_format_needs_neither_the_extra_dev_nor_npm():
+    assert extras_installed_by("format") == {"test"}
+    assert "npm" not in recipes("--always-make", "format")
+
+
 @pytest.mark.parametrize(
     "table", [TIERS, PHASES, NEEDS_LINUX, NEEDS_UNIX], ids=["tiers", "phases", "Linux", "Unix"]
 )

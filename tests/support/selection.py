@@ -5,8 +5,12 @@ The tier says which command runs a test: `make test` (quick), `.ci/run` (ci) or 
 
 The tables hold prefixes of `PATH::TEST`, with the path below `tests/`. The longest match wins.
 A test that is marked `slow` is in the tier `ci` at least.
+
+As a script, it takes pytest's arguments, and succeeds if they name only quick tests. That tells
+`make test TESTS=…` whether the extra `test` is enough.
 """
 
+import argparse
 import sys
 from collections import Counter
 from pathlib import Path
@@ -303,3 +307,22 @@ def _in_order_of_files(items):
     sizes = Counter(item.path for item in items)
     sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
     return sorted(items, key=lambda item: (item.path in sharing, -sizes[item.path]))
+
+
+def names_only_quick_tests(arguments):
+    """Judge whole files, without importing them: what they import may not be installed yet."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--tier")
+    options, others = parser.parse_known_args(arguments)
+    if options.tier == "quick":
+        return True
+    paths = [Path(argument.partition("::")[0]).resolve() for argument in others]
+    # The other arguments are options and their values. Without a path, pytest runs all tests.
+    paths = [path for path in paths if path.is_relative_to(TESTS)] or [TESTS]
+    files = [path for path in paths if path.is_file()]
+    files += [file for path in paths for file in path.rglob("test_*.py")]
+    return not any(_may_have_tests(file, *selected(above="quick")) for file in files)
+
+
+if __name__ == "__main__":
+    sys.exit(0 if names_only_quick_tests(sys.argv[1:]) else 1)

@@ -106,7 +106,11 @@ def _request_in_fastapi(view, lifespan=None):
 
 @pytest.mark.parametrize(
     ("send", "is_async"),
-    [(_request_in_flask, False), (_request_in_fastapi, False), (_request_in_fastapi, True)],
+    [
+        (_request_in_flask, False),
+        pytest.param(_request_in_fastapi, False, marks=pytest.mark.slow),
+        pytest.param(_request_in_fastapi, True, marks=pytest.mark.slow),
+    ],
 )
 def test_declare_schedule_in_a_view_names_put_schedule(send, is_async):
     task = App("shop").task(remind)
