@@ -17,8 +17,12 @@ from timeball.client.messages import MAX_BATCH, After
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.timeouts import waiting_for
 
-RUNAWAY, STEADY, IDLE = "runaway", "steady", "idle"
-"""The queue to cancel, the one whose lag is measured, and one whose jobs are mixed in."""
+RUNAWAY = "runaway"
+"""The queue to cancel."""
+STEADY = "steady"
+"""The queue whose lag is measured."""
+IDLE = "idle"
+"""A queue whose jobs are mixed in with those to cancel, and must all remain."""
 LATE_JOBS = 100
 """Jobs that enter the runaway queue after the cancel has started."""
 MAX_P99_LAG_MS = 2_000
@@ -95,13 +99,16 @@ class Trial:
                     worker.cancel()
                 view = await client.cluster(consistency="strong")
             waiting = {queue.name: queue.scheduled for queue in view.queues}
-            report.core, report.cancelled = view.core, view.totals["cancelled"]
-            report.late_left, report.idle_lost = waiting[RUNAWAY], idle - waiting[IDLE]
+            report.core = view.core
+            report.cancelled = view.totals["cancelled"]
+            report.late_left = waiting[RUNAWAY]
+            report.idle_lost = idle - waiting[IDLE]
             report.archived = [
                 await self._archived(one) for one in cluster.names if cluster.running(one)
             ]
         lags_ms = sorted(self._lags_ms)
-        report.lag_p50_ms, report.lag_max_ms = lags_ms[len(lags_ms) // 2], lags_ms[-1]
+        report.lag_p50_ms = lags_ms[len(lags_ms) // 2]
+        report.lag_max_ms = lags_ms[-1]
         report.lag_p99_ms = lags_ms[len(lags_ms) * 99 // 100]
         return report
 
@@ -123,14 +130,16 @@ class Trial:
         term = await self._term(client)
         began_s = time.monotonic()
         report.previewed = (await client.preview_bulk("cancel", queue=RUNAWAY)).matched
-        report.preview_s, began_s = round(time.monotonic() - began_s, 1), time.monotonic()
+        report.preview_s = round(time.monotonic() - began_s, 1)
+        began_s = time.monotonic()
         self._progress("Cancelling them")
         action = await client.start_bulk("cancel", queue=RUNAWAY)
         await client.create_many([NewJob(queue=RUNAWAY, task="charge")] * LATE_JOBS)
         while action.state == "running" and action.changed < report.jobs // 2:
             await asyncio.sleep(_POLL_S)
             action = await client.bulk_action(action.bulk_id)
-        report.killed_at, report.further_elections = action.changed, await self._term(client) - term
+        report.killed_at = action.changed
+        report.further_elections = await self._term(client) - term
         await cluster.kill(leader)
         self._progress(f"Killed the leader at {action.changed:,}")
         term = await self._term(client)

@@ -58,7 +58,8 @@ class Throughput(msgspec.Struct):
 
 def call_repeatedly(enqueue: Callable[[int], None]) -> None:
     """Run as a caller: warm up and say so, wait for input, and print the time of each call."""
-    os.environ["TIMEBALL_URLS"], seconds = sys.argv[1], float(sys.argv[2])
+    os.environ["TIMEBALL_URLS"] = sys.argv[1]
+    seconds = float(sys.argv[2])
     _time_calls(enqueue, min(seconds, _WARM_UP_S))
     print(flush=True)
     sys.stdin.readline()

@@ -59,7 +59,8 @@ class _PlainImports:
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Apply the setting, and spare Timeball's modules, before the project imports any."""
-    sys.meta_path.insert(0, finder := _PlainImports(early_config.pluginmanager.rewrite_hook))
+    finder = _PlainImports(early_config.pluginmanager.rewrite_hook)
+    sys.meta_path.insert(0, finder)
     early_config.add_cleanup(lambda: sys.meta_path.remove(finder))
     _apply_setting(early_config)
 

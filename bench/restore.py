@@ -123,17 +123,20 @@ class Trial:
         await backup
         report.backup_bytes = self._file.stat().st_size
         job_ids, tokens, _ = await _load_round(client)
-        report.last_old_job_id, report.last_old_token = max(job_ids), max(tokens)
+        report.last_old_job_id = max(job_ids)
+        report.last_old_token = max(tokens)
 
     async def _check(self, cluster: LocalCluster) -> None:
         report = self._report
         present = 0
         async with Client(cluster.urls, timeout_ms=120_000, attempt_timeout_ms=60_000) as client:
             async for job in client.jobs(queue=PENDING, state="active", page_size=MAX_BATCH):
-                present += job.job_id in self._acknowledged
+                if job.job_id in self._acknowledged:
+                    present += 1
             job_ids, tokens, _ = await _load_round(client)
         report.missing_jobs = report.pending_jobs - present
-        report.first_new_job_id, report.first_new_token = min(job_ids), min(tokens)
+        report.first_new_job_id = min(job_ids)
+        report.first_new_token = min(tokens)
         await cluster.caught_up(timeout_s=STEP_LIMIT_S)
         report.replicas_agree = len(set(await asyncio.gather(*map(_digest, cluster.urls)))) == 1
 

@@ -178,7 +178,8 @@ def _attach_stack(event: Any, _hint: Any) -> Any:
 def _frames_of(event: Any) -> Iterator[dict[str, Any]]:
     for section in ("exception", "threads"):
         for value in event.get(section, {}).get("values", ()):
-            if isinstance(stack := value.get("stacktrace"), dict):
+            stack = value.get("stacktrace")
+            if isinstance(stack, dict):
                 yield from stack.get("frames", ())
 
 
@@ -220,7 +221,8 @@ def _scope_of(context: ExecutionContext) -> Iterator[None]:
         with capture_internal_exceptions():
             stored = headers_in(context.payload)
             task = _task_of(context)
-            if (client := sentry_sdk.get_client()).is_active():
+            client = sentry_sdk.get_client()
+            if client.is_active():
                 _mask_telemetry(client.options)
             scope.clear_breadcrumbs()
             sentry_sdk.continue_trace(

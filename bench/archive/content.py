@@ -41,7 +41,8 @@ from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 MAX_LOOKUP_RATIO = 5.0
 MAX_SIZE_RATIO = 2.0
 ROUNDS = 200
-_ARCHIVED_PER_ENTRY, _PENDING_PER_ENTRY = 2_500, 250
+_ARCHIVED_PER_ENTRY = 2_500
+_PENDING_PER_ENTRY = 250
 """An entry of the node's log has the ids of both: first the pending jobs, then the archived."""
 FIRST_ORDER = 10_000_000
 _FIRST_PENDING_ORDER = 900_000_000
@@ -89,7 +90,8 @@ def _archive(directory: Path, changes: Iterator[commands.Write]) -> int:
     with closing(StorageEngine()) as engine:
         engine.change(commands.Open(str(directory), _LIMITS))
         for write in changes:
-            if isinstance(reply := engine.change(write), commands.Failure):
+            reply = engine.change(write)
+            if isinstance(reply, commands.Failure):
                 raise WorkloadFailed(f"the archive failed: {reply.detail}")
     with closing(sqlite3.connect(directory / database.FILE_NAME)) as db:
         return database.used_bytes(db)
@@ -196,7 +198,8 @@ async def compare(size: int, directory: Path, show: Show) -> Figures:
     async with AsyncExitStack() as stack:
         for count in (size // 10, size):
             show(f"Archiving {count:,} executions")
-            samples.append(sample := _Sample(directory / str(count), count))
+            sample = _Sample(directory / str(count), count)
+            samples.append(sample)
             await stack.enter_async_context(sample.cluster)
             session = await stack.enter_async_context(sample.cluster.session())
             await sample.submit(session)

@@ -40,8 +40,10 @@ _START_MS = 1_764_480_000_000
 _PER_ENTRY = 100
 _ENTRY_MS = 10
 _PER_WRITE = 2_500
-_KEYED, _DEAD = 10, 101
-"""One execution in this many has an idempotency key, or is dead."""
+_KEYED = 10
+"""One execution in this many has an idempotency key."""
+_DEAD = 101
+"""One execution in this many is dead."""
 _OPTIONS = [Options(tags=(f"tag-{n % 50}",), task=f"task-{n % 20}") for n in range(100)]
 
 

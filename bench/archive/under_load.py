@@ -33,7 +33,8 @@ async def overhead(options: scenarios.Options, pairs: int, root: Path, show: Sho
     runs: dict[bool, list[Figures]] = {False: [], True: []}
     for number in range(2 * pairs):
         archive = number % 4 in (1, 2)  # neither always goes first
-        (directory := root / str(number)).mkdir()
+        directory = root / str(number)
+        directory.mkdir()
         figures, observed = await scenarios.fire_lag(
             directory, replace(options, archive=archive), show
         )

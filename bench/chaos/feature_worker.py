@@ -11,8 +11,14 @@ from timeball.bench.harness.worker_process import WorkerSetup
 from timeball.client import App, ExecutionContext, NewJob, NonRetryable, Outbox, Retry, Task, Worker
 from timeball.client.messages.notifications import NOTIFICATION_QUEUE
 
-ITEMS, LIMITED, RELAYED, HOARD = "items", "limited", "relayed", "hoard"
-"""The queues for most features, for a quota, for the outbox, and for filling the memory."""
+ITEMS = "items"
+"""The queue for most features."""
+LIMITED = "limited"
+"""The queue with a quota."""
+RELAYED = "relayed"
+"""The queue for the outbox."""
+HOARD = "hoard"
+"""The queue that fills the memory."""
 RETRY = Retry(max_attempts=100, initial_ms=100, max_ms=1_000)
 """Killed and frozen workers end many attempts, which must not cause dead letters."""
 LARGE = "x" * 60_000

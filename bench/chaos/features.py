@@ -199,7 +199,8 @@ class Features:
         """Every node must find a job by its argument, while it runs and moves to the archive."""
         numbers = range(number * BATCH, (number + 1) * BATCH)
         results = await self._client.create_many([numbered_jobs.job_of(one) for one in numbers])
-        known, finding = self.expected.history, self.expected.finding("search")
+        known = self.expected.history
+        finding = self.expected.finding("search")
         known |= {
             n: one.execution_id for n, one in zip(numbers, results, strict=True) if one.job_id
         }

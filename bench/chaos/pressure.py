@@ -182,7 +182,8 @@ class Pressure:
         report.other_create_max_ms = max(creates_us, default=0) // 1000
         firsts = [deliveries[0] for deliveries in run.deliveries.values()]
         lags_ms = sorted(one.startable_us // 1000 - one.due_ms for one in firsts) or [0]
-        report.other_lag_p50_ms, report.other_lag_p99_ms = rank(lags_ms, 50), rank(lags_ms, 99)
+        report.other_lag_p50_ms = rank(lags_ms, 50)
+        report.other_lag_p99_ms = rank(lags_ms, 99)
         report.other_lag_max_ms = lags_ms[-1]
         if (waited_ms := max(report.other_create_max_ms, lags_ms[-1])) > STALL_MS:
             finding.violated("default", f"a create or a due job waited for {waited_ms} ms")

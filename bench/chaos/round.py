@@ -147,7 +147,8 @@ class Round(ABC):
             # A load that ends before it is stopped has failed, so end the round.
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             stop.set()
-            if (injecting := tasks[-1]).done():
+            injecting = tasks[-1]
+            if injecting.done():
                 injecting.result()
             await in_time("the last requests of the load", asyncio.gather(*tasks), END_S)
 

@@ -164,7 +164,8 @@ def _workflow(run: Run) -> tuple[bool, str]:
         sent_us = [answer.sent_us for answer in answers if answer.kind == "complete"]
         if step.state != "succeeded" or not deliveries or not sent_us:
             return False, f"step {name} is {step.state}, after {len(deliveries)} deliveries"
-        started_us[name], reported_us[name] = deliveries[0].at_us, min(sent_us)
+        started_us[name] = deliveries[0].at_us
+        reported_us[name] = min(sent_us)
         for parent in step.after:
             if started_us[name] < reported_us[parent]:
                 return False, f"step {name} started before {parent} had ended"

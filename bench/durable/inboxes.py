@@ -85,11 +85,13 @@ async def send_through_faults(count: int, runner: Runner) -> Report:
     workers = runner.workers(work, cluster.urls, LEASE_MS)
     for _ in range(2):
         await workers.add()
-    report, jobs = Report(count, 0, 0, [], []), set[str]()
+    report = Report(count, 0, 0, [], [])
+    jobs = set[str]()
 
     async def send(numbers: range) -> None:
         for number in numbers:
-            for _ in range(1 + (number % 10 == 0)):
+            sends = 2 if number % 10 == 0 else 1  # the message id must make the repeat harmless
+            for _ in range(sends):
                 await asyncio.sleep(random.uniform(0, IDLE.total_seconds()))
                 await in_time("a send", _send(number, report, jobs), LIMIT_S)
 
@@ -100,7 +102,8 @@ async def send_through_faults(count: int, runner: Runner) -> Report:
         if kind == "kill_worker":
             await workers.replace(random.choice(workers.started))
         else:
-            await cluster.kill(leader := await cluster.leader())
+            leader = await cluster.leader()
+            await cluster.kill(leader)
             await cluster.restart(leader)
 
     waves = max(count // MESSAGES_PER_FAULT, 2)
@@ -125,7 +128,8 @@ async def _send(number: int, report: Report, jobs: set[str]) -> None:
             job = await tally.asend_or_start(key, "number", number, message_id=message_id)
         except (OutcomeUnknown, Unavailable):
             continue
-        report.repeats += job.status == "duplicate"
+        if job.status == "duplicate":
+            report.repeats += 1
         jobs.add(job.id)
         return
 

@@ -91,13 +91,17 @@ class ByteLoad:
         lost = 0
         for execution_id, result in self._results.items():
             stored = await self.session.request("GET", f"/v1/executions/{execution_id}")
-            lost += stored["result"] != result
+            if stored["result"] != result:
+                lost += 1
         for queue, waiting in self._waiting.items():
             while waiting and (held := await self._claim(queue, _CLAIM)):
                 for one in held:
-                    lost += waiting.get(one["payload"]["n"], ...) != one["payload"]["data"]
+                    number = one["payload"]["n"]
+                    if number not in waiting or waiting[number] != one["payload"]["data"]:
+                        lost += 1
                     if stored := self._checkpoints.get(one["execution_id"]):
-                        lost += [each["value"] for each in one["durable"]["checkpoints"]] != stored
+                        if [each["value"] for each in one["durable"]["checkpoints"]] != stored:
+                            lost += 1
                 await self._succeed(queue, held, None)
             lost += len(waiting)
         return lost

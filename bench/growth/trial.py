@@ -29,7 +29,8 @@ _LARGE_BODY: Final = 2**20
 """aiohttp warns about more than this as plain bytes."""
 _PROBE_S: Final = 0.05
 _PROBE_JOB: Final = {"queue": "probe", "schedule": {"type": "after", "delay_ms": 3_600_000}}
-_CPU_STEP_S, _MEMORY_STEP_MB = 0.01, 0.1
+_CPU_STEP_S = 0.01
+_MEMORY_STEP_MB = 0.1
 """Resolution of the readings, used as the minimum divisor of a ratio."""
 
 

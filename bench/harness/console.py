@@ -101,7 +101,8 @@ def progress_printer() -> Iterator[Show]:
         progress.update(task, description=step, completed=share)
         line = step if share is None else step.partition(" (")[0]
         if share is None or line != last:
-            console.print(last := line, style="dim", markup=False, highlight=False, soft_wrap=True)
+            last = line
+            console.print(line, style="dim", markup=False, highlight=False, soft_wrap=True)
 
     with progress if console.is_terminal else nullcontext():
         yield show

@@ -61,7 +61,8 @@ async def check_node(
     client: Client, sample: Mapping[int, str], since_ms: int, wait_s: float
 ) -> NodeReport:
     """Read a node's history, given the sampled execution ids by job number."""
-    report, began = NodeReport(), time.monotonic()
+    report = NodeReport()
+    began = time.monotonic()
     while True:
         statistics = await client.statistics(after=since_ms, consistency="strong")
         report.history = statistics.history.state
@@ -81,8 +82,9 @@ async def check_node(
     async def read() -> None:
         for number, execution_id in rest:
             difference = await _difference(client, number, execution_id)
-            report.correct += not difference
-            if difference and len(report.wrong) < _SHOWN:
+            if not difference:
+                report.correct += 1
+            elif len(report.wrong) < _SHOWN:
                 report.wrong.append(f"{execution_id}: {difference}")
 
     await asyncio.gather(*(read() for _ in range(_READERS)))

@@ -98,7 +98,8 @@ class Merged:
                 tokens[number] = token
                 continue
             again += 1
-            self._duplicates += jobs[number] != job
+            if jobs[number] != job:
+                self._duplicates += 1
         self._redelivered += again
         if again < len(planned_ms):
             self.arrivals_us.append(at_us)

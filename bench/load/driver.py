@@ -133,7 +133,8 @@ class Driver:
                 session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=REQUEST_S))
             else:
                 cluster = driver.cluster = await runner.cluster(cluster="bench", **options)
-                driver.urls, session = cluster.urls, cluster.session(REQUEST_S)
+                driver.urls = cluster.urls
+                session = cluster.session(REQUEST_S)
                 runner.enter_context(client_credentials(cluster))
             driver.session = await runner.enter_async_context(session)
             if options.get("secure"):  # the generators get a replicated key, like an application

@@ -17,7 +17,11 @@ MAX_POINTS = 150
 CURVE = (0, 10, 25, 50, 75, 90, 95, 97.5, 99, 99.5, 99.75, 99.9, 99.95, 99.99, 99.999)
 MARKED = (50, 90, 99, 99.9, 99.99, 99.999)
 ROUND_MS = [step * 10**power for power in range(-1, 6) for step in (1, 2, 5)]
-_BLUE, _ORANGE, _RED, _GREY, _INK = "#2563c9", "#e08600", "#b3372e", "#8a8f98", "#22262e"
+_BLUE = "#2563c9"
+_ORANGE = "#e08600"
+_RED = "#b3372e"
+_GREY = "#8a8f98"
+_INK = "#22262e"
 
 
 class PlotUnavailable(Exception):

@@ -40,7 +40,8 @@ def judge(figures: Figures, observed: Observed) -> Result:
 
 def show_miss(figures: Figures, observed: Observed, show: Show) -> None:
     """Explain a missed rate on stderr, for a benchmark whose report is JSON."""
-    if (result := judge(figures, observed)).missed:
+    result = judge(figures, observed)
+    if result.missed:
         show(result.verdict)
 
 

@@ -185,8 +185,10 @@ def _repeats(run: Run) -> tuple[int, int]:
         }
         tokens = sorted({delivery.token for delivery in deliveries})
         for earlier in tokens[:-1]:
-            retries += earlier in ended
-            redelivered += earlier not in ended
+            if earlier in ended:
+                retries += 1
+            else:
+                redelivered += 1
     return retries, redelivered
 
 

@@ -143,7 +143,8 @@ def _load(entry: EntryPoint) -> click.Command:
 def server_command(group: str, name: str) -> click.Command:
     """Return a subcommand of an entry point, for a built-in command. Raises NotInstalled."""
     for entry in entry_points(group=COMMANDS, name=group):
-        if isinstance(loaded := _load(entry), click.Group):
+        loaded = _load(entry)
+        if isinstance(loaded, click.Group):
             return loaded.commands[name]
     raise NotInstalled(needs_extra("server"))
 

@@ -33,8 +33,13 @@ async def warn_of_limit(client: Client, name: str) -> None:
         stopped = ["the whole limit is paused or held"] if view.paused or view.held_until_at else []
         if paused:
             more = len(paused) - _MAX_KEYS_SHOWN
-            shown = ", ".join(paused[:_MAX_KEYS_SHOWN]) + (f" and {more:,} more" * (more > 0))
-            stopped.append(f"keys {shown} are paused" if paused[1:] else f"key {shown} is paused")
+            shown = ", ".join(paused[:_MAX_KEYS_SHOWN])
+            if more > 0:
+                shown += f" and {more:,} more"
+            if len(paused) == 1:
+                stopped.append(f"key {shown} is paused")
+            else:
+                stopped.append(f"keys {shown} are paused")
         if stopped:
             output.warn(
                 f"{', and '.join(stopped)}. Deleting ends that, so those jobs run as soon as the "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -44,8 +45,11 @@ def _histogram(forecast: ScheduleForecast, minutes: int) -> str:
         at = start + place * _MINUTE
         rows[max(at - (at.hour * 60 + at.minute) % minutes * _MINUTE, start)] += runs
     highest = max(rows.values())
-    cells = [(_time(at), runs, "#" * -(-runs * _BAR_WIDTH // highest)) for at, runs in rows.items()]
-    return "\n".join(f"{at}  {runs:>11,}  {bar}".rstrip() for at, runs, bar in cells)
+    lines = []
+    for at, runs in rows.items():
+        bar = "#" * math.ceil(runs * _BAR_WIDTH / highest)  # rounded up, so that one run shows
+        lines.append(f"{_time(at)}  {runs:>11,}  {bar}".rstrip())
+    return "\n".join(lines)
 
 
 def _busiest(minute: BusiestMinute, flags: Sequence[str]) -> str:

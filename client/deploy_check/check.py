@@ -246,7 +246,9 @@ def _spread(runs: list[_Run], *fields: str) -> Iterator[_Run]:
         return
     turns = deque(_spread(group, *fields[1:]) for group in _grouped(runs, fields[0]).values())
     while turns:
-        if (run := next(group := turns.popleft(), None)) is not None:
+        group = turns.popleft()
+        run = next(group, None)
+        if run is not None:
             yield run
             turns.append(group)
 

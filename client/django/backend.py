@@ -233,8 +233,10 @@ class TimeballBackend(backends.BaseTaskBackend):
         copies = []
         for task in map(as_timeball_task, map(_as_defined, defined)):
             for queue in served:
-                copies.append(copy := task.with_options(queue=queue))
-                copy.is_declared &= queue == task.queue
+                copy = task.with_options(queue=queue)
+                if queue != task.queue:
+                    copy.is_declared = False
+                copies.append(copy)
         return copies
 
     def check(self, **kwargs: Any) -> Iterator[checks.CheckMessage]:
@@ -373,7 +375,10 @@ def _find_row(result_id: str) -> _Unsent | str:
     """Return a result's row, or its execution id if it has one; "" if no outbox has the row."""
     for alias in adapter.aliases():
         table = OutboxTable(adapter.shared(alias))
-        body, row = table.body(result_id), table.find(result_id)  # a send erases the body
+        # The body is read first, because a send erases it. If a send comes between the two reads,
+        # the row already has its result.
+        body = table.body(result_id)
+        row = table.find(result_id)
         if row is not None and row.result is not None and row.result.job is not None:
             return row.result.job.execution_id
         if row is not None and body:

@@ -27,7 +27,8 @@ def delivery_tasks(
     tasks: list[Task[..., Any]] = []
     if environ.get(SMTP_URL):
         tasks.append(Task(Mailer(environ).send, name=MAIL_TASK, options={"queue": queue}))
-    if (slack := SlackPoster(environ)).has_webhook:
+    slack = SlackPoster(environ)
+    if slack.has_webhook:
         tasks.append(Task(slack.post, name=SLACK_TASK, options={"queue": queue}))
     if not tasks:
         raise ValueError(

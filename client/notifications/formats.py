@@ -35,7 +35,9 @@ def plain_text(notification: Notification) -> str:
         lines += [f"  {label}: {printable(value)}" for label, value in _details(example)]
         for block in filter(None, (_error(example), example.output)):
             lines += [f"    {line}" for line in _lines(block)]
-        lines += [f"  {link}", ""] if (link := _link(example.url)) else [""]
+        if link := _link(example.url):
+            lines.append(f"  {link}")
+        lines.append("")
     lines += [*map(printable, _remarks(notification)), _link(notification.url)]
     return "\n".join(lines).rstrip() + "\n"
 
@@ -93,7 +95,8 @@ def _slack(text: str, width: int) -> str:
 
 
 def _slack_link(url: str, label: str) -> str:
-    return f"<{escape(link, quote=False)}|{label}>" if (link := _link(url)) else ""
+    link = _link(url)
+    return f"<{escape(link, quote=False)}|{label}>" if link else ""
 
 
 def _link(url: str) -> str:

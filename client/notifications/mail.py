@@ -170,7 +170,8 @@ def _message(notification: Notification, to: list[str], sender: str) -> EmailMes
     digest = hashlib.sha256(f"{notification.cluster} {notification.id}".encode()).hexdigest()
     message = EmailMessage()
     message["Subject"] = formats.subject(notification)
-    message["From"], message["To"] = sender, ", ".join(to)
+    message["From"] = sender
+    message["To"] = ", ".join(to)
     message["Date"] = formatdate(usegmt=True)
     message["Message-ID"] = f"<{digest[:32]}@timeball>"
     message["Auto-Submitted"] = "auto-generated"

@@ -123,7 +123,8 @@ class Composer:
         query = {"state": "failed"} if self._kind == notifications.WORKFLOW_FAILED else {}
         if sum(each.count for each in examples) == rule.count and not query:
             for field in ("queue", "task"):
-                if len(values := {getattr(each, field) for each in examples}) == 1 and all(values):
+                values = {getattr(each, field) for each in examples}
+                if len(values) == 1 and all(values):
                     query[field] = values.pop()
         section = _SECTIONS[self._kind]
         if _missed_deadlines(examples):  # those are no dead letters
@@ -158,9 +159,13 @@ class Composer:
     def _title(self, count: int, more: str, examples: Sequence[NotificationExample]) -> str:
         names = list(dict.fromkeys(each.given_name or each.name for each in examples))
         is_partial = len(names) > 3 or sum(each.count for each in examples) < count
-        listed = f": {', '.join(names[:3])}{', …' * is_partial}" if names else ""
-        words = _OVERDUE_WORDS if _missed_deadlines(examples) else _WORDS[self._kind]
-        return f"{count:,} {more}{words[count != 1]}{listed}"
+        singular, plural = _OVERDUE_WORDS if _missed_deadlines(examples) else _WORDS[self._kind]
+        title = f"{count:,} {more}{singular if count == 1 else plural}"
+        if names:
+            title += f": {', '.join(names[:3])}"
+            if is_partial:
+                title += ", …"
+        return title
 
     def _death(self, example: Example) -> NotificationExample:
         execution_id = encode_execution_id(str(example.id), example.nominal_ms)
@@ -196,7 +201,10 @@ class Composer:
         )
         workflow = self._services.state.workflows.get(example.id)
         for subgraph in workflow.subgraphs.values() if workflow else ():
-            if (place := subgraph.states.find(DEAD)) >= 0 and (end := subgraph.ends[place]):
+            place = subgraph.states.find(DEAD)
+            if place < 0:
+                continue
+            if end := subgraph.ends[place]:
                 job = subgraph.graph.steps[place].job
                 error_type, _, message = (shown_error(end) or end.reason).partition(": ")
                 # A step may also receive what an earlier one was given.

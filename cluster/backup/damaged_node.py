@@ -74,7 +74,8 @@ def save_node(settings: Settings, name: str, recovery: Recovery, new: Path) -> S
             raise NothingToSave(damage)
         index = recovery.fence(log.highest_index)
         summary = Summary()
-        if (archive := settings.archive).enabled:
+        archive = settings.archive
+        if archive.enabled:
             policy = RetentionPolicy(archive.keep_ms, archive.max_bytes, archive.keep_runs)
             summary = history.save(recovery.feed, policy)
     incarnation = random.SystemRandom().randrange(1, MAX_INCARNATION)

@@ -100,7 +100,8 @@ def _require_free(ports: list[int], can_move: bool = True) -> None:
 
 def _require_stopped(settings: Settings) -> None:
     for node in settings.nodes:
-        if (directory := settings.data_dir(node.name)).is_dir():
+        directory = settings.data_dir(node.name)
+        if directory.is_dir():
             try:
                 RealDisk().lock(directory).close()
             except Misconfigured:

@@ -67,7 +67,8 @@ def _choose_target(url: str | None, config: Path | None, name: str | None) -> tu
     if url is None:
         if name is not None or (config is None and DATA_DIR in os.environ):
             return choose_node(config, name)
-        if is_directory(exported := os.environ.get("TIMEBALL_URLS", "").strip()):
+        exported = os.environ.get("TIMEBALL_URLS", "").strip()
+        if is_directory(exported):
             url = exported
     if url is None or config is not None or name is not None:
         raise click.UsageError(

@@ -406,7 +406,8 @@ def _rebuild_cluster(config: Path, survivor: str, force_new_cluster: bool, gener
         )
     for name in names:
         click.get_current_context().with_resource(keeping_owner(settings.data_dir(name)))
-    rng, recovery = random.SystemRandom(), Recovery(generation, wall_clock_ms())
+    rng = random.SystemRandom()
+    recovery = Recovery(generation, wall_clock_ms())
     try:
         last = recover_from_survivor(
             RealDisk(),
@@ -422,7 +423,8 @@ def _rebuild_cluster(config: Path, survivor: str, force_new_cluster: bool, gener
         )
     except OSError as error:
         raise _unusable_data_dir(error, settings, survivor) from error
-    if (archive := settings.archive).enabled:
+    archive = settings.archive
+    if archive.enabled:
         policy = RetentionPolicy(archive.keep_ms, archive.max_bytes, archive.keep_runs)
         try:
             recovery.continue_archive(settings.data_dir(survivor) / DIRECTORY, policy, last)

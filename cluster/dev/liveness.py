@@ -31,7 +31,8 @@ class Liveness:
     @contextmanager
     def confirmations(self) -> Iterator[set[Subject]]:
         """Collect the declarations that the current task's request confirms."""
-        token = _CONFIRMED.set(subjects := set[Subject]())
+        subjects: set[Subject] = set()
+        token = _CONFIRMED.set(subjects)
         try:
             yield subjects
         finally:

@@ -25,7 +25,8 @@ def acquire(directory: Path, waiting: Callable[[], None]) -> int:
         _remove_foreign(path, waiting)
         return acquire(directory, waiting)
     try:
-        if (owner := directory.stat()).st_uid != os.fstat(lock).st_uid:
+        owner = directory.stat()
+        if owner.st_uid != os.fstat(lock).st_uid:
             with suppress(OSError):  # only root may, and some file systems have no owners
                 users.give(lock, owner)
         _wait_for(lock, waiting)

@@ -94,9 +94,13 @@ async def unfinished_children(call: ScopedCall, executions: Iterable[Execution])
         for stored in calls:
             if stored.child is None:
                 continue
-            if (job := call.job(stored.child[0])) is None:
-                gone += [stored.child] if stored.status is CheckpointStatus.FAILED else []
-            elif (child := state.executions_of(job)[0]).state in TERMINAL:
+            job = call.job(stored.child[0])
+            if job is None:
+                if stored.status is CheckpointStatus.FAILED:
+                    gone.append(stored.child)
+                continue
+            child = state.executions_of(job)[0]
+            if child.state in TERMINAL:
                 ended.append(child)
             elif not child.cancel_requested:
                 found.append(job.id)

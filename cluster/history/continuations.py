@@ -227,7 +227,8 @@ def _origin(
     earlier = table.checkpoints.get(CONTINUED_CHECKPOINT) if table.generation == 0 else None
     if keeps_keys:
         value["keys"] = f"{value['from']}/{table.generation}"
-        if earlier and isinstance(inherited := msgspec.msgpack.decode(earlier.value), dict):
+        inherited = msgspec.msgpack.decode(earlier.value) if earlier else None
+        if isinstance(inherited, dict):
             value["keys"] = inherited.get("keys", value["keys"])
     head = CONTINUED_CHECKPOINT, CheckpointKind.VALUE, CheckpointStatus.DONE
     now_ms = call.services.state.log_time_ms

@@ -118,9 +118,14 @@ async def _from_both(
     state = call.services.state
     oldest = next(iter(state.dead), None)
     archived = oldest is None or await archive_has(call, oldest)
-    oldest = next(iter(state.dead), None)
+    oldest = next(iter(state.dead), None)  # again: letters may have left memory during the wait
     # The archive lists up to this millisecond, and memory those after it.
-    last_ms = state.log_time_ms if oldest is None else oldest.finished_ms - (not archived)
+    if oldest is None:
+        last_ms = state.log_time_ms
+    elif archived:
+        last_ms = oldest.finished_ms
+    else:
+        last_ms = oldest.finished_ms - 1  # only memory can list the oldest
     recent = replace(wanted, died_after_ms=max(wanted.died_after_ms, last_ms + 1))
     page = _from_memory(state, recent, after, limit)._replace(history=history_status(call))
     if page.next_after is not None or wanted.died_after_ms > last_ms:

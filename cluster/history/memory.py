@@ -75,7 +75,8 @@ async def search_old_letters(
     archive = call.services.archive
     if wanted.states and ExecutionState.DEAD not in wanted.states:
         return [], None
-    now_ms, oldest_ms = services.now_ms(), archive.status().oldest_ms or END_MS
+    now_ms = services.now_ms()
+    oldest_ms = archive.status().oldest_ms or END_MS
 
     def may_have_left(letter: Execution) -> bool:
         configured = services.state.configured.get(letter.job.queue)

@@ -57,12 +57,13 @@ async def with_records(call: ScopedCall, targets: Sequence[Target]) -> list[Targ
     if any(one.dead is not None for one in targets) and not archive.status().has_all_dead_letters:
         return list(targets)
     found = await required(archive.executions([(one.job_id, one.nominal_ms) for one in targets]))
-    return [
-        target._replace(dead=archived.execution, archived=archived)
-        if archived is not None and archived.execution.state is ExecutionState.DEAD
-        else target
-        for target, archived in zip(targets, found, strict=False)
-    ]
+    leading = []
+    for target, archived in zip(targets, found, strict=False):
+        if archived is not None and archived.execution.state is ExecutionState.DEAD:
+            leading.append(target._replace(dead=archived.execution, archived=archived))
+        else:
+            leading.append(target)
+    return leading
 
 
 async def operation_for(

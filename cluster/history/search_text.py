@@ -216,7 +216,8 @@ def _field_term(field: str, value: str) -> Term:
         return Term(words=_words(value))
     if re.fullmatch(r"wf-[0-9]+", value):
         return Term(values=(value,))
-    if not (term := _id_term(value)).job:
+    term = _id_term(value)
+    if not term.job:
         raise InvalidRequest.at(
             "q",
             "`id:` needs the id of an execution, job or workflow, got"

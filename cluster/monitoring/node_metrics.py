@@ -326,7 +326,9 @@ def archive_metrics(archive: ArchiveService) -> Iterator[Metric]:
     storage = archive.storage
     feed = archive.feed
     degraded = status.state == "degraded"
-    gaps = len(storage.summary.gaps) + (storage.summary.evicted is not None)
+    gaps = len(storage.summary.gaps)
+    if storage.summary.evicted is not None:
+        gaps += 1
     yield gauge("archive_degraded", "1 while the archive is slow, full or failing.", degraded)
     yield gauge("archive_gaps", "Gaps in the archive that are yet to be filled from a peer.", gaps)
     yield gauge("archive_bytes", "Size of the archive's file.", status.bytes)

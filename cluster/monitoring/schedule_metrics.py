@@ -36,7 +36,8 @@ class _Survey:
 
     def add(self, job: Job, health: Health) -> None:
         assert job.recurrence is not None
-        self.after, name = listing_key(job), job.recurrence.name
+        self.after = listing_key(job)
+        name = job.recurrence.name
         self.counts[health.status] += 1
         if health.status in UNHEALTHY and len(self.unhealthy) < LABELLED_SCHEDULES:
             self.unhealthy[name or f"job {job.id}"] = health.status

@@ -54,7 +54,8 @@ class IdlePacer:
         """Call after `period_s`, or with the other checks if the node is idle."""
         if not self.is_idle:
             return asyncio.get_running_loop().call_later(period_s, callback)
-        self._waiting.append(waiting := _Waiting(callback))
+        waiting = _Waiting(callback)
+        self._waiting.append(waiting)
         return waiting
 
     async def sleep(self, period_s: float) -> None:

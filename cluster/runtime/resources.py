@@ -22,7 +22,9 @@ _THREAD_BYTES: Final = 48 * MIB
 """Address space for the stacks of the threads that a node starts later."""
 _MAPPED_BYTES: Final = 4 * MIB
 """A buffer of this size is returned to the system as soon as it is freed."""
-YOUNG_OBJECTS, YOUNG_TO_MIDDLE, MIDDLE_TO_OLD = 10_000, 50, 100_000
+YOUNG_OBJECTS = 10_000
+YOUNG_TO_MIDDLE = 50
+MIDDLE_TO_OLD = 100_000
 """The thresholds of the three generations."""
 ITEMS_PER_COLLECTION = 100_000
 _WANTED: Final = (65_536, 10_240)

@@ -20,8 +20,10 @@ _libc = c_library.load()
 AVAILABLE = hasattr(_libc, "timerfd_create")
 """Whether this system has timerfd."""
 
-_MONOTONIC, _CLOSE_ON_EXEC = 1, 0o2_000_000
-"""CLOCK_MONOTONIC and TFD_CLOEXEC of timerfd_create(2)."""
+_MONOTONIC = 1
+"""CLOCK_MONOTONIC of timerfd_create(2)."""
+_CLOSE_ON_EXEC = 0o2_000_000
+"""TFD_CLOEXEC of timerfd_create(2)."""
 _ABSOLUTE = 1
 """TFD_TIMER_ABSTIME of timerfd_settime(2)."""
 _itimerspec = struct.Struct("4l").pack

@@ -53,7 +53,8 @@ def count_between(rule: Interval, after_ms: int, to_ms: int) -> int:
         period = tz.period(period.end_s)
         if period.offset_s > period.before_s and not fire_times.skips(period):
             step = _step(rule, _number_after(rule, period.start_s * 1000 - 1))
-            count -= not step.fires and step.at_ms == period.start_s * 1000
+            if not step.fires and step.at_ms == period.start_s * 1000:
+                count -= 1
     return count
 
 

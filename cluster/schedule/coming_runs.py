@@ -50,7 +50,10 @@ def later_runs(recurrence: Recurrence, now_ms: int) -> LaterRuns | None:
     if recurrence.after_end:
         timetable = _without_durations(recurrence, present_ms)
     # A time within a pause uses up a skip too, so the skips are counted first.
-    if (skips := recurrence.skips - bool(recurrence.skipping_ms)) > 0:
+    skips = recurrence.skips
+    if recurrence.skipping_ms:
+        skips -= 1  # the first to skip is the planned time, after which the count starts
+    if skips > 0:
         after_ms = max(next_fires(timetable, after_ms, skips), default=after_ms)
     after_ms = max(after_ms, present_ms, recurrence.skip_to_ms, recurrence.resume_ms - 1)
     return LaterRuns(timetable, after_ms, limit)

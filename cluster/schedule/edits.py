@@ -31,7 +31,8 @@ def edited(
     `new` is the valid definition, and `unanchored` has the places of its intervals that state no
     anchor. An edit that changes nothing returns an equal timetable.
     """
-    if not isinstance(rule := new.rules[0], Interval):
+    rule = new.rules[0]
+    if not isinstance(rule, Interval):
         return _anchored(stored, new, unanchored, now_ms, now_ms)
     start_ms = new.start_ms or rule.anchor_ms
     former = stored and from_level_18(stored, start_ms)

@@ -141,7 +141,9 @@ def last_times(timetable: Timetable, after_ms: int, to_ms: int, count: int) -> l
     Costs some forty walks of `count` times at most, however many there are in between.
     Raises as `first_after` does.
     """
-    low_ms, high_ms = after_ms, to_ms  # enough of them after low; too few after high
+    # A binary search: there are at least `count` times after `low_ms`, and fewer after `high_ms`.
+    low_ms = after_ms
+    high_ms = to_ms
     found = walk(timetable, low_ms, to_ms, count)
     if len(found) < count or not found:
         return found
@@ -228,7 +230,8 @@ def _times(timetable: Timetable, after_ms: int, to_ms: int, cost: _WalkCost) -> 
             if read_on > _MAX_EXCLUDED_STEPS:
                 break
         else:
-            return
+            return  # the rules have no more times
+        # The exclusion covers many times in a row. Start the rules again at its end.
         cost.count += _RULE_START_COST * len(timetable.rules)
         read_on = 0
         after_ms = until_ms - 1

@@ -131,7 +131,9 @@ class Zone:
             step = min(at + _SAMPLE_S, end - 1)
             then = self.offset(step)
             if then != offset:
-                low, high = at, step  # the offset changes in (low, high]
+                # The offset changes in (low, high].
+                low = at
+                high = step
                 while high - low > 1:
                     middle = (low + high) // 2
                     if self.offset(middle) == offset:

@@ -68,7 +68,12 @@ def arguments_of(packed: bytes, *, reveals: bool = False) -> Any:
     room = MAX_DECODED_BYTES
     for name, part in sorted(parts.items(), key=lambda item: len(item[1])):
         room -= len(part)
-        arguments[name] = outline_of(part) if room >= 0 else UNREAD if reveals else part
+        if room >= 0:
+            arguments[name] = outline_of(part)
+        elif reveals:
+            arguments[name] = UNREAD
+        else:
+            arguments[name] = part
     return arguments
 
 
@@ -172,7 +177,8 @@ def marked(declared: SensitiveNames, queue: str, packed: bytes) -> bytes:
     if type(payload) is not dict or not _is_call(payload):
         return packed
     called = payload["task"]
-    if type(ending := payload.get("ending")) is dict:  # a reaction has the ended task's arguments
+    ending = payload.get("ending")
+    if type(ending) is dict:  # a reaction has the ended task's arguments
         called = str(ending.get("task"))
         queue = str(ending.get("queue"))
     changed = with_declared_mark(declared, queue, called, payload)

@@ -31,7 +31,8 @@ def summarize(packed: bytes) -> str:
     arguments = arguments_of(packed)
     if arguments is None:
         return ""
-    if type(arguments) is dict and type(inputs := arguments.get(_INPUTS)) is dict:
+    inputs = arguments.get(_INPUTS) if type(arguments) is dict else None
+    if type(inputs) is dict:
         given = {name: value for name, value in arguments.items() if name != _INPUTS}
         arguments = given | dict.fromkeys(inputs, _FROM_PARENT)
     if is_reference(arguments):

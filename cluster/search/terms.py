@@ -122,7 +122,8 @@ class Matcher:
                 for needle in needles:
                     offset = joined.find(needle)
                     while 0 <= offset < len(joined):
-                        kept.add(at := bisect_right(ends, offset))
+                        at = bisect_right(ends, offset)
+                        kept.add(at)
                         offset = joined.find(needle, ends[at])
                 places &= kept
             found |= places

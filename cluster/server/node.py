@@ -258,12 +258,14 @@ class Node:
         self.stalls.start(asyncio.get_running_loop())
         self.clocks.start(asyncio.get_running_loop())
         self.watch_load()
+        if self.settings.has_file or self._private:
+            url = self.me.http_url
+        else:
+            url = f"http://{self.me.http_bind}"
         _log.info(
             "node %s is listening on %s (version: %s, core: %s, allocator: %s)",
             self.me.name,
-            self.me.http_url
-            if self.settings.has_file or self._private
-            else f"http://{self.me.http_bind}",
+            url,
             build_info.version(),
             build_info.core(),
             build_info.allocator(),

@@ -45,7 +45,12 @@ def ui_routes(
     *, requires_key: bool, sign_on: bool = False, files: Mapping[str, bytes] | None = None
 ) -> list[Route]:
     """Return the routes of the UI. `files` replaces the package's own, by relative path."""
-    auth = "sso" if sign_on else "required" if requires_key else "off"
+    if sign_on:
+        auth = "sso"
+    elif requires_key:
+        auth = "required"
+    else:
+        auth = "off"
     return list(_packaged_routes(auth)) if files is None else _routes(files, auth)
 
 

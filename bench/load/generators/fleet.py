@@ -121,7 +121,10 @@ class FleetWorker:
             self._max_open = max(self._max_open - 1, 2)
         else:
             limit = FEW_OPEN_CLAIMS if granted >= size else MAX_OPEN_CLAIMS
-            self._max_open += (self._max_open < limit) - (self._max_open > limit)
+            if self._max_open < limit:
+                self._max_open += 1
+            elif self._max_open > limit:
+                self._max_open -= 1
         idle_s = self._rested_s + waited_s
         self._rested_s = 0.0
         if claimed.others_wait and self._is_busy and self._open_claims == 1:
@@ -186,7 +189,8 @@ async def work(plan: Plan, number: int, control: Control) -> None:
     """Run this process's share of the fleet, from the driver's start signal to its stop signal."""
     assert plan.fleet is not None
     raise_open_files_limit()
-    leaders, log = Leaders(plan.urls), WorkerRecord()
+    leaders = Leaders(plan.urls)
+    log = WorkerRecord()
     lines: list[LeaderConnection] = []
 
     def connect() -> LeaderConnection:

@@ -306,7 +306,8 @@ class LeaderConnection:
                 assert then is not None
                 then(status, body)
                 return
-            self.internal_errors += status == INTERNAL_ERROR
+            if status == INTERNAL_ERROR:
+                self.internal_errors += 1
         if not self._closed:
             self.repeats += 1
             self._recovery = self._loop.create_task(self._reconnect_and_send())

@@ -66,7 +66,8 @@ def backup(cli: CliContext, /, file: str, force: bool, archive: bool | None) -> 
     elif found is None and Path(name).is_dir():
         detail = f"{name} is a directory; name a file, or add a slash for a new name in it"
         raise click.BadParameter(detail, param_hint="FILE")
-    if found is None and not (directory := Path(name).parent).is_dir():
+    directory = Path(name).parent
+    if found is None and not directory.is_dir():
         raise click.ClickException(f"there is no directory {directory}; create or mount it")
     with _cleaning_up_on_signals():
         info = _save(cli, name + options, name, force, archive)

@@ -86,7 +86,11 @@ def run_bulk(
         return
     output.note(report)
     if "yes" not in flags:
-        where = f" to queue {to_queue}" if to_queue else " now" if action == "run_now" else ""
+        where = ""
+        if to_queue:
+            where = f" to queue {to_queue}"
+        elif action == "run_now":
+            where = " now"
         click.confirm(f"{verb} {preview.changed} executions{where}?", abort=True, err=True)
     started = cli.call(
         lambda client: client.start_bulk(

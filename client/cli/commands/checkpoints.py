@@ -88,11 +88,12 @@ def _omitted(count: int, what: str) -> str:
 def _outcome(checkpoint: CheckpointView) -> str:
     noun = "job" if checkpoint.awaited else "child"
     parts = [f"{noun} {checkpoint.child_id}"] if checkpoint.child_id else []
+    value = checkpoint.value
     if error := checkpoint.error:
         parts += [error.state, error.error_type or error.reason, error.message]
     elif checkpoint.limits:
         parts.append(", ".join(f"{use.cost} of {use.name}" for use in checkpoint.limits))
-    elif isinstance(value := checkpoint.value, dict) and "$raised" in value:
+    elif isinstance(value, dict) and "$raised" in value:
         parts += [f"raised {value['$raised']}", str(value.get("message", ""))[:_MAX_VALUE_CHARS]]
     elif checkpoint.status == "done" and checkpoint.kind != "sleep":
         parts.append("" if checkpoint.shown_kind in ("patched", "cancel") else _short(value))

@@ -133,7 +133,8 @@ def _without_worker_log() -> Iterator[None]:
     def drop(_: logging.LogRecord) -> bool:
         return False
 
-    (log := logging.getLogger("timeball.worker")).addFilter(drop)
+    log = logging.getLogger("timeball.worker")
+    log.addFilter(drop)
     try:
         yield
     finally:

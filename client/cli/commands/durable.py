@@ -69,7 +69,9 @@ def checkpoint(name: str, command: tuple[str, ...], unchecked: bool) -> None:
     If it fails, nothing is stored and this exits with its code. Until its output is stored it may
     run again, with the same TIMEBALL_CHECKPOINT_KEY.
     """
-    if not (command := command[command[0] == "--" :]):
+    if command[0] == "--":
+        command = command[1:]
+    if not command:
         raise click.UsageError("Missing argument 'COMMAND...'.")
     _request(channel.Checkpoint(name, ascii(command), unchecked), command)
 

@@ -102,7 +102,8 @@ def _listed(left: list[NotErased]) -> str:
 
 def _counted(count: int, noun: str) -> str:
     head, sign, rest = noun.partition(" in ")
-    return f"{count} {head}{'s' * (count != 1)}{sign}{rest}"
+    plural = "" if count == 1 else "s"
+    return f"{count} {head}{plural}{sign}{rest}"
 
 
 @output.table_of()

@@ -347,7 +347,8 @@ def _follow(
                     except TimeballError as error:
                         line = f"no response: {error.detail or error.title}"
                     if line != previous:
-                        output.note(previous := line)
+                        output.note(line)
+                        previous = line
                     if line == f"{name} {_VOTES}":
                         return view
                     await asyncio.sleep(POLL_S)

@@ -254,7 +254,8 @@ def start_worker(
         raise click.BadParameter("the lease must be between 500ms and 1h", param_hint="--lease")
     if users and not allow_commands:
         raise click.UsageError("--run-as requires --allow-commands")
-    if bool(modules or allow_commands) + (command is not None) + (target is not None) != 1:
+    kinds_of_work = [bool(modules or allow_commands), command is not None, target is not None]
+    if kinds_of_work.count(True) != 1:
         raise click.UsageError(
             "specify modules with tasks or --allow-commands, or exactly one of --exec COMMAND and"
             " --http URL"
@@ -301,7 +302,8 @@ def _pointing_to_workers(modules: Sequence[Source]) -> Iterator[None]:
         from timeball.client.cli.commands.workers import workers
 
         word = str(modules[0]) if modules else ""
-        if isinstance(cause := error.__cause__, ModuleNotFoundError) and cause.name == word:
+        cause = error.__cause__
+        if isinstance(cause, ModuleNotFoundError) and cause.name == word:
             for name in (x for x in (word, *synonyms(word)) if x in workers.commands):
                 hint = f"Did you mean `timeball workers {name}`?"
                 raise WorkerStartError(f"{error}. {hint}") from cause

@@ -134,7 +134,8 @@ def import_crontab(
     if entries and not cli.as_json:
         _print_needed_workers(queue, {entry.command.user for entry in entries}, mail)
     if dropped:
-        lines = f"line{'s' * (len(dropped) > 1)} {', '.join(map(str, dropped))}"
+        noun = "lines" if len(dropped) > 1 else "line"
+        lines = f"{noun} {', '.join(map(str, dropped))}"
         raise click.ClickException(
             f"{crontab}: no job is made from {lines}: remove or rewrite that"
         )
@@ -179,7 +180,8 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
 
 
 def _first_ten(names: list[str]) -> str:
-    return ", ".join(names[:10]) + ", …" * (len(names) > 10)
+    listed = ", ".join(names[:10])
+    return f"{listed}, …" if len(names) > 10 else listed
 
 
 def _warn_of_records(views: list[messages.ScheduleView]) -> None:

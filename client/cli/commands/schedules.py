@@ -50,7 +50,8 @@ def _taking_a_name(command: click.Command) -> click.Command:
     def callback(job_id: str | None, job_name: str | None, **options: Any) -> None:
         assert command.callback is not None
         if job_name is None and job_id is not None and not job_id.isdigit():
-            job_id, job_name = None, job_id
+            job_name = job_id
+            job_id = None
         click.get_current_context().meta[TAKES_GIVEN_NAMES] = True
         command.callback(job_id=job_id, job_name=job_name, **options)
 
@@ -93,7 +94,8 @@ _filters = combined(
 def forecast(cli: CliContext, /, period: ForecastPeriod, **filters: Any) -> None:
     """Show how many runs come due in the next hour, day or week, and the busiest minute."""
     flags = [word for name, value in filters.items() if value for word in (f"--{name}", value)]
-    tag = OWNER_TAG + owner if (owner := filters.pop("owner")) else None
+    owner = filters.pop("owner")
+    tag = OWNER_TAG + owner if owner else None
     found = cli.run(
         lambda client: client.forecast_schedules(period, tag=tag, **filters),
         lambda response: format_forecast(response, period, flags),

@@ -78,7 +78,8 @@ async def _fetch(
         stored = stored if show_sensitive else masked_payload(stored)
         if payload:
             return stored
-        if not isinstance(args := arguments_in(stored), dict) or argument not in args:
+        args = arguments_in(stored)
+        if not isinstance(args, dict) or argument not in args:
             raise click.ClickException(f"the job has no argument {argument!r}")
         return args[argument]
     if checkpoint:

@@ -222,15 +222,11 @@ class ScheduleEdit(NamedTuple):
         zone = zone or next((one.time_zone for one in old.exclude), "UTC")
         exclude = list(old.exclude)
         for new in _with_exclusions(given, zone).pop("exclude", ()):
-            for at, one in enumerate(exclude):
-                if type(one) is DatesExcluded is type(new) and one.time_zone == zone:
-                    exclude[at] = DatesExcluded([*one.dates, *new.dates], zone)
-                    break
-            else:
-                exclude += [new] * (new not in exclude)
+            _add_exclusion(exclude, new, zone)
         if "start" in given and isinstance(old, Every):
             given["anchor"] = None
-        if given.get("overlap") == "buffer_all" != old.overlap and old.catch_up == "one":
+        starts_buffering = given.get("overlap") == "buffer_all" and old.overlap != "buffer_all"
+        if starts_buffering and old.catch_up == "one":
             given.setdefault("catch_up", "all")
         return replace(old, exclude=exclude, **given)
 
@@ -246,9 +242,26 @@ class ScheduleEdit(NamedTuple):
         return [one.removesuffix(" True") for one in options] + exclusions
 
 
+def _add_exclusion(
+    exclusions: list[DatesExcluded | WindowExcluded],
+    new: DatesExcluded | WindowExcluded,
+    zone: str | None,
+) -> None:
+    """Add an exclusion unless it is there. Dates join the first list of dates in their zone."""
+    if type(new) is DatesExcluded:
+        for at, one in enumerate(exclusions):
+            if type(one) is DatesExcluded and one.time_zone == zone:
+                exclusions[at] = DatesExcluded([*one.dates, *new.dates], zone)
+                return
+    if new not in exclusions:
+        exclusions.append(new)
+
+
 def _edit(given: dict[str, Any]) -> ScheduleEdit:
     exclusions = {"exclude_dates", "exclude_windows"} & given.keys()
-    partial = {*Recurring.__struct_fields__, *exclusions, *["time_zone"] * bool(exclusions)}
+    partial = {*Recurring.__struct_fields__, *exclusions}
+    if exclusions:
+        partial.add("time_zone")  # it is then the zone of the exclusions, not of a new schedule
     return ScheduleEdit(given, None if partial.issuperset(given) else _schedule(dict(given)))
 
 

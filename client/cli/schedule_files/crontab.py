@@ -178,7 +178,9 @@ class _Reader:
             return
         user = ""
         if self._system:
-            user, remainder = [*re.split("[ \t]+", rest, maxsplit=1), ""][:2]
+            words = re.split("[ \t]+", rest, maxsplit=1)
+            user = words[0]
+            remainder = words[1] if len(words) > 1 else ""
             if not USER_NAME.fullmatch(user) or not remainder:
                 raise ValueError(
                     f"expected a user name and a command after the schedule, got"
@@ -296,7 +298,9 @@ def _begins_with_user(text: str) -> Likelihood:
     `deploy /srv/run` and `php /srv/run` have the same form, so this judges by the first word:
     whether it is a known account, or a program that is well known or installed here.
     """
-    first, second = [*text.split(maxsplit=2), "", ""][:2]
+    words = text.split(maxsplit=2)
+    first = words[0] if words else ""
+    second = words[1] if len(words) > 1 else ""
     if first in _USERS:
         return "certain"
     if not USER_NAME.fullmatch(first) or not re.match(r"[\w/~$(\[{.]", second):

@@ -131,7 +131,10 @@ class _FieldReader:
         if first > last:
             self._warn(f"{item} wraps around, as in busybox; Debian's cron never runs it")
             top, bottom = {_WEEKDAY: (6, 0), _DAY: (31, 0)}.get(field, (field.high, field.low))
-            values = [*range(first, max(first, top) + 1), *range(bottom + (first > top), last + 1)]
+            if first > top:  # Sunday as 7, which must not come again as 0
+                values = [first, *range(bottom + 1, last + 1)]
+            else:
+                values = [*range(first, top + 1), *range(bottom, last + 1)]
         elif found[3] and found[5] and not found[4]:
             self._warn(f"{item} is read as {first}-{last}/{step}; busybox runs it only at {first}")
         too_long = step > max(1, len(values) - 1)
@@ -153,7 +156,12 @@ class _FieldReader:
         """Choose from one of cronie's random ranges, the same value at every import."""
         field = self._field
         first = field.value(low) if low else field.low
-        last = field.value(high) if high else 6 if field is _WEEKDAY else field.high
+        if high:
+            last = field.value(high)
+        elif field is _WEEKDAY:
+            last = 6  # 7 is Sunday again, which would be chosen twice as often
+        else:
+            last = field.high
         if step or not field.low <= first <= last:
             raise ValueError(item)
         value = first + zlib.crc32(f"{field.name} {self._seed}".encode()) % (last - first + 1)

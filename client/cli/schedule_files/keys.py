@@ -103,5 +103,8 @@ class KeyLines:
         for token in _TOKEN.finditer(self._text, position):
             if token[0] == "\n" and depth == 0:
                 return token.end()
-            depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
+            if token[0] in ("[", "{"):
+                depth += 1
+            elif token[0] in ("]", "}"):
+                depth -= 1
         return len(self._text)

@@ -293,7 +293,8 @@ def _interval(table: Table, own: Table) -> Table:
     calendar = own.get("calendar", "time_zone" in own and "exclude" not in table)
     if not isinstance(calendar, bool):
         raise _InvalidKey("calendar", "expected true or false")
-    is_days = isinstance(ms := rule.get("interval_ms"), int) and ms % DAY_MS == 0
+    interval_ms = rule.get("interval_ms")
+    is_days = isinstance(interval_ms, int) and interval_ms % DAY_MS == 0
     if calendar and "every" in own and not is_days:
         detail = "has no effect on `every` unless that is whole days; for times of day use `cron`"
         raise _InvalidKey("calendar" if "calendar" in own else "time_zone", detail)

@@ -95,7 +95,8 @@ class Upload:
         for batch in _batches(self._declarations):
             response = await self._send(batch, dry_run=True, reserved=created)
             for declared, checked in zip(batch, response.results, strict=True):
-                created += checked.status == "create"
+                if checked.status == "create":
+                    created += 1
                 if checked.problem is not None:
                     problems += _located(declared, checked.problem)
                 self._record(declared.name, checked)
@@ -130,7 +131,8 @@ class Upload:
             return f" (did you mean {full[0]!r}?)" if full else suggestion(task, queues)
 
         for declared in calls:
-            task, queue = declared.job.payload["task"], declared.job.queue
+            task = declared.job.payload["task"]
+            queue = declared.job.queue
             if meant := hint(task, queue):
                 problem = f"no worker has declared task {task!r} in queue {queue!r}{meant}"
                 self.warnings.append(f"{declared.locate('')}: {problem}")
@@ -152,7 +154,8 @@ class Upload:
                 response = await self._send(batch, versions=versions)
                 for declared, result in zip(batch, response.results, strict=True):
                     if result.problem is not None:
-                        done, failure = done + response.written, f"{declared.name}: "
+                        done += response.written
+                        failure = f"{declared.name}: "
                         raise from_problem(result.problem)
                     if result.status == "ended":  # its last run time has passed since the check
                         self._record(declared.name, result)

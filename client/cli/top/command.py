@@ -26,8 +26,9 @@ _PIPE_WIDTH = 200
 _DRAW_S = 0.25
 _SLOW_S = 3.0
 """Longer than the 2 s for which a node waits for the status of another."""
-_ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
-"""Switch to the alternate screen, without a cursor or line wrapping, and back."""
+_ENTER = "\x1b[?1049h\x1b[?25l\x1b[?7l"
+"""Switches to the alternate screen, without a cursor or line wrapping."""
+_LEAVE = "\x1b[?7h\x1b[?25h\x1b[?1049l"
 
 
 @click.command()
@@ -66,7 +67,8 @@ class _Live:
     async def run(self) -> None:
         clock = asyncio.get_running_loop().time
         quit_requested = asyncio.Event()
-        self._overview, self._read_s = await read_overview(self._client), clock()
+        self._overview = await read_overview(self._client)
+        self._read_s = clock()
         reading = asyncio.create_task(self._read_forever())
         try:
             with (
@@ -94,7 +96,8 @@ class _Live:
             except TimeballError as error:
                 self._error = f": {format_error(error)}"
             else:
-                self._error, self._read_s = "", asyncio.get_running_loop().time()
+                self._error = ""
+                self._read_s = asyncio.get_running_loop().time()
 
     def _frame(self, age_s: float) -> list[Line]:
         assert self._overview is not None

@@ -161,7 +161,8 @@ class Plan:
             for execution in unfinished:
                 self._keep(execution)
             return
-        if self._is_running(own := workflow_id_of(record.execution)):
+        own = workflow_id_of(record.execution)
+        if self._is_running(own):
             return
         if record.workflow and not await self.add_workflow(record.workflow):
             return
@@ -209,8 +210,13 @@ class Plan:
         await self._call.services.time_slice.begin()
         if execution.table is not None and execution.table.checkpoints:
             return [one.child for one in execution.table.checkpoints.values() if one.child]
-        workflow = await self._workflow(own) if (own := workflow_id_of(execution)) else None
-        subgraphs = () if workflow is None else workflow.subgraphs.values()
+        workflow_id = workflow_id_of(execution)
+        if not workflow_id:
+            return []
+        workflow = await self._workflow(workflow_id)
+        if workflow is None:
+            return []
+        subgraphs = workflow.subgraphs.values()
         return [(x.job, x.nominal_ms) for one in subgraphs for x in one.ends if x and x.job]
 
     async def _parent_that_needs(self, child: Execution) -> Execution | None:
@@ -302,7 +308,12 @@ def _described(record: Execution | Job | Workflow) -> NotErased:
         state = "suspended" if record.suspended else execution_state(record)
         return NotErased(id=_id_of(record), kind="job", state=state, name=job.options.task)
     assert job.recurrence is not None
-    state = "ended" if job.timetable_ended else "paused" if job.recurrence.paused_ms else "active"
+    if job.timetable_ended:
+        state = "ended"
+    elif job.recurrence.paused_ms:
+        state = "paused"
+    else:
+        state = "active"
     name = job.recurrence.name or job.options.task
     return NotErased(id=str(job.id), kind="schedule", state=state, name=name)
 

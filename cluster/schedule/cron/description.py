@@ -78,7 +78,8 @@ def _hours(hours: Sequence[int], last_minute: int) -> str:
 
 
 def _numbered(unit: str, values: Sequence[int]) -> str:
-    return f"{unit}{'s' * (len(values) > 1)} {_ranges(values, str)}"
+    plural = "s" if len(values) > 1 else ""
+    return f"{unit}{plural} {_ranges(values, str)}"
 
 
 def _days(fields: CronFields) -> str:

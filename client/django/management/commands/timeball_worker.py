@@ -85,7 +85,8 @@ def _backend(alias: str | None) -> TimeballBackend | None:
     from timeball.client.django.tasks_api import root
 
     alias = alias or "default"
-    if not isinstance(backend := root.task_backends[alias], TimeballBackend):
+    backend = root.task_backends[alias]
+    if not isinstance(backend, TimeballBackend):
         raise CommandError(
             f"TASKS[{alias!r}] is {type(backend).__name__}; set its BACKEND to "
             "timeball.client.django.TimeballBackend, or choose another with --backend"
