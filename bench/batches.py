@@ -114,7 +114,15 @@ async def trial(count: int, keys: int, kills: int, runner: Runner) -> Report:
     sizes = (await asyncio.to_thread((runner.directory / _CALLS_FILE).read_text)).split()
     fill = sum(map(int, sizes)) / len(sizes) / SIZE
     seconds = round(time.monotonic() - began_s, 1)
-    return Report(count, len(bad), len(dead), len(dead - bad), kills, round(fill, 3), seconds)
+    return Report(
+        jobs=count,
+        bad=len(bad),
+        dead=len(dead),
+        wrongly_dead=len(dead - bad),
+        kills=kills,
+        fill=round(fill, 3),
+        seconds=seconds,
+    )
 
 
 @click.command()

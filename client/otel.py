@@ -70,7 +70,9 @@ async def trace_handler(context: ExecutionContext, call_next: Handle) -> object:
     with _attached(envelope.headers):
         submit = trace.get_current_span().get_span_context()
         links = [trace.Link(submit)] if submit.is_valid else []
-        with _span("process", context.queue, attributes, links, context):
+        with _span(
+            operation="process", queue=context.queue, extra=attributes, links=links, context=context
+        ):
             headers: dict[str, str] = {}
             propagate.inject(headers)
             token = PROCESS_SCOPE.set(partial(_attached, headers))

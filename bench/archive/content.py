@@ -69,19 +69,32 @@ def writes(size: int, now_ms: int) -> Iterator[commands.Write]:
     workflows = Workflows(MemoryAccount())
     templates = Templates()
     for index, first in enumerate(range(0, size, _ARCHIVED_PER_ENTRY), 1):
-        capture = Capture(index, now_ms, keys, workflows, templates)
+        capture = Capture(
+            index=index, time_ms=now_ms, keys=keys, workflows=workflows, templates=templates
+        )
         ended: list[Execution | Job] = []
         for number in range(first, min(first + _ARCHIVED_PER_ENTRY, size)):
             payload = rows.encode(_payload(FIRST_ORDER + number))
             job = Job(
-                _job_id(number), "orders", payload, now_ms, DEFAULT_POLICY, 5, "", 0, "", Runs()
+                id=_job_id(number),
+                queue="orders",
+                payload=payload,
+                created_ms=now_ms,
+                retry=DEFAULT_POLICY,
+                priority=5,
+                partition_key="",
+                timeout_ms=0,
+                idempotency_key="",
+                executions=Runs(),
             )
             job.options = _OPTIONS
             job.state = JobState.COMPLETED
             ended.append(succeeded(job, "worker", now_ms))
         capture.finished(ended, set())
         chunks = [rows.encode(part.rows) for part in capture.parts]
-        yield commands.Write(index - 1, now_ms, index, now_ms, chunks)
+        yield commands.Write(
+            after=index - 1, after_ms=now_ms, through=index, through_ms=now_ms, chunks=chunks
+        )
 
 
 def _archive(directory: Path, changes: Iterator[commands.Write]) -> int:

@@ -68,7 +68,13 @@ class Sample:
             self._check(await pending)
             after = start // _PER_ENTRY
             through = firsts[-1] // _PER_ENTRY + 1
-            write = commands.Write(after, _time_ms(start), through, _time_ms(firsts[-1]), chunks)
+            write = commands.Write(
+                after=after,
+                after_ms=_time_ms(start),
+                through=through,
+                through_ms=_time_ms(firsts[-1]),
+                chunks=chunks,
+            )
             pending = self.link.change(write)
         self._check(await pending)
 
@@ -105,7 +111,13 @@ def succeeded(job: Job, worker: str, now_ms: int) -> Execution:
     attempt = Attempt(job.id, worker, 10_000, now_ms - 5)
     attempt.finished_ms = now_ms
     attempt.outcome = Outcome.SUCCEEDED
-    execution = Execution(job, now_ms - 9, now_ms - 9, job.id, ExecutionState.SUCCEEDED)
+    execution = Execution(
+        job=job,
+        nominal_ms=now_ms - 9,
+        due_ms=now_ms - 9,
+        sequence=job.id,
+        state=ExecutionState.SUCCEEDED,
+    )
     execution.finished_ms = now_ms
     execution.tries = attempt
     execution.attempts_used = 1
@@ -121,7 +133,18 @@ def _entry(first: int) -> bytes:
         key = "" if number % _KEYED else _key(number)
         queue = f"queue-{number % 7}"
         payload = b"\xd9\x3e%062d" % number
-        job = Job(job_id, queue, payload, now_ms - 9, DEFAULT_POLICY, 5, "", 0, key, Runs())
+        job = Job(
+            id=job_id,
+            queue=queue,
+            payload=payload,
+            created_ms=now_ms - 9,
+            retry=DEFAULT_POLICY,
+            priority=5,
+            partition_key="",
+            timeout_ms=0,
+            idempotency_key=key,
+            executions=Runs(),
+        )
         job.options = _OPTIONS[number % 100]
         execution = succeeded(job, f"worker-{number % 13}", now_ms)
         attempt = execution.latest

@@ -96,6 +96,7 @@ async def _rounds(
         length = left_s if mix.presses else min(left_s, ROUND_S)  # a leak needs time to show
         show(f"round {number}: {length:g} s of faults")
         directory = keep and keep / f"round-{number}"
-        rounds.append(await MixedRound(directory, rng, mix, faults, length).execute(show))
+        mixed = MixedRound(keep=directory, rng=rng, mix=mix, faults=faults, seconds=length)
+        rounds.append(await mixed.execute(show))
         left_s -= length
     return rounds

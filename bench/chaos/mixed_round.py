@@ -97,7 +97,7 @@ class MixedRound(Round):
         nodes = {
             name: await runner.client([by_name[name]], timeout_ms=answer_ms) for name in by_name
         }
-        self._features = Features(client, urls, nodes, runner.directory, self._expected)
+        self._features = Features(client, urls, nodes, runner.directory, expected=self._expected)
         await self._features.start()
         self._feature_workers = runner.workers(
             feature_worker.work, urls, self.lease_ms, "feature-worker"
@@ -147,7 +147,14 @@ class MixedRound(Round):
         session = await runner.enter_async_context(self._cluster.session(answer_ms / 1_000))
         by_name = self._cluster.client_urls_by_name
         return parts + [
-            load.read_statuses(session, by_name, runner.recorder, self._child(), remembered, stop)
+            load.read_statuses(
+                session=session,
+                urls=by_name,
+                recorder=runner.recorder,
+                rng=self._child(),
+                remembered=remembered,
+                stop=stop,
+            )
             for _ in range(load.READERS)
         ]
 
@@ -178,7 +185,7 @@ class MixedRound(Round):
         derived = self._expected.finding("derived")
         async with retrying_client([url]) as node, self._cluster.session() as session:
             queues = (RECORDED_QUEUE, *QUEUES)
-            scan = await scan_node(name, node, queues, self._expected, self._began_ms)
+            scan = await scan_node(name, node, queues, self._expected, since_ms=self._began_ms)
             failures = (await scrape(session, url)).get(DERIVED_FAILURES)
         derived.examined += 1
         if failures != 0:

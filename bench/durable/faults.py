@@ -77,7 +77,13 @@ def judge(results: Mapping[int, str], events: Sequence[Event], faults: list[Faul
         violations.append("no fault interrupted a checkpoint")
     if not resumed:
         violations.append("the new code resumed no run of the old code")
-    return Report(len(results), faults, repeated, resumed, violations)
+    return Report(
+        runs=len(results),
+        faults=faults,
+        repeated_before_stored=repeated,
+        resumed_by_new_code=resumed,
+        violations=violations,
+    )
 
 
 def order_violations(order: int, result: str, events: list[Event]) -> list[str]:

@@ -85,7 +85,7 @@ async def send_through_faults(count: int, runner: Runner) -> Report:
     workers = runner.workers(work, cluster.urls, LEASE_MS)
     for _ in range(2):
         await workers.add()
-    report = Report(count, 0, 0, [], [])
+    report = Report(messages=count, jobs=0, repeats=0, faults=[], violations=[])
     jobs = set[str]()
 
     async def send(numbers: range) -> None:

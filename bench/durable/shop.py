@@ -78,7 +78,16 @@ def read_events(directory: Path) -> list[Event]:
 def _record(action: Action, order: int, name: str = "", value: str = "") -> None:
     token = current_execution().token
     now_ms = time.time_ns() // 1_000_000
-    event = Event(action, order, name, value, token, now_ms, _setup.name, _setup.release)
+    event = Event(
+        action,
+        order,
+        name,
+        value,
+        token=token,
+        at_ms=now_ms,
+        worker=_setup.name,
+        release=_setup.release,
+    )
     _events.write(msgspec.json.encode(event) + b"\n")
 
 

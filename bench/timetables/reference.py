@@ -87,4 +87,4 @@ def timetable_records(run: Run) -> Iterator[TimetableRecord]:
             (ms - 1 for ms in fire_times(creation.label, sent_ms, acked_ms) if ms in ran), acked_ms
         )
         expected = fire_times(creation.label, after_ms, until_ms)
-        yield TimetableRecord(creation, view, view.timetable, dict(ran), expected)
+        yield TimetableRecord(creation, view, view.timetable, ran=dict(ran), expected=expected)

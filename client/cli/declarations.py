@@ -91,7 +91,9 @@ class Deploy:
     async def _send_tasks(self, client: Client | _Checker) -> list[DeclarationResult]:
         tasks = tuple(task_declarations(self.application.tasks))
         versions = declaring_versions(self.application.tasks, self.application.modules)
-        request = TaskDeclarations(tasks, True, self.prune, self.dry_run, versions)
+        request = TaskDeclarations(
+            tasks=tasks, force=True, prune=self.prune, dry_run=self.dry_run, versions=versions
+        )
         request = replace(request, own_queues=own_queues(self.application.tasks))
         request = replace(request, app_queues=app_queues(self.application.tasks))
         if self.prune and self.queues:

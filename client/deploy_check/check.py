@@ -110,7 +110,13 @@ class _Check:
             is_sensitive = bool(names_in(job.payload))
             app = self._code.other_app(job)
             run = _Run(
-                job.execution_id, job.queue, job.task, place, job.checkpoints, is_sensitive, app
+                job.execution_id,
+                job.queue,
+                job.task,
+                place,
+                checkpoints=job.checkpoints,
+                is_sensitive=is_sensitive,
+                other_app=app,
             )
             if verdict := check_arguments(task, job.payload) if task else verdict:
                 self._add(run, verdict)

@@ -112,7 +112,13 @@ class Replayer:
         calls: list[Checkpoint],
     ) -> None:
         set_for_tasks(self._client)
-        await dry_replay(task.handling, self._middleware, context, self._in_thread, replay)
+        await dry_replay(
+            handler=task.handling,
+            middleware=self._middleware,
+            context=context,
+            plain=self._in_thread,
+            replay=replay,
+        )
         replay.error = replay.error or _mismatch_of_unseen(replay, context, calls)
 
     async def _in_thread(self, call: PlainCall) -> object:

@@ -92,7 +92,13 @@ def call_of(task: DjangoTask, args: dict[str, Any], created_at: datetime) -> Dja
     """Return the call that a job's arguments stand for. Raises `msgspec.ValidationError`."""
     if is_enqueued_call(args):
         return msgspec.convert(args["call"], DjangoCall).map_arguments(from_stored)
-    return DjangoCall([], args, task.backend, int(task.priority), created_at)
+    return DjangoCall(
+        args=[],
+        kwargs=args,
+        backend=task.backend,
+        priority=int(task.priority),
+        enqueued_at=created_at,
+    )
 
 
 def job_priority(priority: int) -> int:

@@ -131,7 +131,14 @@ class Composer:
             section = "executions"
             query["state"] = "cancelled"
         url = self._url(f"{section}?{urlencode(query)}" if query else section)
-        return self._payload("firing", title, incident, rule.count, examples, url=url)
+        return self._payload(
+            status="firing",
+            title=title,
+            incident=incident,
+            count=rule.count,
+            examples=examples,
+            url=url,
+        )
 
     def subjects(
         self, incident: Incident, found: Sequence[NotificationExample], cleared: Sequence[str]
@@ -143,7 +150,14 @@ class Composer:
             for each in found[: notifications.MAX_EXAMPLES]
         ]
         title = self._title(incident.total, "", examples)
-        return self._payload("firing", title, incident, incident.total, examples, cleared)
+        return self._payload(
+            status="firing",
+            title=title,
+            incident=incident,
+            count=incident.total,
+            examples=examples,
+            cleared=cleared,
+        )
 
     def cleared(self, incident: Incident) -> bytes:
         """Report that the condition has cleared."""

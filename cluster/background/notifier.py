@@ -131,7 +131,14 @@ def decide_events(services: Services, rule: NotificationRule) -> Notify | None:
         new = Incident(old.since_ms, old.total + rule.count, old.messages + 1)
         payload = Composer(services, rule).events(new)
         counts = [e.count for e in rule.examples]
-        return Notify(definition.name, rule.revision, new, payload, rule.count, counts)
+        return Notify(
+            definition.name,
+            rule.revision,
+            incident=new,
+            payload=payload,
+            count=rule.count,
+            example_counts=counts,
+        )
     if old is not None and is_quiet and _has_paused(services, rule, backs_off=False):
         # After a single failure, "cleared" would suggest that the job has been repaired.
         is_news = definition.send_cleared and old.total > 1

@@ -75,7 +75,13 @@ class Selection:
             visible=call.visible,
         )
         complete = call.services.archive.status().has_all_dead_letters
-        page = await dead_page(call, narrowed, after or None, PAGE, MAX_ARCHIVED if complete else 0)
+        page = await dead_page(
+            call,
+            wanted=narrowed,
+            after=after or None,
+            limit=PAGE,
+            archive_limit=MAX_ARCHIVED if complete else 0,
+        )
         next_after = page.next_after
         history = page.history
         was_read = complete and (len(after) == 3 or history is None or history.state != "degraded")
@@ -120,7 +126,7 @@ class Selection:
             return obstacles.REACTION
         machine = self._machine
         reason = obstacles.obstacle(
-            self.request, match.execution, now_ms, machine.workflows, machine.keys
+            self.request, match.execution, now_ms, machine.workflows, keys=machine.keys
         )
         if not reason and self.request.kind == MOVE and self._is_ordered(match.execution.job):
             return obstacles.QUEUE_KEY  # it could overtake the jobs of its key that stay

@@ -203,11 +203,13 @@ def _write(
     released = fence_old_cluster(state, generation)
     names = [node.name for node in settings.nodes]
     identity = settings.cluster_id or cluster_id(settings.name, names)
-    origin = write_data_directory(RealDisk(), data, state, identity, name)
+    origin = write_data_directory(
+        disk=RealDisk(), directory=data, state=state, cluster_id=identity, node=name
+    )
     click.echo(f"restored node {name} in {settings.data_dir(name)}: {_describe(info)}")
     click.echo(f"leases released: {released}; restore id: {origin:012x} (the same on every node)")
     if info.archive and settings.archive.enabled:
-        _restore_archive(source, info, state, settings, data / DIRECTORY)
+        _restore_archive(source, info, state, settings, directory=data / DIRECTORY)
     else:
         _warn_of_dead_letters(
             state,
@@ -227,7 +229,9 @@ def _restore_archive(
     # The node decides about disk space.
     policy = RetentionPolicy(own.keep_ms, own.max_bytes, own.keep_runs)
     try:
-        executions = restore_archive(source.reread(), info, state, directory, policy)
+        executions = restore_archive(
+            file=source.reread(), info=info, state=state, directory=directory, policy=policy
+        )
     except ArchiveUnavailable as error:
         raise CommandFailed(
             f"the jobs were restored, but the archive was not: {error}. Delete {directory} and "

@@ -410,14 +410,14 @@ def _rebuild_cluster(config: Path, survivor: str, force_new_cluster: bool, gener
     recovery = Recovery(generation, wall_clock_ms())
     try:
         last = recover_from_survivor(
-            RealDisk(),
-            survivor,
-            {name: settings.data_dir(name) for name in names},
-            settings.cluster_id or cluster_id(settings.name, names),
-            recovery.state,
-            RaftSettings(cluster=settings.name),
-            lambda: rng.randrange(1, MAX_INCARNATION),
-            settings.members(),
+            disk=RealDisk(),
+            survivor=survivor,
+            directories={name: settings.data_dir(name) for name in names},
+            cluster_id=settings.cluster_id or cluster_id(settings.name, names),
+            machine=recovery.state,
+            settings=RaftSettings(cluster=settings.name),
+            new_incarnation=lambda: rng.randrange(1, MAX_INCARNATION),
+            members=settings.members(),
             on_applied=recovery.on_applied,
             fence=recovery.fence,
         )

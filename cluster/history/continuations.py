@@ -85,7 +85,7 @@ async def continued_table(
         if (keeps_version or not child.version)
         and _resumes(call, ended, table.checkpoints[name], child)
     }
-    dropped |= _reopen(call, table, unfinished, children, set(resumed))
+    dropped |= _reopen(call, table, waits=unfinished, children=children, resumed=set(resumed))
     table.drop(dropped | {CONTINUED_CHECKPOINT}, rewind.drop_messages)
     streams = None if table.streams is None else _kept_items(table.streams, dropped).stored()
     origin = _origin(call, ended, old, keeps_keys=not cut)

@@ -100,13 +100,13 @@ async def dead_page(
     state = call.services.state
     if after is not None and len(after) == 3:
         room = min(limit, archive_limit or 1)
-        return await required(_from_archive(call, wanted, after, room, []))
+        return await required(_from_archive(call, wanted, after, limit=room, newer=[]))
     if state.level < feature_levels.ARCHIVED_DEAD_LETTERS or not some_left_memory(state):
         return _from_memory(state, wanted, after, limit)
     if not archive_limit or call.services.archive.status().state == "off":
         return _from_memory(state, wanted, after, limit)._replace(history=history_status(call))
     try:
-        return await _from_both(call, wanted, after, limit, archive_limit)
+        return await _from_both(call, wanted, after, limit, archive_limit=archive_limit)
     except ArchiveUnavailable as error:
         page = _from_memory(state, wanted, after, limit)
         return page._replace(history=history_status(call, str(error)))
@@ -134,7 +134,7 @@ async def _from_both(
     room = min(limit - len(page.letters), archive_limit)
     if not room:
         return page._replace(next_after=start)
-    return await _from_archive(call, wanted, start, room, page.letters)
+    return await _from_archive(call, wanted, after=start, limit=room, newer=page.letters)
 
 
 def _from_memory(

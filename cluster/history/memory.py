@@ -64,7 +64,13 @@ async def search_finished(
     call: ScopedCall, wanted: Filter, after: PagePosition | None, limit: int
 ) -> Found:
     """Search the finished executions that retention has kept."""
-    return await _among(call.services.state.finished_executions(), call, wanted, after, limit)
+    return await _among(
+        candidates=call.services.state.finished_executions(),
+        call=call,
+        wanted=wanted,
+        after=after,
+        limit=limit,
+    )
 
 
 async def search_old_letters(
@@ -87,7 +93,9 @@ async def search_old_letters(
     old: list[Execution] = []
     async for chunk in in_chunks(call, list(services.state.dead)):
         old += filter(may_have_left, chunk)
-    found, next_after = await _among(old, call, wanted, after, limit)
+    found, next_after = await _among(
+        candidates=old, call=call, wanted=wanted, after=after, limit=limit
+    )
     is_gone: list[bool] = []
     while rest := [(one.job.id, one.nominal_ms) for one in found[len(is_gone) :]]:
         is_gone += [one is None for one in await archive.executions(rest)]
@@ -109,7 +117,7 @@ async def _among(
             and matches_filter(call, wanted, execution)
         )
 
-    return await _newest(call, wanted, candidates, admits, by_finish, after, limit)
+    return await _newest(call, wanted, candidates, admits, key=by_finish, after=after, limit=limit)
 
 
 async def search_unfinished(
@@ -132,16 +140,20 @@ async def search_unfinished(
         job = machine.job(wanted.job)
         candidates = [] if job is None else list(machine.executions_of(job))
     elif (jobs := await _indexed_jobs(call, wanted)) is not None:
-        return await _first_matches(call, wanted, _executions_of(call, jobs, after), admits, limit)
+        return await _first_matches(
+            call, wanted, candidates=_executions_of(call, jobs, after), admits=admits, limit=limit
+        )
     elif state in ("leased", "running"):
         candidates = list(machine.leased.values())
     elif state == "retry" and len(machine.retrying) <= MAX_SCANNED:
         candidates = list(machine.retrying)
     elif wanted.content:
-        return await _first_matches(call, wanted, _all_executions(call, after), admits, limit)
+        return await _first_matches(
+            call, wanted, candidates=_all_executions(call, after), admits=admits, limit=limit
+        )
     else:
-        return await _scan_jobs(call, wanted, admits, after, limit)
-    return await _newest(call, wanted, candidates, admits, by_job, after, limit)
+        return await _scan_jobs(call, wanted, admits, after, limit=limit)
+    return await _newest(call, wanted, candidates, admits, key=by_job, after=after, limit=limit)
 
 
 async def _indexed_jobs(call: ScopedCall, wanted: Filter) -> set[int] | None:

@@ -31,12 +31,12 @@ LEADER = " (measured by the leader; sum over nodes)"
 
 def gauge(name: str, text: str, samples: Samples, labels: Labels = ()) -> Metric:
     """Return the gauge `timeball_{name}`."""
-    return _family(GaugeMetricFamily, name, text, samples, labels)
+    return _family(kind=GaugeMetricFamily, name=name, text=text, samples=samples, labels=labels)
 
 
 def counter(name: str, text: str, samples: Samples, labels: Labels = ()) -> Metric:
     """Return the counter `timeball_{name}_total`."""
-    return _family(CounterMetricFamily, name, text, samples, labels)
+    return _family(kind=CounterMetricFamily, name=name, text=text, samples=samples, labels=labels)
 
 
 def replicated(families: Iterable[Metric]) -> Iterator[Metric]:

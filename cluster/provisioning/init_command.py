@@ -199,7 +199,7 @@ def create_cluster_directory(
         OSError: A file cannot be written.
     """
     admin_key = generate_key()
-    text = _config_text(name, nodes, base_port, data_dir, admin_key)
+    text = _config_text(name, nodes, base_port, data_dir, admin_key=admin_key)
     settings = parse_settings(text, directory / CONFIG_FILE)
     # The configuration comes last: even after a kill, a directory that has it is complete.
     _create_all(

@@ -33,12 +33,14 @@ def edited(
     """
     rule = new.rules[0]
     if not isinstance(rule, Interval):
-        return _anchored(stored, new, unanchored, now_ms, now_ms)
+        return _anchored(
+            former=stored, new=new, unanchored=unanchored, now_ms=now_ms, past_ms=now_ms
+        )
     start_ms = new.start_ms or rule.anchor_ms
     former = stored and from_level_18(stored, start_ms)
     is_kept = former is not None and start_ms == _start_of(former)
     is_now = _may_mean_now(rule, start_ms, now_ms) and not _has_time(former, start_ms)
-    new = _anchored(former, new, unanchored, now_ms, max(now_ms, start_ms if is_now else 0))
+    new = _anchored(former, new, unanchored, now_ms, past_ms=max(now_ms, start_ms if is_now else 0))
     begins_ms = new.start_ms
     if is_now and not is_kept and (former is not None or start_ms > now_ms):
         if _has_time(new, start_ms):
@@ -86,7 +88,9 @@ def _anchored(
         if isinstance(rule, Every):
             replaced = next(intervals, None)
             if place in unanchored:
-                anchor_ms = _default_anchor(rule, new.start_ms, replaced, now_ms, past_ms)
+                anchor_ms = _default_anchor(
+                    rule, new.start_ms, former=replaced, now_ms=now_ms, past_ms=past_ms
+                )
                 rules[place] = replace(rule, anchor_ms=anchor_ms)
     return replace(new, rules=tuple(rules))
 

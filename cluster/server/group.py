@@ -129,12 +129,12 @@ class RaftGroup(StateObserver):
                 cluster=settings.name, min_free_bytes=settings.process.min_free_mib * 1024 * 1024
             )
             self.consensus = Consensus(
-                name,
-                settings.members(),
-                settings.data_dir(name),
-                settings.secret,
-                self.state,
-                raft.with_election_timeout(settings.process.election_timeout_ms / 1000),
+                node_name=name,
+                members=settings.members(),
+                data_dir=settings.data_dir(name),
+                secret=settings.secret,
+                machine=self.state,
+                settings=raft.with_election_timeout(settings.process.election_timeout_ms / 1000),
                 clock=clock,
                 rng=rng,
                 listen=(listen_host, own.port),
@@ -186,20 +186,22 @@ class RaftGroup(StateObserver):
         self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
         configured = Budget(settings.limits.max_state_bytes, settings.limits.queue_share_pct)
         self._budget = BudgetKeeper(
-            self.state,
-            self.consensus,
-            self.commit.propose,
-            configured,
-            name,
-            memory,
-            self.pacer,
+            state=self.state,
+            replica=self.consensus,
+            propose=self.commit.propose,
+            configured=configured,
+            name=name,
+            memory=memory,
+            pacer=self.pacer,
         )
         self._retention = RetentionTimer(
             self.state,
             self.commit.propose,
             guarded_clock.now_ms,
-            settings.limits.compact_every_ms if member is None else MAX_TIME_MS,  # it has no disk
-            self._dispatch_failed,
+            interval_ms=settings.limits.compact_every_ms
+            if member is None
+            else MAX_TIME_MS,  # it has no disk
+            failed=self._dispatch_failed,
         )
         self._compactor = Compactor(self.state, self.consensus, (self.archive or Archive()).compact)
         self.member_list.health.own_compacted_index = lambda: self._compactor.index
@@ -223,11 +225,11 @@ class RaftGroup(StateObserver):
         self._restart = None
         if member is None:
             self._restart = PlannedRestart(
-                self.dispatcher,
-                disk or RealDisk(),
-                settings.data_dir(name),
-                guarded_clock.now_ms,
-                timers or LoopTimers(),
+                dispatcher=self.dispatcher,
+                disk=disk or RealDisk(),
+                directory=settings.data_dir(name),
+                wall_clock_ms=guarded_clock.now_ms,
+                timers=timers or LoopTimers(),
             )
         self.consensus.observe_fsync.append(metrics.journal_sync_s.observe)
         # Observes after the group commit does, so that it can propose when it becomes the leader.
@@ -238,11 +240,11 @@ class RaftGroup(StateObserver):
         metrics.search_index_bytes.set_function(lambda: pending_index.size)
         observe(failures.SEARCH, pending_index)
         self.expiries = ExpiryMonitor(
-            name,
-            self.state,
-            guarded_clock.now_ms,
-            lambda: self.serving,
-            settings.limits.backup_every_ms,
+            node=name,
+            state=self.state,
+            now_ms=guarded_clock.now_ms,
+            serving=lambda: self.serving,
+            backup_every_ms=settings.limits.backup_every_ms,
         )
         self.services = Services(
             settings=settings,
@@ -300,9 +302,9 @@ class RaftGroup(StateObserver):
         archive = ArchiveService(
             self.state,
             replica,
-            raft,
-            location,
-            policy,
+            channel=raft,
+            location=location,
+            policy=policy,
             clock=clock,
             wall_clock_ms=now_ms,
             views=self._views,

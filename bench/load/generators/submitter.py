@@ -187,6 +187,7 @@ async def submit(plan: Plan, number: int, control: Control) -> None:
             await line.connect()
         start_ms = await control.ready()
         loop = asyncio.get_running_loop()
-        record = await Submitter(plan, number, start_ms, lines, loop.call_later).run(control)
+        submitter = Submitter(plan, number, start_ms, lines, call_later=loop.call_later)
+        record = await submitter.run(control)
     count_retries(record, lines)
     control.done(record)

@@ -70,7 +70,7 @@ def backup(cli: CliContext, /, file: str, force: bool, archive: bool | None) -> 
     if found is None and not directory.is_dir():
         raise click.ClickException(f"there is no directory {directory}; create or mount it")
     with _cleaning_up_on_signals():
-        info = _save(cli, name + options, name, force, archive)
+        info = _save(cli, target=name + options, name=name, force=force, archive=archive)
     size = "" if found else f"{Path(name).stat().st_size:,} bytes, "
     cli.show(
         info, lambda _: f"saved {info.jobs:,} jobs to {name} ({size}verified), {_source(info)}"
@@ -122,7 +122,9 @@ def _to_standard_output(cli: CliContext, archive: bool | None) -> None:
     if sys.stdout.isatty():
         raise click.UsageError("standard output is a terminal; redirect it, or name a file")
     try:
-        info = _save(cli, sys.stdout.buffer, "standard output", False, archive)
+        info = _save(
+            cli, target=sys.stdout.buffer, name="standard output", force=False, archive=archive
+        )
     except click.ClickException:
         with suppress(OSError):
             sys.stdout.close()  # or Python would try to flush it again, and report that too

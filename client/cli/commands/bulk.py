@@ -163,7 +163,7 @@ def _details(action: BulkAction) -> str:
 @with_client
 def move(cli: CliContext, /, to_queue: str, filters: dict[str, Any], flags: set[str]) -> None:
     """Move the matching waiting jobs to another queue. They keep their ids and due times."""
-    run_bulk(cli, "move", filters, flags, to_queue)
+    run_bulk(cli, action="move", filters=filters, flags=flags, to_queue=to_queue)
 
 
 @click.command()

@@ -137,7 +137,7 @@ def create(
             raise click.UsageError("--debounce cannot be combined with a schedule or --name")
         definition["debounce"] = debounce
     if name is not None:
-        _put(cli, name, schedule, idempotency, definition)
+        _put(cli, name, schedule, idempotency, definition=definition)
         return
     cli.run(
         lambda client: client.create(schedule=schedule, **idempotency, **definition), format_created

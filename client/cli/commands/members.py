@@ -112,7 +112,13 @@ def add(
             output.note(f"Added node {name}. It gets its vote once it runs and has caught up.")
             output.note(f"Start it:\n{steps}")
         if wait:
-            after = _follow(cli, name, wait_s, Client.members, lambda now: _join_status(now, name))
+            after = _follow(
+                cli,
+                name,
+                wait_s,
+                fetch=Client.members,
+                describe=lambda now: _join_status(now, name),
+            )
         else:
             output.note(f"To follow its progress: timeball cluster add {name} --wait")
     if _require(after, name).votes:
@@ -236,8 +242,8 @@ def replace(cli: CliContext, name: str, wait_s: int) -> None:
         cli,
         name,
         wait_s,
-        lambda client: client.replacement(name),
-        lambda now: _replacement_status(now, before),
+        fetch=lambda client: client.replacement(name),
+        describe=lambda now: _replacement_status(now, before),
         goal="a voter with a new disk",
     )
     cli.show(after, lambda _: f"node {name} is a voter")

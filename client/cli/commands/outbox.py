@@ -106,7 +106,7 @@ def _cells(row: StoredRow) -> tuple[str, ...]:
 @_with_outboxes
 def retry(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> None:
     """Let the relay send refused rows again."""
-    _change(outboxes, keys, everything, Outbox.retry, "will be sent again")
+    _change(outboxes, keys, everything, change=Outbox.retry, outcome="will be sent again")
 
 
 @outbox.command()
@@ -115,7 +115,7 @@ def retry(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> No
 @_with_outboxes
 def discard(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> None:
     """Give up refused rows, and erase their arguments."""
-    _change(outboxes, keys, everything, Outbox.discard, "discarded")
+    _change(outboxes, keys, everything, change=Outbox.discard, outcome="discarded")
 
 
 def _change(

@@ -290,7 +290,17 @@ def start_worker(
     reap_orphans()
     with exit_on_error(WorkerStartError), ExitStack() as stack:
         probe = _serve_health(health, stack) if health else None
-        asyncio.run(_work(connection, served, runner, probe, drain_ms, until_empty, shared))
+        asyncio.run(
+            _work(
+                connection,
+                served,
+                runner,
+                probe,
+                drain_ms=drain_ms,
+                until_empty=until_empty,
+                settings=shared,
+            )
+        )
 
 
 @contextmanager

@@ -118,7 +118,9 @@ def import_crontab(
     name = crontab_jobs.slug(name or Path(crontab).name) or name or "crontab"
     if len(name) > _MAX_CRONTAB_NAME:
         raise click.UsageError(f"pass a --name of at most {_MAX_CRONTAB_NAME} characters")
-    how = crontab_jobs.Import(crontab, name, queue, time_zone or "UTC", overlap)
+    how = crontab_jobs.Import(
+        source=crontab, name=name, queue=queue, time_zone=time_zone or "UTC", overlap=overlap
+    )
     previous = cli.call(lambda client: _list(client, queue, how.owner))
     existing = [view for view in previous if view.name and view.owner == how.owner]
     if crontab_jobs.is_unrelated([*entries, *left_out], existing) and not replace:
@@ -130,7 +132,13 @@ def import_crontab(
         raise InvalidFile([problem])
     options = messages.ScheduleApply(prune=messages.Prune(how.owner, queue), dry_run=dry_run)
     mail = MailRules(how.owner, queue, mail_via, [entry.command.env for entry in entries])
-    _run(cli, crontab_jobs.declare(how, entries, existing), options, notes, mail)
+    _run(
+        cli,
+        jobs=crontab_jobs.declare(how, entries, existing),
+        options=options,
+        notes=notes,
+        mail=mail,
+    )
     if entries and not cli.as_json:
         _print_needed_workers(queue, {entry.command.user for entry in entries}, mail)
     if dropped:

@@ -198,12 +198,12 @@ class _Reader:
         for warning in times.warnings:
             self._warn(warning)
         entry = CrontabEntry(
-            self._line,
-            times.expression or expression,
-            self._time_zone,
-            self._time_zone_line,
-            self._jitter_ms,
-            command,
+            line=self._line,
+            expression=times.expression or expression,
+            time_zone=self._time_zone,
+            time_zone_line=self._time_zone_line,
+            jitter_ms=self._jitter_ms,
+            command=command,
         )
         (self.crontab.entries if times.expression else self.crontab.left_out).append(entry)
         if times.is_dropped:

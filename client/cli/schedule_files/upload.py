@@ -197,7 +197,12 @@ class Upload:
         if checked.status != "refused":
             fields = [field.removesuffix("_ms") for field in checked.changes]
             self.changes[name] = UploadChange(
-                checked.status, name, checked.description, fields, checked.job_id, checked.version
+                action=checked.status,
+                name=name,
+                description=checked.description,
+                fields=fields,
+                job_id=checked.job_id,
+                version=checked.version,
             )
 
 

@@ -30,12 +30,12 @@ def _item_of(record: Record) -> ErasedItem:
     link = None if table is None else table.parent
     message_ids = table.message_ids if table is not None and job.idempotency_key else []
     return ErasedItem(
-        job.id,
-        execution.nominal_ms,
-        None if link is None else (link.job, link.nominal_ms),
-        record.workflow,
-        job.queue if execution.state is ExecutionState.DEAD else "",
-        tuple(
+        job=job.id,
+        nominal_ms=execution.nominal_ms,
+        parent=None if link is None else (link.job, link.nominal_ms),
+        workflow=record.workflow,
+        dead_in=job.queue if execution.state is ExecutionState.DEAD else "",
+        messages=tuple(
             message_digest(job.queue, job.idempotency_key, one)
             for one in message_ids
             if not one.startswith(RANDOM_ID_PREFIX)

@@ -243,7 +243,7 @@ class Plan:
             after = None
             while True:
                 found, after = await (
-                    memory.search_unfinished(call, wanted, among, after, _PAGE)
+                    memory.search_unfinished(call, wanted, state=among, after=after, limit=_PAGE)
                     if among == "unfinished"
                     else memory.search_finished(call, wanted, after, _PAGE)
                 )
