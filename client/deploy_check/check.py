@@ -1,4 +1,9 @@
-"""Checks all unfinished jobs against new code, and replays a sample of the runs among them."""
+"""Checks all unfinished jobs against new code, and replays a sample of the runs among them.
+
+`timeball deploy check` runs this before a deploy. A *run* is a durable job that has checkpoints.
+Its *place* is what it waits for. Runs at one place have mostly come the same way through the code,
+so the sample covers many places rather than many runs. A *verdict* is a problem that was found.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +100,7 @@ class _Check:
                 continue
             task = self._code.task(job.queue, job.task)
             verdict = None if task else self._code.without_task(job.queue, job.task, job.app)
-            if verdict and job.job_name:
+            if verdict and job.job_name:  # its schedule may move with the task to another queue
                 task, verdict = await self.moves.judge(job.queue, job.task, job.job_id, verdict)
                 if task and job.attempts and task.options.get("hold_key"):
                     task = None
@@ -103,6 +108,7 @@ class _Check:
             if not (task or verdict) or _escapes_new_code(job, redeclared):
                 continue
             if job.pinned_to and job.pinned_to not in self._code.versions:
+                # Only workers of the pinned version get this job, so the new code never runs it.
                 self.report.pinned_elsewhere += 1
                 continue
             self.report.checked += 1
@@ -118,9 +124,13 @@ class _Check:
                 is_sensitive=is_sensitive,
                 other_app=app,
             )
-            if verdict := check_arguments(task, job.payload) if task else verdict:
+            if task:
+                verdict = check_arguments(task, job.payload)
+            if verdict:
                 self._add(run, verdict)
-            if task and job.checkpoints and not (verdict and verdict.severity == "error"):
+            # A replay with arguments that do not fit would only report the same error again.
+            has_error = verdict is not None and verdict.severity == "error"
+            if task and job.checkpoints and not has_error:
                 yield run
 
     def _add(self, run: _Run, verdict: Verdict) -> None:
@@ -193,7 +203,8 @@ class _Check:
             async with between_hooks(found.startup, found.shutdown, _call_hook):
                 until_s = loop.time() + options.max_ms / 1_000
                 for run in islice(_spread(runs, "task", "place", "checkpoints"), options.max_runs):
-                    if (place := (run.task, run.place)) in slow_places:
+                    place = (run.task, run.place)
+                    if place in slow_places:
                         continue
                     began_s = loop.time()
                     verdicts = await self._verdicts(replayer, run)
@@ -263,6 +274,6 @@ async def _call_hook(hook: Hook) -> Hook | None:
     try:
         return await call_hook(hook)
     except ChangeRefused:
-        return None
+        return None  # the check has refused a write that would succeed on a worker
     except Exception as error:
         raise WorkerStartError(f"a start-up or shutdown hook failed: {summary(error)}") from error

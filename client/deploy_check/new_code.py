@@ -1,4 +1,9 @@
-"""Decides whether new code has the task of a job, and accepts its arguments."""
+"""Decides whether new code has the task of a job, and accepts its arguments.
+
+A cluster may serve several programs, and `timeball deploy check` sees the code of only one. So a
+missing task is an error only if the job seems to be this program's: by its task's name, app,
+module or queue. A *verdict* is a problem that was found, so None means that there is none.
+"""
 
 from __future__ import annotations
 
@@ -107,6 +112,7 @@ def check_arguments(task: Task[..., Any], payload: Any) -> Verdict | None:
     if is_reference(payload) or (type(payload) is dict and is_reference(payload.get("types"))):
         return _UNREAD
     try:
+        # In a copy of the context, because `_decode` sets a stand-in for the running execution.
         return copy_context().run(_decode, task, payload)
     except Exception as error:  # noqa: BLE001 (validators and codecs are the user's code)
         return _misfit(failed(error).message)
@@ -120,8 +126,10 @@ def _decode(task: Task[..., Any], payload: Any) -> Verdict | None:
         return _misfit(misfit)
     masked = names_in(payload)
     unread = {name for name, value in call.args.items() if name in masked or is_reference(value)}
+    # A workflow step gets its inputs from earlier steps, so they have no values yet.
     left_out = frozenset({*unread, INPUTS, *call.args.get(INPUTS, ())})
     lost_fields: list[str] = []
+    # Decoding warns the running execution of each stored field that the new class would lose.
     EXECUTION.set(SimpleNamespace(warn=lost_fields.append))
     task._parameters.decode(
         {name: value for name, value in call.args.items() if name not in left_out},

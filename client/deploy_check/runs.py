@@ -1,4 +1,8 @@
-"""Replays one unfinished run with new code, and judges what that code does with its checkpoints."""
+"""Replays one unfinished run with new code, and judges what that code does with its checkpoints.
+
+This is a part of `timeball deploy check`, and runs against a live cluster. So the replay is *dry*:
+stored calls return their stored outcomes, and new calls and changes are only noted.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +68,7 @@ class Replayer:
         try:
             yield
         finally:
+            # The background thread is spared, because later blocking clients use it too.
             left = {x for x in set(threading.enumerate()) - earlier if x.name != BACKGROUND_THREAD}
             if left:
                 guards.BEFORE_WRITE.append(
@@ -78,10 +83,11 @@ class Replayer:
     async def check(self, task: Task[..., Any], delivery: Delivery, snoozes: bool) -> list[Verdict]:
         """Return what is wrong with the replay. A run that `snoozes` repeats its enqueues."""
         table = delivery.durable
-        if table is None or not (
-            calls := [x for x in table.checkpoints if not is_internal(x.name)]
-        ):
-            return []  # it would start from the top
+        if table is None:
+            return []
+        calls = [x for x in table.checkpoints if not is_internal(x.name)]
+        if not calls:
+            return []  # it would start from the top, which any code can
         seen = replace(table, checkpoints=seen_by(calls[-1], table.checkpoints))
         context = ExecutionContext(replace(delivery, durable=seen))
         context.worker_access = self._access
@@ -124,7 +130,7 @@ class Replayer:
     async def _in_thread(self, call: PlainCall) -> object:
         """It is a daemon thread, so that a handler that hangs does not keep the command alive."""
         ended: Future[object] = Future()
-        ended.set_running_or_notify_cancel()
+        ended.set_running_or_notify_cancel()  # so that a cancel cannot make `set_result` fail
 
         def run() -> None:
             try:
@@ -157,9 +163,8 @@ class Replayer:
         if replay.is_lenient and not (error or snoozes):
             text = f"with the same code, live data leads the task past the stored {missed!r}"
             return Verdict("warning", text)
-        if new := [
-            x.name for x in replay.calls if x.name not in stored and not is_internal(x.name)
-        ]:
+        new = [x.name for x in replay.calls if x.name not in stored and not is_internal(x.name)]
+        if new:
             return Verdict(
                 "error",
                 f"the new code calls {new[0]!r}, where the run has stored {missed!r}. If that is "
@@ -184,6 +189,7 @@ class Replayer:
 async def _ends_by_itself(replaying: asyncio.Task[None], replay: Replay, stored: set[str]) -> bool:
     """Wait for a replay. One with a busy branch cannot suspend, though it has made its calls."""
     for _ in range(round(RUN_LIMIT_S / _POLL_S)):
+        # This is read before the wait, so that a replay gets one more period to end by itself.
         has_caught_up = stored <= {each.name for each in replay.calls}
         await asyncio.wait([replaying], timeout=_POLL_S)
         if replaying.done() or has_caught_up:

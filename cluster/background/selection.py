@@ -34,7 +34,10 @@ class Selection:
     """The executions that match a request, among those that its API key may see."""
 
     def __init__(self, services: Services, request: BulkRequest, before: int) -> None:
-        """Only what the log had numbered below `before` matches."""
+        """Only what the log had numbered below `before` matches.
+
+        So the action leaves alone the jobs that are created, or that die again, while it runs.
+        """
         self.request = request
         self._before = before
         self._machine = services.state
@@ -84,7 +87,9 @@ class Selection:
         )
         next_after = page.next_after
         history = page.history
-        was_read = complete and (len(after) == 3 or history is None or history.state != "degraded")
+        is_in_archive = len(after) == 3  # a position in memory has two parts
+        was_read = complete and (is_in_archive or history is None or history.state != "degraded")
+        # The list must not end while the archive may have more: the action would count as done.
         if next_after is None and history is not None and history.state != "off" and not was_read:
             if not page.letters:
                 raise Unavailable(f"older dead letters are in the archive, but {history.detail}")

@@ -38,7 +38,7 @@ def read_text(path: Path) -> str:
 def parse_toml(text: str, path: Path) -> dict[str, Any]:
     """Parse the text of the file at `path`. Raises ConfigError."""
     try:
-        return tomllib.loads(text.removeprefix("\ufeff"))
+        return tomllib.loads(text.removeprefix("\ufeff"))  # tomllib refuses a byte order mark
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(path, "", _explain_syntax(text, error)) from error
 
@@ -84,6 +84,7 @@ def _keep_literal_paths(document: dict[str, Any], path: Path) -> Iterator[str]:
         candidates = (path.parent / written.replace("{node}", node) for node in names)
         if existing := next(filter(os.path.exists, candidates), None):
             assert isinstance(table, dict)
+            # A second dollar sign escapes a reference.
             table[name] = REFERENCE.sub(lambda found: f"${found[0]}", written)
             yield (
                 f"{key}: {existing} exists, so the path is used literally; to use the "
@@ -152,6 +153,7 @@ def _read_secret(file: ConfigFile, path: Path) -> bytes:
         return (file.secret or "").encode()
     source = path.parent / file.secret_file
     try:
+        # An editor or `echo` adds a newline, which must not give one node another secret.
         secret = source.read_bytes().strip()
     except OSError as error:
         raise ConfigError(path, "secret_file", f"{source}: {_reason(error)}") from error
@@ -166,7 +168,8 @@ def _explain_syntax(text: str, error: tomllib.TOMLDecodeError) -> str:
     if place is None:
         return "is not valid TOML: it ends inside a value; close every quote and bracket"
     line = text.split("\n")[int(place[1]) - 1]
-    found = line[int(place[2]) - 1 :][:1]
+    column = int(place[2])
+    found = line[column - 1 : column]  # empty at the end of the line
     if re.search("twice|overwrite|redefine|mutate|Duplicate", str(error)):
         remedy = "this key or table is defined twice"
     elif not found.isascii():
@@ -184,6 +187,7 @@ def _explain_syntax(text: str, error: tomllib.TOMLDecodeError) -> str:
 
 def _explain_type(document: dict[str, Any], error: msgspec.ValidationError) -> tuple[str, str]:
     """Return the invalid key and its allowed values, in TOML's terms."""
+    # `explain` quotes the invalid value, and the message may end up in a log.
     shown = {key: value for key, value in document.items() if key != "secret"}
     key, detail = explain(error, ConfigFile, shown)
     if detail.startswith("unknown field"):

@@ -45,9 +45,10 @@ def find_warnings(settings: Settings) -> Iterator[str]:
     for one, other in combinations(advertised, 2):
         if one.normalized() == other.normalized():
             yield f"nodes: {one} and {other} are the same address; use another port for one"
-    if (size := len(settings.nodes)) == 1:
-        return
-    if size % 2 == 0:
+    size = len(settings.nodes)
+    if size == 1:
+        return  # the other mistakes only hurt nodes that must reach and trust each other
+    if size % 2 == 0:  # a majority of 4 is 3, so 4 nodes survive one failure, as 3 do
         yield (
             f"nodes: {size} nodes survive no more failures than {size - 1}; "
             "use an even number only on the way to an odd one"
@@ -92,6 +93,7 @@ def _validate_cluster_id(settings: Settings) -> None:
 
 
 def _validate_secret(settings: Settings) -> None:
+    """Raft's port needs a secret or certificates, except for a single node on loopback."""
     if len(settings.secret) >= MIN_SECRET_CHARACTERS:
         return
     if settings.tls is not None and not settings.tls.accepts_plain:
@@ -153,7 +155,8 @@ def _sign_on_errors(settings: Settings) -> Iterator[tuple[str, str]]:
         patterns = (*grant.queues, *grant.limits)
         if not (grant.groups or grant.people):
             yield field, 'give groups or people; people = ["*"] is everyone who signs in'
-        if any("*" in name for name in (*grant.groups, *{*grant.people} - {"*"})):
+        named_people = set(grant.people) - {"*"}
+        if any("*" in name for name in (*grant.groups, *named_people)):
             yield field, 'groups and people are exact names; only people = ["*"] is a wildcard'
         if grant.limits and not grant.queues:
             yield f"{field}.limits", "needs queues: a grant for all queues has all limits"
@@ -185,6 +188,7 @@ def normalize_origins(process: Process, path: Path) -> Process:
             detail = f"{text!r} is not an origin, such as https://app.example.com (no path, no *)"
             raise ConfigError(path, f"process.allowed_origins[{index}]", detail)
         scheme, host, port = found.groups()
+        # Origins are compared as text, and a browser leaves out the default port.
         default = port is None or int(port) == _DEFAULT_PORTS[scheme]
         origins.append(f"{scheme}://{host}" if default else f"{scheme}://{host}:{int(port)}")
     return replace(process, allowed_origins=tuple(origins))

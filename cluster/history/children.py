@@ -17,6 +17,7 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.durable import CheckpointStatus
 
 _Identity = tuple[int, int]
+"""The job id and the nominal time of an execution."""
 
 
 async def handled_among(
@@ -48,19 +49,19 @@ def _has_handled(parent: Execution | None, child: Execution) -> bool | None:
     assert child.table is not None
     assert child.table.parent is not None
     name = child.table.parent.checkpoint
-    table = None if parent is None else parent.table
-    stored = None if table is None else table.checkpoints.get(name)
-    if (
-        parent is None
-        or table is None
-        or stored is None
-        or (stored.child or (0,))[0] != child.job.id
-    ):
-        return child.table.failure_reported  # the parent is gone, or has dropped the call
+    # If the parent is gone, or has dropped the call, only the child's own record can tell.
+    if parent is None or parent.table is None:
+        return child.table.failure_reported
+    stored = parent.table.checkpoints.get(name)
+    if stored is None or not stored.child or stored.child[0] != child.job.id:
+        return child.table.failure_reported
     has_failed = stored.status is CheckpointStatus.FAILED
     if parent.state is not ExecutionState.DEAD:
         return has_failed
-    return True if has_failed and name not in table.recent_failures else None
+    # A replay of the dead parent makes its recent failed calls again, but not the earlier ones.
+    if has_failed and name not in parent.table.recent_failures:
+        return True
+    return None
 
 
 async def _find(
@@ -104,7 +105,8 @@ async def unfinished_children(call: ScopedCall, executions: Iterable[Execution])
                 ended.append(child)
             elif not child.cancel_requested:
                 found.append(job.id)
-        async for _, dead in _find(call, gone, True):
+        # A failed child that has left memory may have children of its own that still run.
+        async for _, dead in _find(call, gone, use_archive=True):
             if dead is not None and call.may_see(dead.job) and dead.table and dead.table.children:
                 ended.append(dead)
         await call.services.time_slice.wait_for_time()

@@ -1,5 +1,8 @@
 """Chooses the table with which a new job continues an ended execution.
 
+A durable run's *table* has its checkpoints and messages. The new job replays the checkpoints that
+are kept, and makes the calls of the dropped ones again.
+
 It is the table of a replayed dead letter, with three differences. A clean-up is left out. The
 original keeps its children, so the new job only waits for them. And the first checkpoint,
 `$continued`, names the original. A child that has run out of time is replayed for the new job.
@@ -56,18 +59,19 @@ async def continued_table(
     record = old.stored()  # a dead letter may change while the archive is read
     record = replace(record, checkpoints=[waiting_instead(old, x) for x in record.checkpoints])
     table = ExecutionTable.from_record(record)
+    # Everything from the checkpoint that the caller names, or from the clean-up if that is earlier.
     cut = list(
         dropwhile(lambda x: x not in (rewind.checkpoint, CLEANUP_CHECKPOINT), table.checkpoints)
     )
     _warn_of_cleanup(call, table, rewind.checkpoint)
     if count := rewind.repeated_messages(ended):
         call.warnings += (repeat_warning(_id_of(ended), count),)
+    # The failures that have ended the original are tried again. A success has handled them.
     failures = () if ended.state is ExecutionState.SUCCEEDED else record.recent_failures
     dropped = set(cut)
     retried = set(failures)
-    if erased := [
-        x.name for x in record.checkpoints if x.error == ERASED and x.name not in dropped
-    ]:
+    erased = [x.name for x in record.checkpoints if x.error == ERASED and x.name not in dropped]
+    if erased:
         raise Conflict(
             f"the outcome of call {erased[0]!r} was erased: to make that call again, continue from"
             " its checkpoint"
@@ -91,8 +95,11 @@ async def continued_table(
     origin = _origin(call, ended, old, keeps_keys=not cut)
     has_room = len(table.checkpoints) < MAX_CHECKPOINTS
     fits = has_room and table.fits(call.services.state.level, checkpoint_bytes(origin))
+    checkpoints = list(table.checkpoints.values())
+    if fits:
+        checkpoints.insert(0, origin)
     continued = TableRecord(
-        checkpoints=[*([origin] if fits else []), *table.checkpoints.values()],
+        checkpoints=checkpoints,
         messages=table.messages,
         past_message_ids=table.stored().past_message_ids,
         streams=streams,
@@ -121,7 +128,7 @@ def _was_waiting(checkpoint: Checkpoint) -> bool:
 
 
 def _warn_of_cleanup(call: ScopedCall, table: ExecutionTable, from_checkpoint: str) -> None:
-    names = list(dropwhile(CLEANUP_CHECKPOINT.__ne__, table.checkpoints))
+    names = list(dropwhile(lambda name: name != CLEANUP_CHECKPOINT, table.checkpoints))
     undoing = [name for name in names if not name.startswith(OWN_PREFIX)]
     if undoing and from_checkpoint in ("", *names):
         call.warnings += (
@@ -227,6 +234,7 @@ def _origin(
     earlier = table.checkpoints.get(CONTINUED_CHECKPOINT) if table.generation == 0 else None
     if keeps_keys:
         value["keys"] = f"{value['from']}/{table.generation}"
+        # If the original continued another job in turn, its steps had the keys of that job.
         inherited = msgspec.msgpack.decode(earlier.value) if earlier else None
         if isinstance(inherited, dict):
             value["keys"] = inherited.get("keys", value["keys"])

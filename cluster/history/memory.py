@@ -1,6 +1,9 @@
 """Searches the executions in memory, a time slice at a time.
 
-That is where unfinished executions are, and the only source on a node without an archive.
+That is where unfinished executions are, and the only source on a node without an archive. A search
+runs on the loop that also fires jobs, so it calls `time_slice.begin()` often, which lets other work
+run once the slice is used up. The state may change at each such call. A walk of all jobs also
+ends its page early: a page may be short or empty, and still have a position to go on from.
 """
 
 from __future__ import annotations
@@ -96,6 +99,8 @@ async def search_old_letters(
     found, next_after = await _among(
         candidates=old, call=call, wanted=wanted, after=after, limit=limit
     )
+    # The archive's search lists the letters that it still has, so they must not come twice.
+    # One read answers only as many as fit in a page.
     is_gone: list[bool] = []
     while rest := [(one.job.id, one.nominal_ms) for one in found[len(is_gone) :]]:
         is_gone += [one is None for one in await archive.executions(rest)]
@@ -136,6 +141,7 @@ async def search_unfinished(
     counts = machine.queues.get(wanted.queue or "")
     if wanted.queue is not None and (counts is None or not counts.scheduled + counts.leased):
         return [], None
+    # Start from the smallest set that has all matches. A walk of every job is the last resort.
     if wanted.job is not None:
         job = machine.job(wanted.job)
         candidates = [] if job is None else list(machine.executions_of(job))
@@ -160,6 +166,7 @@ async def _indexed_jobs(call: ScopedCall, wanted: Filter) -> set[int] | None:
     """Return the unfinished jobs that may match; None if the index cannot tell, or not yet."""
     labels = [wanted.tag, wanted.idempotency_key]
     terms = [Term(values=(one.lower(),)) for one in labels if one is not None]
+    # A query has alternatives, and each of them must also match the tag and the key.
     query: Query = tuple((*one, *terms) for one in wanted.content or [()])
     index = call.services.pending_index
     time_slice = call.services.time_slice
@@ -265,6 +272,7 @@ async def _scan_jobs(
             return found[:limit], by_job(found[limit - 1])
         if position is None or len(found) == limit:
             break
+        # A short page means that the call has scanned its maximum of records.
         budget -= _CHUNK if len(page.items) == _CHUNK else MAX_SCANNED
         await time_slice.begin()
     return found, position
@@ -289,10 +297,12 @@ async def _newest(
             if wanted.content:
                 await time_slice.begin()
             if (after is None or position < after) and matches(execution):
+                # The id breaks a tie, because executions cannot be compared.
                 heapq.heappush(highest, (position, id(execution), execution))
-                if len(highest) > limit + 1:
+                if len(highest) > limit + 1:  # one more shows that there is a next page
                     heapq.heappop(highest)
     highest.sort(reverse=True)
+    # Test them again: an execution may have changed its state since its chunk was read.
     found = [execution for _, _, execution in highest[:limit] if admits(execution)]
     return found, highest[limit - 1][0] if len(highest) > limit else None
 
@@ -307,9 +317,13 @@ def matches_filter(call: ScopedCall, wanted: Filter, execution: Execution) -> bo
         and (wanted.error_type is None or wanted.error_type == error_type_of(execution))
         and (wanted.worker is None or any(a.worker == wanted.worker for a in execution.attempts))
         and (wanted.label is None or wanted.label == _label_of(call, execution))
-        and (not wanted.quotes or any(map(payload_of(execution).__contains__, wanted.quotes)))
+        and (not wanted.quotes or _has_any(payload_of(execution), wanted.quotes))
         and call.may_see(job)
     )
+
+
+def _has_any(payload: bytes, quotes: Iterable[bytes]) -> bool:
+    return any(quote in payload for quote in quotes)
 
 
 def _label_of(call: ScopedCall, execution: Execution) -> str:

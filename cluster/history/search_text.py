@@ -66,6 +66,7 @@ _TOKEN: Final = re.compile(
     rf"(?P<value>{_QUOTED}(?=,?(?:\s|$))|(?(name)\S*|\S+)),?",
     re.DOTALL,
 )
+"""`field:value`, `name=value` or a value alone. An unknown field is a part of the value."""
 _PAIR: Final = re.compile(
     rf"{_QUOTED}|(?<!\S)(?P<name>[^\W\d][\w.-]*+)"
     r"(?:(?P<sign>\s*+[:=]++\s*+)|\s++(?=\S*[\d@]|\"|\S+$))"
@@ -131,7 +132,7 @@ def parse_search(given: dict[str, str]) -> ParsedSearch:
     keys = {one.name: query.text(one) for one in (PARTITION_KEY, CONCURRENCY_KEY)}
     terms += [_field_term(name, key) for name, key in keys.items() if key is not None]
     if any(parameter.name in query for parameter in PARAMETERS):
-        parameters.setdefault("state", "any")
+        parameters.setdefault("state", "any")  # the user may not know the job's state
     content = _alternatives(terms, loose)
     if any_of:
         content = tuple((one, *others) for one in any_of for others in content or [()])
@@ -180,6 +181,7 @@ def _unquote(text: str) -> str:
 
 
 def _spellings(text: str) -> tuple[str, ...]:
+    """`19.90` may be stored as that text, or as the number whose text is `19.9`."""
     number = text_of(float(text)) if _DECIMAL.fullmatch(text) else None
     return (text.lower(),) if number in (None, text) else (text, str(number))
 

@@ -46,6 +46,7 @@ def prepare_files(
 ) -> None:
     """Check that `update_config` will work, and issue the certificate of a new or moved member.
 
+    This runs before the cluster changes, so that a problem with the files leaves it as it was.
     Raises ConfigError, CertificateError, OSError, or click.UsageError for unusable addresses.
     """
     before = load_settings(path)
@@ -68,6 +69,7 @@ def prepare_files(
         raise ConfigError(path, error.field, detail) from error
     if planned is not None and after.tls is not None:
         extra = [parse_host(host) for host in hosts]
+        # The other nodes refuse the certificates that a removed node of this name had.
         renew = planned.name in membership.removed
         _provide_certificate(after, planned.name, ca_key, extra, renew=renew and is_new)
 
@@ -171,12 +173,14 @@ def _provide_certificate(
             f"{files.cert_file} and {files.key_file}"
         )
     for other in settings.nodes:
-        if other.name != node and {*settings.tls_files(other.name)[1:]} & {*files[1:]}:
+        theirs = settings.tls_files(other.name)
+        shared = {theirs.cert_file, theirs.key_file} & {files.cert_file, files.key_file}
+        if other.name != node and shared:
             detail = "the nodes would share a file; put {node} in cert_file and key_file"
             raise ConfigError(settings.path, "tls", detail)
     authority = Authority.load(files.ca_file, key_file)
-    hosts = [*(kept if kept and not renew else _shared_hosts(settings, node)), *hosts]
-    pem.replace_files(authority.node_files(settings, node, hosts))
+    inherited = kept if kept and not renew else _shared_hosts(settings, node)
+    pem.replace_files(authority.node_files(settings, node, [*inherited, *hosts]))
     warn_if_exposed(settings.tls_files(node).key_file)
 
 

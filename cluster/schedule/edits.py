@@ -2,6 +2,9 @@
 
 Two facts of a timetable belong to the schedule's record and not to its definition: the anchor of
 each interval, and whether its `start` only meant the present.
+
+An interval runs at its *anchor* and at each multiple after it. A program may put its definition
+again at every deploy, with the present as `start`. That must not add or lose a run.
 """
 
 from __future__ import annotations

@@ -65,6 +65,7 @@ def arguments_of(packed: bytes, *, reveals: bool = False) -> Any:
     if type(arguments) is not dict or len(arguments) > _MAX_ARGUMENTS:
         return UNREAD if reveals else None
     parts = {name: _encode(value) for name, value in arguments.items() if value is not _HIDDEN}
+    # The smallest come first, so that one large argument does not hide an id beside it.
     room = MAX_DECODED_BYTES
     for name, part in sorted(parts.items(), key=lambda item: len(item[1])):
         room -= len(part)
@@ -79,9 +80,11 @@ def arguments_of(packed: bytes, *, reveals: bool = False) -> Any:
 
 def arguments_of_all(payloads: Sequence[bytes]) -> list[Any]:
     """Do what `arguments_of` does for many payloads, with a shortcut for the usual ones."""
-    joined = b"".join([b"\xdd", len(payloads).to_bytes(4), *payloads])  # as one array
+    # This is the header of a MessagePack array, so that one call decodes all of them.
+    joined = b"".join([b"\xdd", len(payloads).to_bytes(4), *payloads])
     are_small = max(map(len, payloads), default=0) <= MAX_DECODED_BYTES
     if are_small and b"enqueued_at" not in joined:  # which the call of a Django task has
+        # `_PlainCall` refuses a call with the key `sensitive`, which then takes the long way.
         with suppress(*_UNDECODABLE):
             return [one.args if type(one) is _PlainCall else one for one in _decode_usual(joined)]
     return list(map(arguments_of, payloads))
@@ -208,7 +211,9 @@ def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
 
 def masked_payload(packed: bytes) -> bytes:
     """Return a stored payload with `MASK` in place of each sensitive argument."""
-    payload = outline_of(packed) if b"sensitive" in packed else None
+    if b"sensitive" not in packed:  # most payloads need not be decoded
+        return packed
+    payload = outline_of(packed)
     if type(payload) is not dict or "sensitive" not in payload:
         return packed
     return _encode(_masked(payload, MASK))

@@ -1,6 +1,12 @@
 """The terms of a search, and whether an execution matches them.
 
 Values are compared whole, as text and without regard to case. Errors are compared word by word.
+
+Decoding is the expensive part. So each term has *needles*: byte strings of which the encoded record
+of a match must contain one. A record without any is rejected undecoded.
+
+An erase uses the same terms, but must also find what a search hides (`reveals`). It tests twice:
+*in doubt*, whatever might match counts, and otherwise only what certainly does.
 """
 
 from __future__ import annotations
@@ -101,8 +107,10 @@ class Matcher:
         self._query = query
         self._sensitive = sensitive
         self._needles = {term: _needles(term) for terms in query for term in terms}
-        for needles in filter(None, self._needles.values()) if reveals else ():
-            needles.add(_STORED_KEY.encode())
+        if reveals:  # a value in the object store may match, though the record lacks its bytes
+            for needles in self._needles.values():
+                if needles:
+                    needles.add(_STORED_KEY.encode())
 
     def narrow(self, jobs: Sequence[int], records: Sequence[Any]) -> set[int]:
         """Return the places of the executions that may match, without decoding any.
@@ -124,7 +132,7 @@ class Matcher:
                     while 0 <= offset < len(joined):
                         at = bisect_right(ends, offset)
                         kept.add(at)
-                        offset = joined.find(needle, ends[at])
+                        offset = joined.find(needle, ends[at])  # from the next record on
                 places &= kept
             found |= places
         return found
@@ -138,7 +146,9 @@ class Matcher:
 
         That is if the argument is large, unnamed, inside another one, or in another case.
         """
-        return self.matches(content) and (self._matches(content, in_doubt=False) or None)
+        if not self.matches(content):
+            return False
+        return True if self._matches(content, in_doubt=False) else None
 
     def _matches(self, content: Content, *, in_doubt: bool) -> bool:
         return any(
@@ -150,6 +160,7 @@ class Matcher:
             return True
         if term.words and content.errors:
             text = " ".join(content.errors).lower()
+            # The first test is cheap, and spares most texts the splitting.
             if term.words[0] in text and set(words_of(text)).issuperset(term.words):
                 return True
         if any(label and label.lower() in term.values for label in _labels(term.place, content)):
@@ -224,7 +235,11 @@ def _nested_scalars(arguments: Any, path: str) -> Iterator[Any]:
 
 def _needles(term: Term) -> set[bytes] | None:
     """Return bytes of which a match's lowered MessagePack has one; None if none are certain."""
-    texts = (*term.values, *sorted(term.words, key=len)[-1:])
+    texts = list(term.values)
+    if term.words:  # all words must occur, so one is enough, and a long one is rare
+        by_length = sorted(term.words, key=len)
+        texts.append(by_length[-1])
+    # `bytes.lower` changes only ASCII, and booleans, nulls and times are not stored as their text.
     if not all(map(str.isascii, texts)) or any(map(_NOT_STORED_AS_TEXT.fullmatch, term.values)):
         return None
     needles = set(map(str.encode, texts))

@@ -12,10 +12,16 @@ from typing import NamedTuple
 
 from timeball.client.cron.surprises import nth_weekdays
 
-_ITEM = re.compile(r"(?:\*|(\w*)~(\w*)|(\w+)(?:-(\w+))?)(?:/([0-9]{1,9}))?", re.ASCII)
+_ITEM = re.compile(
+    r"(?:\*|(?P<low>\w*)~(?P<high>\w*)|(?P<first>\w+)(?:-(?P<last>\w+))?)"
+    r"(?:/(?P<step>[0-9]{1,9}))?",
+    re.ASCII,
+)
+"""One item of a field: `*`, a random range `low~high`, a value or a range; and then a step."""
 _WITH_JUNK = re.compile(
     r"((?:\*|\w+-\w+)/[0-9]+(?![\w,])|\*(?![/,])|\w+-\w+(?![\w/,#])|\w+(?![\w/,#~-])).+", re.ASCII
 )
+"""An item that is followed by other characters, which Debian's cron ignores."""
 _DAYS_IN_MONTH = (31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
 
 
@@ -30,7 +36,7 @@ class _Field(NamedTuple):
         if text.isdecimal():
             value = int(text)
         else:
-            value = self.names.split().index(text[:3] if len(text) == 3 else "") + self.low
+            value = self.names.split().index(text) + self.low
         if not (self.low <= value <= self.high or (self is _DAY and value == 0)):
             raise ValueError(text)
         return value
@@ -66,6 +72,7 @@ def translate(expression: str, seed: str) -> Times:
     if day.values == set():
         day.text = "*"
     elif both and "*" not in (day.text[0], weekday.text[0]) and weekday.text != "?":
+        # The cluster would combine these two by "or". It can say "and" only as in `mon#1`.
         nth = nth_weekdays(day.values or set(), {one % 7 for one in weekday.values or ()})
         if not nth:
             reason = f"runs only if day {day.text} is such a weekday, which Timeball cannot express"
@@ -119,13 +126,16 @@ class _FieldReader:
         """Return an item for the cluster, and its values. Raises ValueError."""
         field = self._field
         found = _ITEM.fullmatch(item)
-        if found is None or (step := int(found[5] or 1)) == 0:
+        if found is None:
             raise ValueError(item)
-        if found[1] is not None:
-            return self._random(item, found[1], found[2], found[5])
-        first = field.value(found[3]) if found[3] else field.low
-        last = field.value(found[4]) if found[4] else first
-        if not found[3] or (found[5] and not found[4]):
+        step = int(found["step"] or 1)
+        if step == 0:
+            raise ValueError(item)
+        if found["low"] is not None:
+            return self._random(item, found["low"], found["high"], found["step"])
+        first = field.value(found["first"]) if found["first"] else field.low
+        last = field.value(found["last"]) if found["last"] else first
+        if not found["first"] or (found["step"] and not found["last"]):
             last = field.high
         values = [*range(first, last + 1)]
         if first > last:
@@ -135,22 +145,26 @@ class _FieldReader:
                 values = [first, *range(bottom + 1, last + 1)]
             else:
                 values = [*range(first, top + 1), *range(bottom, last + 1)]
-        elif found[3] and found[5] and not found[4]:
+        elif found["first"] and found["step"] and not found["last"]:
             self._warn(f"{item} is read as {first}-{last}/{step}; busybox runs it only at {first}")
+        # With such a step, only the first value is left.
         too_long = step > max(1, len(values) - 1)
         values = [value for value in values[::step] if value >= field.low]
         if too_long and values:
             cycle = 7 if field is _WEEKDAY else field.high - field.low + 1
-            if step > cycle or (found[4] and first < last):
+            if step > cycle or (found["last"] and first < last):
                 self._warn(
                     f"{item} means only {values[0]}, as in cron: a step does not continue past the"
                     " end of its range"
                 )
             # A leading * decides how the day fields combine.
-            return "*/7" if field is _WEEKDAY and not found[3] else str(values[0]), values
+            if field is _WEEKDAY and not found["first"]:
+                return "*/7", values
+            return str(values[0]), values
         if field is _DAY and (0 in (first, last) or (first > last and step > 1)):
-            return ",".join(map(str, values)), values
-        return re.sub(r"\b0+(?=[0-9]{2}\b)", "", item), values
+            return ",".join(map(str, values)), values  # the cluster has no day 0 to count from
+        without_padding = re.sub(r"\b0+(?=[0-9]{2}\b)", "", item)  # 005 becomes 05
+        return without_padding, values
 
     def _random(self, item: str, low: str, high: str, step: str | None) -> tuple[str, list[int]]:
         """Choose from one of cronie's random ranges, the same value at every import."""

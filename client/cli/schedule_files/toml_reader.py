@@ -1,4 +1,9 @@
-"""Reads a schedule file into job definitions. Every problem names its file, line and key."""
+"""Reads a schedule file into job definitions. Every problem names its file, line and key.
+
+Each schedule's table is translated into a document in the form of the HTTP API, which msgspec then
+checks. Many functions get it twice: `table` includes the file's `[defaults]`, and `own` does not. A
+key that does not apply is an error only in `own`, because a default may be meant for others.
+"""
 
 from __future__ import annotations
 
@@ -136,6 +141,7 @@ def _job(name: str, own: Table, defaults: Table, owner: str) -> messages.JobPut:
     if not re.match(messages.QUEUE_NAME, name):
         raise _InvalidKey("", f"expected {messages.NAME_RULE}, without accents")
     for key, value in own.items():
+        # TOML reads [schedules.a.b] as the key `b` of the schedule `a`.
         if key not in keys.SCHEDULE and isinstance(value, dict) and value.keys() & keys.WHEN:
             raise _InvalidKey(key, f'put a name with a dot in quotes: [schedules."{name}.{key}"]')
     _check_keys(own, keys.SCHEDULE, "")
@@ -145,7 +151,7 @@ def _job(name: str, own: Table, defaults: Table, owner: str) -> messages.JobPut:
     owner = table.get("owner", owner)
     if not isinstance(owner, str) or len(owner) > messages.MAX_OWNER:
         raise _InvalidKey("owner", f"expected a string of at most {messages.MAX_OWNER} characters")
-    if owner:
+    if owner:  # the cluster stores the owner as a tag
         tags = _strings(document.get("tags", []), "tags")
         if messages.owner_of(tags):
             raise _InvalidKey("tags", f"set `owner` instead of a {messages.OWNER_TAG} tag")
@@ -228,18 +234,24 @@ def _workflow(table: Table, own: Table) -> Table:
 
 
 def _step_defaults(table: Table) -> Table:
-    return {key: table[key] for key in keys.STEP if key in table and key not in keys.OF_RUN[1:]}
+    """Return the keys that the steps inherit. Of the run's own options, that is only the queue."""
+    inherited = [key for key in keys.STEP if key == "queue" or key not in keys.OF_RUN]
+    return {key: table[key] for key in inherited if key in table}
 
 
 def _task_options(table: Table) -> dict[str, tuple[str, ...] | None]:
     """Return `FileJob.task_options` for a valid schedule."""
     steps = {name: _step_defaults(table) | own for name, own in table.get("steps", {}).items()}
     fields = keys.JOB | {"retry": "retry"}
-    return {
-        name: tuple(fields[key] for key in work if key in fields) if work["task_options"] else None
-        for name, work in (steps or {"": table}).items()
-        if "task_options" in work and "command" not in work
-    }
+    choices: dict[str, tuple[str, ...] | None] = {}
+    for name, work in (steps or {"": table}).items():
+        if "task_options" not in work or "command" in work:
+            continue
+        if work["task_options"]:
+            choices[name] = tuple(fields[key] for key in work if key in fields)
+        else:
+            choices[name] = None
+    return choices
 
 
 def _step(own: Table, defaults: Table) -> messages.NewStep:
@@ -273,8 +285,8 @@ def _schedule(table: Table, own: Table) -> Table:
     kind = _one_of(table, keys.WHEN, "", required=True)
     if kind in ("every", "months"):
         return schedule | _interval(table, own)
-    for key in own.keys() & keys.OF_INTERVAL:
-        raise _InvalidKey(key, "allowed only together with `every` or `months`")
+    if misplaced := own.keys() & keys.OF_INTERVAL:
+        raise _InvalidKey(next(iter(misplaced)), "allowed only together with `every` or `months`")
     if kind != "rules":
         return schedule | _rule(table, kind, "", zone)
     rules = []

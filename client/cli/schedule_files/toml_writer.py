@@ -33,6 +33,7 @@ def write_schedule_file(owner: str, schedules: Iterable[messages.ScheduleView]) 
         assert schedule.name is not None
         job = schedule.job
         header = f"schedules.{_key(schedule.name)}"
+        # The owner has a key of its own, and the reader refuses it as a tag.
         own_tag = messages.OWNER_TAG + schedule.owner if schedule.owner else None
         tags = tuple(tag for tag in job.tags if tag != own_tag)
         table = _schedule(job.schedule) | _work(msgspec.structs.replace(job, tags=tags))
@@ -76,7 +77,9 @@ def _rule(rule: object) -> Table:
     if isinstance(rule, messages.Interval):
         fields = {"every": "interval_ms", "anchor": "anchor"} | {k: k for k in INTERVAL_OPTIONS}
         table = _changed(rule, messages.Interval(), fields)
-        return table | ({"calendar": True} if rule.interval_ms and rule.time_zone else {})
+        if rule.interval_ms and rule.time_zone:  # or the zone might be read as the exclusions'
+            table["calendar"] = True
+        return table
     if isinstance(rule, messages.Every | messages.EveryRule):
         return {"every": format_duration(rule.interval_ms), "anchor": rule.anchor}
     assert isinstance(rule, messages.AtRule)
@@ -91,6 +94,7 @@ def _exclusion(exclusion: messages.DatesExcluded | messages.WindowExcluded) -> T
 
 def _work(job: messages.JobView | messages.NewStep) -> Table:
     command = Command.of(job.payload)
+    # Reading `command` adds its requirements, so that key fits only a job that has them all.
     if command is not None and set(command.requires()) <= set(job.requires):
         table: Table = msgspec.to_builtins(command)
         requires = tuple(tag for tag in job.requires if tag not in command.requires())
@@ -104,6 +108,7 @@ def _work(job: messages.JobView | messages.NewStep) -> Table:
 
 
 def _payload(payload: object, task: str) -> Table:
+    """Choose the plainest key that gives the same bytes. TOML has no null, and JSON no bytes."""
     if payload is None and not task:
         return {}
     kinds = _kinds(payload)

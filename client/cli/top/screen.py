@@ -14,6 +14,9 @@ from timeball.client.messages.cluster import LONG_WAIT_MS
 
 _BARS = "▁▂▃▄▅▆▇█"
 _CHART_LEFT = 24
+"""The columns of a chart's name and latest value, before its bars."""
+_MIN_SECTION_LINES = 4
+"""A section is not shortened below its heading, two rows and the count of the others."""
 _COLOURS: dict[Severity, str | None] = {"critical": "red", "warning": "yellow", "info": None}
 
 
@@ -31,9 +34,14 @@ def render(overview: Overview, width: int, height: int | None, notice: str = "")
     time = datetime.fromtimestamp(overview.time_ms / 1_000).astimezone()
     up = f"{sum(node.connected for node in view.nodes)}/{len(view.nodes)} nodes"
     title = f"{time:%H:%M:%S}  {view.cluster}  leader {view.leader or 'none'}  {up}"
-    head = [Line(title, bold=True), *([Line(notice, "red", True)] if notice else [])]
+    head = [Line(title, bold=True)]
+    attention = _attention(overview)
+    if notice:  # the overview is stale, so it must not say that nothing needs attention
+        head.append(Line(notice, "red", bold=True))
+    elif not attention:
+        attention = [_without_findings(overview)]
     sections = [
-        _attention(overview) or ([] if notice else [_without_findings(overview)]),
+        attention,
         _charts(overview, width),
         _queues(overview, width),
         _workers(overview, width),
@@ -47,8 +55,11 @@ def _stack(sections: list[list[Line]], height: int | None) -> list[Line]:
     """Put a blank line before each section. Shorten the longest, then drop the last, to fit."""
     sizes = [len(section) for section in sections]
     while height is not None and sum(sizes) + len(sizes) > height and sizes:
-        if (longest := max(sizes)) > 4:
-            sizes[len(sizes) - 1 - sizes[::-1].index(longest)] -= 1
+        longest = max(sizes)
+        if longest > _MIN_SECTION_LINES:
+            # Of equally long sections, the lowest on the screen gives up a line.
+            lowest = max(at for at, size in enumerate(sizes) if size == longest)
+            sizes[lowest] -= 1
         elif len(sizes) > 1:
             sizes.pop()
         else:
@@ -69,10 +80,11 @@ def _attention(overview: Overview) -> list[Line]:
     total = overview.attention.total
     if total > len(findings):
         lines.append(Line(f"! {total - len(findings):,} less urgent findings are left out"))
-    return [
-        Line(f"! {each.title}{each.detail and '. '}{each.detail}", _COLOURS[each.severity])
-        for each in findings
-    ] + lines
+    listed = []
+    for each in findings:
+        text = f"{each.title}. {each.detail}" if each.detail else each.title
+        listed.append(Line(f"! {text}", _COLOURS[each.severity]))
+    return listed + lines
 
 
 def _without_findings(overview: Overview) -> Line:
@@ -100,7 +112,8 @@ def _charts(overview: Overview, width: int) -> list[Line]:
         "waiting": (lambda b: b.waiting or 0, "{:,.0f}".format),
     }
     for name, (measure, show) in measures.items():
-        values = [measure(bucket) for bucket in buckets][-max(width - _CHART_LEFT, 1) :] or [0]
+        columns = max(width - _CHART_LEFT, 1)
+        values = [measure(bucket) for bucket in buckets[-columns:]] or [0]
         top = max(values) or 1
         bars = "".join(_BARS[round(value / top * 7)] if value else " " for value in values)
         text = f"{name:<10}{show(values[-1]):>12}  {bars if width > _CHART_LEFT else ''}"
@@ -109,7 +122,7 @@ def _charts(overview: Overview, width: int) -> list[Line]:
 
 
 def _queues(overview: Overview, width: int) -> list[Line]:
-    if overview.queues == []:
+    if overview.queues == []:  # None means that they could not be read
         return [Line("No job is waiting or running. Submit one: timeball job create")]
     rows = []
     for queue in sorted(overview.queues or (), key=lambda q: (-(q.ready or 0), -q.leased)):
@@ -130,6 +143,7 @@ def _workers(overview: Overview, width: int) -> list[Line]:
 
 def _schedules(overview: Overview, width: int) -> list[Line]:
     rows = []
+    # "~" sorts after every timestamp, so the schedules without a next run come last.
     for each in sorted(overview.schedules or (), key=lambda each: each.next_at or "~"):
         following: str = each.state
         if each.next_at is not None:
@@ -152,6 +166,6 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[object]], width: int
 
 def _length(length_ms: float) -> str:
     for unit, size_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
-        if length_ms >= 2 * size_ms:
+        if length_ms >= 2 * size_ms:  # from one unit on, 119 s would show as "1m"
             return f"{length_ms // size_ms:.0f}{unit}"
     return f"{length_ms:.0f}ms"

@@ -1,4 +1,9 @@
-"""Finds what the filter of an erase matches, a page at a time."""
+"""Finds what the filter of an erase matches, a page at a time.
+
+An erase removes the stored data of jobs. The matches go into a *plan*, which decides what can be
+erased. A test has three results: True, False, and None if the data that would decide cannot be
+read. Such a record is not erased, but reported as uncertain.
+"""
 
 from __future__ import annotations
 
@@ -54,11 +59,16 @@ class Matches:
             raise invalid_cursor()
         for _ in range(_PAGES):
             next_after = await lists[number](after)
-            is_long = number in in_archive and next_after is not None
-            number, after = (number + 1, 0) if next_after is None else (number, next_after)
-            if number == len(lists):
-                return None
-            if is_long or len(self._plan) >= _PAGE:
+            if next_after is None:
+                number += 1
+                after = 0
+                if number == len(lists):
+                    return None
+            else:
+                after = next_after
+                if number in in_archive:
+                    break
+            if len(self._plan) >= _PAGE:
                 break
         return number, after
 
@@ -66,7 +76,8 @@ class Matches:
         state = self._call.services.state
         wanted = self._wanted
         if wanted.job is not None:
-            jobs = list(filter(None, [state.job(wanted.job)]))
+            named = state.job(wanted.job)
+            jobs = [named] if named else []
             next_after = None
         else:
             page = state.list_jobs(after=after or None, limit=_PAGE)
@@ -92,9 +103,9 @@ class Matches:
             if steps >= _PAGE:
                 return after
             after = workflow.id
-            steps = steps + 1 + workflow.step_count
+            steps += 1 + workflow.step_count  # a page is measured in steps, since each is tested
             is_wanted = self._wanted.label in (None, rows.workflow_label(workflow.id))
-            if is_wanted and not workflow.dropping:
+            if is_wanted and not workflow.dropping:  # retention is removing that one already
                 defined = [step for one in workflow.subgraphs.values() for step in one.graph.steps]
                 matches = await self._has_step(defined, workflow.created_ms, workflow.finished_ms)
                 if matches:
@@ -110,9 +121,11 @@ class Matches:
         found: bool | None = False
         for step in steps:
             await self._call.services.time_slice.begin()
-            if matches := self._selection.matches_step(step.job, created_ms, ended_ms):
+            matches = self._selection.matches_step(step.job, created_ms, ended_ms)
+            if matches:
                 return True
-            found = found if matches is False else None
+            if matches is None:
+                found = None
         return found
 
     async def _add(self, record: Record, matches: bool | None) -> None:
@@ -125,7 +138,7 @@ class Matches:
         archive = self._call.services.archive
         self._check_archive()
         page = await required(archive.search(self._wanted, after or None, _PAGE))
-        self._check_archive()
+        self._check_archive()  # again, since its state may have changed during the read
         for record in map(of_archive, page.items):
             await self._call.services.time_slice.begin()
             await self._add(record, self._selection.matches_found(record))
@@ -146,7 +159,8 @@ class Matches:
         if self._wanted.label is not None or self._selection.has_times:
             return None
         by_id = self._call.services.state.ended_schedules.by_id
-        copies = [by_id[one] for one in nsmallest(_PAGE, filter(after.__lt__, by_id))]
+        later_ids = (one for one in by_id if one > after)
+        copies = [by_id[one] for one in nsmallest(_PAGE, later_ids)]
         for copy in copies:
             await self._call.services.time_slice.begin()
             has_step = await self._has_step(_steps_of(copy), 0, 0)
@@ -172,9 +186,10 @@ class Matches:
                 self._plan.add_run(run)
             if before_ms is None:
                 break
-        if matches := has_step or self._selection.matches_schedule(job, ended_ms):
+        matches = has_step or self._selection.matches_schedule(job, ended_ms)
+        if matches:
             self._plan.add_schedule(job)
-        elif None in (matches, has_step):
+        elif matches is None or has_step is None:
             self._plan.add_uncertain(job)
 
 

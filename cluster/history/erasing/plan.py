@@ -44,6 +44,7 @@ _PAGE: Final = 250
 _NOTIFICATIONS: Final = ""
 """In place of the task of a reaction."""
 _find_hashes: Final = re.compile(re.escape(STORED_MARK) + b"(.{32})", re.DOTALL).findall
+"""Finds the references to the object store in encoded data, without decoding it."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -55,6 +56,7 @@ class Plan:
         self._selection = selection
         self._ids: dict[str, None] = {}
         self._reports: list[str] = []
+        """The ids of the reactions and notifications, which are erased before `_ids`."""
         self._one_shots: set[str] = set()
         """The job ids of the executions in `_ids` that are no runs of a schedule."""
         self._quoted: dict[str, dict[str, int]] = {}
@@ -63,6 +65,7 @@ class Plan:
         self.unfinished: dict[str, NotErased] = {}
         self.uncertain: dict[str, NotErased] = {}
         self.stored_values: set[str] = set()
+        """The hashes of the values in the object store that the erased records refer to."""
 
     def __len__(self) -> int:
         return len(self._ids) + len(self.unfinished) + len(self.uncertain)
@@ -137,11 +140,12 @@ class Plan:
             task, since_ms = self._quoted.popitem()
             wanted = Filter(task=task) if task else Filter(tag=NOTIFICATION_TAG)
             quotes = tuple(map(_encode, since_ms))
-            self._ids = {}
+            self._ids = {}  # `add_execution` collects this round's reports here
             wanted = replace(wanted, quotes=quotes, from_ms=min(since_ms.values()))
             async for record in self._search(wanted):
                 await self.add_execution(record)
-            self._reports[:0] = self._ids
+            # These go first, since they are found only through the records of earlier rounds.
+            self._reports = [*self._ids, *self._reports]
         self._ids = matches
 
     async def add_readers(self) -> None:
@@ -166,7 +170,7 @@ class Plan:
             return
         if record.workflow and not await self.add_workflow(record.workflow):
             return
-        for one in reversed(family[1:]):
+        for one in reversed(family[1:]):  # children first, since they are found through parents
             self._add(one.execution)
             await self._call.services.time_slice.begin()
         if own:
@@ -223,7 +227,8 @@ class Plan:
         """The replay of a dead parent would take the outcome of an erased child for a failure."""
         if child.table is None or (link := child.table.parent) is None:
             return None
-        if (identity := (link.job, link.nominal_ms)) not in self._parents:
+        identity = (link.job, link.nominal_ms)
+        if identity not in self._parents:
             found = [one.execution async for _, one in find_all(self._call, [identity])]
             ended = [x for x in found if x.finished_ms and x.state is not ExecutionState.DEAD]
             self._parents[identity] = found[0] if found and not ended else None
@@ -239,14 +244,16 @@ class Plan:
         """Yield the executions in any state. One that moves meanwhile comes twice."""
         call = self._call
         archive = self._call.services.archive
+        # An execution moves from unfinished to finished to the archive, so this order misses none.
         for among in ("unfinished", "finished"):
             after = None
             while True:
-                found, after = await (
-                    memory.search_unfinished(call, wanted, state=among, after=after, limit=_PAGE)
-                    if among == "unfinished"
-                    else memory.search_finished(call, wanted, after, _PAGE)
-                )
+                if among == "unfinished":
+                    found, after = await memory.search_unfinished(
+                        call, wanted, state=among, after=after, limit=_PAGE
+                    )
+                else:
+                    found, after = await memory.search_finished(call, wanted, after, _PAGE)
                 for execution in found:
                     yield of_memory(call, execution)
                 if after is None:
@@ -277,6 +284,7 @@ class Plan:
             self._expect(reaction.options.task, text, job.created_ms)
 
     def _expect(self, task: str, quoted: str, since_ms: int) -> None:
+        """Note that a job of this task may quote the id, for `add_reports` to search."""
         self._quoted.setdefault(task, {})[quoted] = since_ms
 
     def _note_values(self, data: bytes) -> None:

@@ -32,6 +32,7 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
+        """Let argparse only collect the values. Click converts them, and supplies the defaults."""
         add = parser.add_argument
         context = click.Context(worker)
         add("modules", nargs="*", metavar="MODULE", help="More modules that define tasks.")
@@ -39,9 +40,11 @@ class Command(BaseCommand):
         for option in _OPTIONS:
             _, text = option.get_help_record(context) or ("", "")
             form: dict[str, Any] = {"action": "store_true"}
-            if not option.is_flag:
+            if not option.is_flag:  # all values are kept, so that `_convert` sees a repeat
                 form = {"action": "append", "metavar": option.make_metavar(context).strip("[]")}
-            add(*option.opts, dest=option.name, default=None, help=text.replace("%", "%%"), **form)
+            text = text.replace("%", "%%")  # argparse treats a help text as a format
+            # None shows that the option was not given, also for a flag.
+            add(*option.opts, dest=option.name, default=None, help=text, **form)
 
     def handle(self, *_: Any, **options: Any) -> None:
         try:
@@ -54,7 +57,7 @@ class Command(BaseCommand):
 
 def _run(options: dict[str, Any]) -> None:
     backend = _backend(options["backend"])
-    context = worker.make_context("timeball_worker", [])
+    context = worker.make_context("timeball_worker", [])  # without arguments, it has the defaults
     given = {
         str(option.name): _convert(option, value, context)
         for option in _OPTIONS
@@ -70,7 +73,7 @@ def _run(options: dict[str, Any]) -> None:
         connection = backend.connection(*where) if backend else resolve(*where)
     except ValueError as error:
         raise CommandError(str(error)) from error
-    if values["command"] is None and values["target"] is None:
+    if values["command"] is None and values["target"] is None:  # --exec and --http run no tasks
         values["modules"] = (InstalledApps(backend.alias if backend else None), *values["modules"])
         values["log_level"] = values["log_level"] or _LOG_LEVELS[options["verbosity"]]
         values["tracebacks"] = values["tracebacks"] or options["traceback"]
@@ -81,6 +84,7 @@ def _backend(alias: str | None) -> TimeballBackend | None:
     """Return the backend to serve, or None for a project that has only Timeball's own tasks."""
     if alias is None and worker_backend(None) is None:
         return None
+    # These need Django's Tasks API, which a project without a backend may lack.
     from timeball.client.django.backend import TimeballBackend
     from timeball.client.django.tasks_api import root
 
