@@ -44,13 +44,14 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
     def run(**given: Any) -> object:
         context = current_execution()
         call = call_of(given, context)
-        earlier = (
-            context.sync_client.execution(context.execution_id) if context.attempt > 1 else None
-        )
+        earlier = None
+        if context.attempt > 1:  # Django's result lists the earlier attempts, which costs a request
+            earlier = context.sync_client.execution(context.execution_id)
         attempt = _Attempt(task, call, context, earlier)
         try:
             attempt.start()
-            value = run_sync(_storable(task.func(*attempt.args, **attempt.kwargs), context, True))
+            value = task.func(*attempt.args, **attempt.kwargs)
+            value = run_sync(_storable(value, context, blocking=True))
         except BaseException as error:
             if not _is_failure(error, context):
                 raise
@@ -60,14 +61,15 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
     async def run_async(**given: Any) -> object:
         context = current_execution()
         call = call_of(given, context)
-        earlier = (
-            await context.client.execution(context.execution_id) if context.attempt > 1 else None
-        )
+        earlier = None
+        if context.attempt > 1:
+            earlier = await context.client.execution(context.execution_id)
         attempt = _Attempt(task, call, context, earlier)
         try:
+            # The receivers of signals may use the ORM, which Django refuses on an event loop.
             await sync_to_async(attempt.start)()
             value = await task.func(*attempt.args, **attempt.kwargs)
-            value = await _storable(value, context, False)
+            value = await _storable(value, context, blocking=False)
         except BaseException as error:
             if _is_ended_by_loop(error) or not _is_failure(error, context):
                 raise
@@ -85,11 +87,9 @@ class _DjangoFit(Fit):
 
     def __init__(self, task: DjangoTask) -> None:
         given = task.get_backend().options.get("WAIT_FOR_WORKER_MS")
-        wait = (
-            None
-            if given is None
-            else timedelta(milliseconds=duration_ms(given, "WAIT_FOR_WORKER_MS"))
-        )
+        wait = None
+        if given is not None:
+            wait = timedelta(milliseconds=duration_ms(given, "WAIT_FOR_WORKER_MS"))
         # A decorator may supply or consume arguments, so its own signature decides.
         super().__init__(task.module_path, inspect.signature(task.func, follow_wrapped=False), wait)
         self._context = [None] if task.takes_context else []
@@ -144,7 +144,7 @@ class _Attempt:
         access = self._context.worker_access
         jobs.add_attempt(self._result, access.name if access else "", timezone.now())
         jobs.update(self._result, status=base.TaskResultStatus.RUNNING)
-        if DRY_NOTE not in self._context.notes:
+        if DRY_NOTE not in self._context.notes:  # the replay of a deploy check sends no signals
             signals.task_started.send(type(self._backend), task_result=self._result)
 
     def succeed(self, value: Any) -> Any:
@@ -157,7 +157,9 @@ class _Attempt:
         if self._context.durable is not None:
             error = self._context.durable.error_to_report(error)
         # As in Django's own backends, a return value that is not JSON is a `TypeError`.
-        kind = type(error.__cause__ or error if isinstance(error, ResultNotStored) else error)
+        kind = type(error)
+        if isinstance(error, ResultNotStored):
+            kind = type(error.__cause__ or error)
         path = f"{stored_module(kind)}.{kind.__qualname__}"
         final = self._is_final(error)
         name = kind.__qualname__[:MAX_ERROR_TYPE]

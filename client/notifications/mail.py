@@ -72,6 +72,7 @@ class Mailer:
             raise ValueError(f"set both {SMTP_USER} and {SMTP_PASSWORD}, in ASCII, or neither")
         if self._user and url.scheme == "smtp+insecure":
             raise ValueError(f"a login needs encryption: use smtp:// or smtps:// in {SMTP_URL}")
+        # Mail to this machine crosses no network, so it needs no STARTTLS unless there is a login.
         is_local = url.scheme == "smtp" and self._host in _THIS_MACHINE and not self._user
         self._scheme = "smtp+insecure" if is_local else url.scheme
         self._port = port or _PORTS[self._scheme]
@@ -93,8 +94,10 @@ class Mailer:
             log.warning(
                 "a slow mail server may get the mail of rule %r twice, because its timeout_ms "
                 "of %d ends before the wait for its reply; put the rule again with the default",
-                *(notification.rule, context.delivery.timeout_ms),
+                notification.rule,
+                context.delivery.timeout_ms,
             )
+        # Each round mails those whom the last one refused, until all or none of them are accepted.
         with contextlib.suppress(_AllAccepted):
             for number in itertools.count(1):
                 if context is not None and context.delivery.task == MAIL_TASK:
@@ -122,7 +125,8 @@ class Mailer:
         except smtplib.SMTPRecipientsRefused as error:
             replies = error.recipients
             reasons = "; ".join(f"{who}: {self._reply(*why)}" for who, why in replies.items())
-            is_final = all(500 <= code != _TOO_MANY_RECIPIENTS for code, _ in replies.values())
+            codes = [code for code, _ in replies.values()]
+            is_final = all(code >= 500 and code != _TOO_MANY_RECIPIENTS for code in codes)
             kind = MailRefused if is_final else MailNotSent
             raise kind(f"the server refused {reasons}") from None
         except OSError as error:  # includes the errors of smtplib and ssl
@@ -150,7 +154,8 @@ class Mailer:
             reply = self._reply(error.smtp_code, error.smtp_error)
             if isinstance(error, smtplib.SMTPSenderRefused):
                 reply += f" to the sender {error.sender}: check {SMTP_FROM}"
-            return (MailRefused if is_final else MailNotSent)(f"{place} responded with {reply}")
+            kind = MailRefused if is_final else MailNotSent
+            return kind(f"{place} responded with {reply}")
         return MailNotSent(f"cannot send through {place}: {type(error).__name__}: {error}")
 
     def _reply(self, code: int, text: bytes | str) -> str:

@@ -111,7 +111,7 @@ class BulkRunner:
         except Unavailable as error:
             detail = clip(f"{_WAITING}{error.detail}", bulk.MAX_DETAIL_CHARS)
             if detail == action.detail:
-                return None
+                return None  # the action shows this already, so a long wait adds nothing to the log
             waiting = StepBulk(action.id, action.steps, action.position, detail=detail)
             return await self._propose(waiting)
         except Exception as error:  # noqa: BLE001 — one action must not block the others
@@ -152,6 +152,7 @@ class BulkRunner:
             return None
         read = await replay_of(selection.call, moved, chosen, again=again)
         if len(read) < len(chosen):
+            # Not all records fit, so the step's position must end at the last one that does.
             count = matches.letters.index(chosen[len(read) - 1]) + 1
             step, _ = self._sort(action, selection, matches.first(count), refused)
         step = replace(step, detail=_warning(action, selection))
@@ -233,7 +234,9 @@ def _with_queues(
 
 
 def _count_fitting(found: Sequence[Letter]) -> int:
-    size = comparisons = 0
+    """Return how many leading matches go into one step: at least one, however large it is."""
+    size = 0
+    comparisons = 0
     for count, match in enumerate(found, 1):
         size += match.execution.size
         recurrence = match.execution.job.recurrence

@@ -1,4 +1,9 @@
-"""Finds what the conditions that only a leader can judge apply to: schedules, queues and nodes."""
+"""Finds what the conditions that only a leader can judge apply to: schedules, queues and nodes.
+
+A notification rule has a condition, such as "a queue is stuck". Its *subjects* are what the
+condition holds for now. A subject that appears raises an alarm, and one that vanishes clears it.
+So a rule that cannot be judged is left out of the result, which is not the same as no subjects.
+"""
 
 from __future__ import annotations
 
@@ -73,8 +78,9 @@ class ConditionObserver:
         return found
 
     async def _count(self, checks: int) -> None:
+        """Add to the work done, and regularly let the loop fire jobs and serve requests."""
         before = self.checks
-        self.checks = self.checks + checks
+        self.checks += checks
         if before // _CHECKS_PER_YIELD != self.checks // _CHECKS_PER_YIELD:
             await asyncio.sleep(0)
 
@@ -113,7 +119,8 @@ class ConditionObserver:
             condition = rule.definition.condition
             unhealthy_ms = now_ms - unhealthy_since.get(job.id, now_ms)
             is_certain = name in condition.schedules or _is_reported(rule, name)
-            is_certain |= status in UNHEALTHY and _has_unnamed_subjects(rule)
+            if status in UNHEALTHY and _has_unnamed_subjects(rule):
+                is_certain = True
             is_confirmed = is_certain or unhealthy_ms >= min(condition.for_ms, CONFIRM_MS)
             if status != "paused" and age_ms >= condition.for_ms and is_confirmed:
                 queue = job.queue
@@ -146,10 +153,12 @@ class ConditionObserver:
             since_ms = faulty_since.get(name, checked_ms)
             if any(map(_is_immediate, delays)):
                 self._faulty_since[name] = since_ms
-            for rule in rules if delays else ():
-                if text := _why_stuck(rule, name, delays, now_ms - since_ms + NOTICEABLE_MS):
-                    example = NotificationExample(name=name, queue=name, message=text)
-                    found[rule.definition.name][name] = example
+            if delays:
+                faulty_ms = now_ms - since_ms + NOTICEABLE_MS
+                for rule in rules:
+                    if text := _why_stuck(rule, name, delays, faulty_ms):
+                        example = NotificationExample(name=name, queue=name, message=text)
+                        found[rule.definition.name][name] = example
             await self._count(1 + 5 * (diagnosis.examined - before) + len(delays) * len(rules))
         return found
 

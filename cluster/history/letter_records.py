@@ -2,6 +2,9 @@
 
 A durable task resumes only if its table is at hand. So a replay carries the dead children that have
 left memory, and the retry of a workflow carries its dead steps.
+
+Only the leader reads its archive, but every node must apply the same replay. So the records travel
+in the log. One that is too large for an operation is *staged*: sent ahead in parts.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ _NOT_RESUMED: Final = (
     durable.DEADLINE_ERROR,
     durable.CHILD_RESULT_TOO_LARGE,
 )
+"""After these failures, the replay of a parent creates a new child."""
 
 
 @asynccontextmanager
@@ -89,7 +93,9 @@ async def record_of(
     if related:
         record = msgspec.msgpack.encode(Family(record, related))
     is_durable = related or table is not None
-    return await staged(call, record) if is_durable else record, len(record)
+    if is_durable:
+        return await staged(call, record), len(record)
+    return record, len(record)
 
 
 async def children_of(call: ScopedCall, table: ExecutionTable | None) -> list[Related]:
@@ -216,9 +222,10 @@ def _failed_children(call: ScopedCall, table: ExecutionTable | None) -> list[tup
         return []
     children = []
     for name in table.recent_failures:
-        child = table.checkpoints[name].child
-        error = table.checkpoints[name].error
-        is_overdue = _resumes_overdue(call) and overdue.was_stopped(table.checkpoints[name])
+        checkpoint = table.checkpoints[name]
+        child = checkpoint.child
+        error = checkpoint.error
+        is_overdue = _resumes_overdue(call) and overdue.was_stopped(checkpoint)
         is_new = error is not None and error.error_type in _NOT_RESUMED and not is_overdue
         if child is not None and not call.may_see_relative(table, child[0]):
             add_warning(
@@ -253,9 +260,8 @@ async def find_related(call: ScopedCall, named: list[tuple[int, int]]) -> list[R
                 named += _failed_children(call, execution.table)
             else:
                 named += _cancelled_children(call, execution)
-        async for identity, archived in read_archived(
-            call, [one for one, job in jobs if job is None]
-        ):
+        not_in_memory = [one for one, job in jobs if job is None]
+        async for identity, archived in read_archived(call, not_in_memory):
             _check(call, identity, archived)
             if archived is None or (table := archived.execution.table) is None:
                 continue
@@ -295,7 +301,9 @@ def _check(call: ScopedCall, identity: tuple[int, int], archived: Archived | Non
     if archived is None:
         gone = f"{execution_id} is no longer stored"
         add_warning(call, f"{gone}: it runs as a new job, without any checkpoints")
-    elif not (status := call.services.archive.status()).has_all_dead_letters:
+        return
+    status = call.services.archive.status()
+    if not status.has_all_dead_letters:
         detail = f"{execution_id} cannot resume from an incomplete history: {status.detail}"
         raise Unavailable(detail)
 

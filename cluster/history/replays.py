@@ -1,4 +1,11 @@
-"""Builds the operations that replay or purge dead letters (see `state.archived`)."""
+"""Builds the operations that replay or purge dead letters (see `state.archived`).
+
+A dead letter may have left memory for the archive, which the state machine cannot read.
+So the leader looks it up, and the operation carries its record.
+
+Each target keeps its place in the operation. One that the caller may not use gets the id `NO_JOB`,
+so its result is that of a job that does not exist.
+"""
 
 from __future__ import annotations
 
@@ -84,9 +91,11 @@ async def operation_for(
             letters.append((target.job_id, target.nominal_ms, 0, b""))  # it cannot run on its own
             continue
         dead = target.dead
-        record, length = (b"", 0) if dead is None else await record_of(call, dead, target.archived)
+        record = b""
+        if dead is not None:
+            record, length = await record_of(call, dead, target.archived)
+            size += length
         letters.append((*death_of(target), record))
-        size += length
         if size >= MAX_RECORD_BYTES:
             break
     return ReplayArchived(moved, letters), len(letters)

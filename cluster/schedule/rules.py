@@ -1,4 +1,8 @@
-"""Evaluates a single schedule rule (every, cron or at). Times are epoch milliseconds."""
+"""Evaluates a single schedule rule (every, cron or at). Times are epoch milliseconds.
+
+`Interval` is a subclass of `Every`, so it is tested first. With a time zone, it counts days or
+months on the calendar. Without one, it counts elapsed time as `Every` does.
+"""
 
 from __future__ import annotations
 
@@ -112,6 +116,7 @@ def _validate_times(times_ms: tuple[int, ...]) -> None:
 
 
 def _second_after(after_ms: int) -> int:
+    """Return the first whole second that is strictly later. Cron has no finer unit."""
     return max(after_ms // 1000 + 1, 0)
 
 
