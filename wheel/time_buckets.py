@@ -1,4 +1,9 @@
-"""Time buckets: items grouped by due second, readable in order of time."""
+"""Time buckets: items grouped by due second, readable in order of time.
+
+They are the coarse layer of time. Every node stores each scheduled execution in the bucket of its
+due time, and the leader loads the next few buckets into its timing wheel, which orders them to the
+millisecond. So a bucket needs no order by time, and a job that is due next year costs no timer.
+"""
 
 # Compiled with mypyc.
 
@@ -12,17 +17,24 @@ from typing import Final, Generic, TypeVar
 T = TypeVar("T", bound=Hashable)
 
 _STALE_ENTRIES_ALLOWED: Final = 64
+"""Keeps a small heap from being rebuilt at almost every removal."""
 _SPAN_BITS: Final = 10
+"""A bucket's number is its start divided by the width. Without these bits, it is its span's."""
 
 
 class _Span(Generic[T]):
-    """The buckets with 1024 consecutive numbers. Each is in one of two maps."""
+    """The buckets with 1024 consecutive numbers. Each is in one of two maps.
+
+    Jobs that are spread over months are mostly alone in their second. A dict for each would take
+    several times the memory, so a single item is stored directly.
+    """
 
     __slots__ = ("groups", "singles")
 
     def __init__(self) -> None:
         self.singles: dict[int, T] = {}  # buckets that hold one item
-        self.groups: dict[int, dict[T, None]] = {}  # buckets that hold more, or once did
+        # Buckets that hold more, or once did. Each is a dict, because a set has no stable order.
+        self.groups: dict[int, dict[T, None]] = {}
 
     def numbers(self) -> list[int]:
         return [*self.singles, *self.groups]
@@ -43,6 +55,18 @@ class TimeBuckets(Generic[T]):
     Buckets are grouped in spans of 1024 (17 minutes of one-second buckets), and a heap orders only
     the spans. No map therefore grows so large that resizing it would block the caller.
 
+    Example, with one-second buckets:
+
+        call                 bucket   span   effect
+        add(5_300, a)        5        0      `singles[5]` is a, and 0 joins the heap
+        add(5_100, b)        5        0      the bucket moves to `groups[5]`: a, then b
+        add(2_000_000, c)    2000     1      `singles[2000]` is c, and 1 joins the heap
+        discard(5_300, a)    5        0      b stays in `groups[5]`
+        discard(5_100, b)    5        0      the span is removed, and its 0 in the heap is stale
+
+    No stored bucket or span is empty, and the heap has the number of every span. An item's due
+    time is not stored, so `discard` must get the one with which the item was added.
+
     `add` and `discard` are O(1), or O(log spans) for a new span. `first` and reading a bucket are
     O(1) plus sorting one span's bucket numbers. An item takes 40 to 75 bytes in a full bucket, and
     about 90 alone in its bucket.
@@ -58,7 +82,8 @@ class TimeBuckets(Generic[T]):
         self._latest = 0
         self._latest_group: dict[T, None] = {}
         self._spans: dict[int, _Span[T]] = {}
-        # A heap. It may contain duplicates, and numbers of spans that were removed.
+        # A heap. Removing from its middle would cost O(n), so it keeps the numbers of removed spans
+        # for a while. A span that is created again is then in it twice.
         self._span_numbers: list[int] = []
 
     @property
@@ -89,6 +114,7 @@ class TimeBuckets(Generic[T]):
 
     def _cache_group(self, number: int) -> bool:
         """Cache the bucket if it is in `groups`, and return whether it is."""
+        # An empty group has left its span, so an item that was added to it would be lost.
         if number == self._latest and self._latest_group:
             return True
         span = self._spans.get(number >> _SPAN_BITS)
@@ -144,7 +170,9 @@ class TimeBuckets(Generic[T]):
         heap = self._span_numbers
         while heap and heap[0] not in self._spans:
             heappop(heap)
-        return min(self._spans[heap[0]].numbers()) * self._width_ms if heap else None
+        if not heap:
+            return None
+        return min(self._spans[heap[0]].numbers()) * self._width_ms
 
     def items(self, start_ms: int) -> list[T]:
         """Return a copy of the items in the bucket at `start_ms`, in insertion order."""
@@ -158,30 +186,33 @@ class TimeBuckets(Generic[T]):
 
         Buckets come earliest first. The set of buckets is fixed at the call, but each is read when
         it is reached, and skipped if it is empty by then. Adding and discarding between steps is
-        therefore safe. A bucket created meanwhile is seen by the next call.
+        therefore safe, which lets the leader load a large backlog over many loop iterations.
+        A bucket created meanwhile is seen by the next call.
         """
         last = end_ms // self._width_ms
         spans = sorted(self._span_numbers_upto(last >> _SPAN_BITS))
         if from_ms is not None:
-            spans = spans[bisect_left(spans, from_ms // self._width_ms >> _SPAN_BITS) :]
+            first_span = (from_ms // self._width_ms) >> _SPAN_BITS
+            spans = spans[bisect_left(spans, first_span) :]
         starts: list[int] = []
         for span in spans:
             numbers = sorted(self._spans[span].numbers())
             starts += [number * self._width_ms for number in numbers if number <= last]
         if from_ms is not None:
             starts = starts[bisect_left(starts, from_ms) :]
-        return self._read(starts)
+        return self._read(starts)  # a generator here would choose the buckets only at its first use
 
     def before(self, time_ms: int) -> list[Collection[T]]:
         """Return the items of the buckets before that of `time_ms`, in groups and in no order.
 
-        The groups are not copied, so read them before the next change.
+        The groups are not copied, so a large backlog can be counted without a look at its items.
+        Read them before the next change.
         """
         end = time_ms // self._width_ms
         found: list[Collection[T]] = []
         for span_number in sorted(self._span_numbers_upto(end >> _SPAN_BITS)):
             span = self._spans[span_number]
-            if span_number < end >> _SPAN_BITS:
+            if span_number < end >> _SPAN_BITS:  # the whole span is earlier
                 found.append(span.singles.values())
                 found.extend(span.groups.values())
             else:
@@ -197,7 +228,10 @@ class TimeBuckets(Generic[T]):
                 yield start, items
 
     def _span_numbers_upto(self, last: int) -> set[int]:
-        """Return the span numbers up to `last`, skipping heap subtrees with a higher root."""
+        """Return the span numbers up to `last`, skipping heap subtrees with a higher root.
+
+        The leader asks every second, and so does not pay for the spans of the far future.
+        """
         heap = self._span_numbers
         found = set[int]()
         nodes = [0]
@@ -205,11 +239,14 @@ class TimeBuckets(Generic[T]):
             node = nodes.pop()
             if node < len(heap) and heap[node] <= last:
                 found.add(heap[node])
-                nodes += (2 * node + 1, 2 * node + 2)
-        return found & self._spans.keys()
+                nodes += (2 * node + 1, 2 * node + 2)  # its children in the heap
+        return found & self._spans.keys()  # without the stale numbers
 
     def _remove_span(self, span_number: int) -> None:
-        """Remove an empty span. Drop stale numbers once they are the majority."""
+        """Remove an empty span. Drop stale numbers once they are the majority.
+
+        Only `first` pops them, and only from the top. Without this the heap could grow for ever.
+        """
         del self._spans[span_number]
         if len(self._span_numbers) > 2 * len(self._spans) + _STALE_ENTRIES_ALLOWED:
-            self._span_numbers = sorted(self._spans)
+            self._span_numbers = sorted(self._spans)  # a sorted list is a valid heap

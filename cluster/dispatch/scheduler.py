@@ -1,8 +1,19 @@
 """The leader's timer loop for one term: moves due work from buckets to wheel to ready queues.
 
+    time bucket ──_load──▶ timing wheel ──_fire──▶ ready queue ──source──▶ *bound* to a claim
+
+The buckets are replicated, and have every scheduled execution. Only the next seconds are loaded
+into the wheel, so a new leader starts quickly however many jobs wait. An execution that is due at
+once skips the wheel. A bound one waits for the log entry that grants or refuses its lease.
+
+The scheduler has three entry points: `applied` after each log entry, `source` when group commit
+builds the next entry, and a *tick* of its timer. A tick does one *step* of each kind of work, which
+is at most `settings.step` records, so that a burst cannot block requests and Raft's heartbeats.
+
 Everything here is derived from the replicated state and discarded when the term ends. Due times use
-the wall clock; leases and claim deadlines use the monotonic clock. One timer wakes the loop for the
-earliest of them. No execution has its own task or await.
+the wall clock. Leases and claim deadlines use the monotonic clock, so that a step of the wall clock
+ends none of them. One timer wakes the loop for the earliest of them. No execution has its own task
+or await.
 """
 
 # Compiled with mypyc.
@@ -45,12 +56,26 @@ _SCHEDULED: Final = ExecutionState.SCHEDULED
 _LEASED: Final = ExecutionState.LEASED
 _RUNNING: Final = ExecutionState.RUNNING
 _FEW_RECORDS: Final = 4
+"""An entry that touches more records shows that the node is busy; see `_next_due_ms`."""
 _MIN_BACKLOG: Final = 32
 """With this many due executions, a claim is worth its cost without waiting for more."""
 
 
 class Scheduler(SchedulerHooks):
-    """The dispatch state of one leader term, from `start` to `close`."""
+    """The dispatch state of one leader term, from `start` to `close`.
+
+    Once loading has caught up, a scheduled execution is in exactly one of these places:
+
+        where                                   in `_places`
+        only in its bucket                      no; it is due from `_loaded_to_ms` on
+        in the wheel                            with its timer
+        ready, or waiting for a limit or room   with None; `limits.discard` finds it
+        bound to a claim, or kept by `withhold` with None; `limits.discard` does not find it
+        due, but not allowed to run             no; see `_is_withheld` and `_is_held_back`
+
+    The state *touches* an execution whenever its place may change, and `applied` then moves it.
+    Only a bound one stays where it is, or two claims could get it.
+    """
 
     def __init__(self, context: Context, wall_clock_ms: Callable[[], int]) -> None:
         self._state = context.state
@@ -62,9 +87,7 @@ class Scheduler(SchedulerHooks):
         self._failed = context.failed
         self._wheel: TimingWheel[Execution] = TimingWheel(max(self.now_ms(), 0))
         self._places: dict[Execution, Timer | None] = {}
-        """Each scheduled execution loaded from its bucket, with its timer in the wheel. None means
-        that it is ready, withheld or bound to a claim in flight.
-        """
+        """The loaded executions, each with its timer while it is in the wheel."""
         self._loaded_to_ms = 0
         """Due times before this are in the wheel or queued for loading; later ones are not."""
         self._looked_ahead_to_ms = 0
@@ -88,16 +111,27 @@ class Scheduler(SchedulerHooks):
         self.last_resort = LastResort(context, self.ready.without_room)
         self.leases = LeaseTracker(context)
         self.limits = QueueLimits(
-            context.state, self.ready, step=context.settings.step, now_ms=self.now_ms,
-            on_work_ready=self._on_work_ready, has_claim=self._has_claim,
-            earlier=self._wake_at, wake=self._wake_now,
-        )  # fmt: skip
+            context.state,
+            self.ready,
+            step=context.settings.step,
+            now_ms=self.now_ms,
+            on_work_ready=self._on_work_ready,
+            has_claim=self._has_claim,
+            earlier=self._wake_at,
+            wake=self._wake_now,
+        )
         self.limits.gates.max_batch_wait_ms = context.settings.max_batch_wait_ms
-        self.claims = ClaimMatcher(self.ready, self.limits, self.leases, context, self)
+        self.claims = ClaimMatcher(
+            self.ready, limits=self.limits, leases=self.leases, context=context, scheduler=self
+        )
         self._to_refile: dict[str, Iterator[Execution]] = {}
-        """By queue, the executions of which the due ones may be filed by an earlier roster."""
+        """By queue, the executions that `_refile` has yet to look at."""
         self.rosters = Rosters(
-            context.state, self.workers, self.ready.rosters, self._refile, self.claims.renew
+            context.state,
+            workers=self.workers,
+            filed_by=self.ready.rosters,
+            refile=self._refile,
+            renew=self.claims.renew,
         )
         self.declines = Declines(self.ready, self.rosters, max(self.now_ms(), 0), self.reschedule)
         self.early = EarlyClaims(context.state, self.claims, self.ready, self.limits)
@@ -112,7 +146,10 @@ class Scheduler(SchedulerHooks):
         self._runs = RunStarter(context, reschedule=self.reschedule)
 
     def now_ms(self) -> int:
-        """Return the time for due checks: the wall clock, but never earlier than log time."""
+        """Return the time for due checks: the wall clock, but never earlier than log time.
+
+        A job that is due at once has log time as its due time. It must not wait for a slow clock.
+        """
         return max(self._state.log_time_ms, self._wall_clock_ms())
 
     @property
@@ -121,12 +158,16 @@ class Scheduler(SchedulerHooks):
         return bool(self._to_load or self._to_refile) or self._firing_to_ms is not None
 
     def count_items(self) -> int:
-        """Count the loaded executions, and once more those that have left the wheel."""
+        """Count container items, by which the node paces its garbage collection.
+
+        An execution that has left the wheel counts twice, because it is in a ready queue too.
+        """
         return 2 * len(self._places) - len(self._wheel)
 
     def start(self) -> None:
         """Rebuild from the state in bounded steps: leases first, then work that is due soon."""
         self.rosters.reload()
+        # A copy, because entries are applied between the steps.
         self._to_load.append(iter(list(self._state.leased.values())))
         self._tick()
 
@@ -143,7 +184,7 @@ class Scheduler(SchedulerHooks):
         self.expirer.close()
         self._deadlines.close()
         self.last_resort.close()
-        self.leases.close()
+        self.leases.close()  # a former leader expires no lease: the next one times them again
         self._to_load.clear()
         self._to_refile.clear()
         self._places.clear()
@@ -164,6 +205,7 @@ class Scheduler(SchedulerHooks):
                 assert isinstance(record, Job)
                 self.planner.moved(record)
                 self._schedule_timetable(record, now_ms)
+                # The timetable has moved, so the catch-up rule may have decided by now.
                 undecided = self._undecided.pop(record, None) if self._undecided else None
                 if undecided is not None and undecided.state is _SCHEDULED:
                     scheduled[undecided] = None
@@ -179,9 +221,9 @@ class Scheduler(SchedulerHooks):
                 if record in places:
                     self._remove(record)
                 leases.track(record, monotonic_ms, log_time_ms)
-            elif leases.drop(record):
+            elif leases.drop(record):  # it has ended under a lease
                 self._ended_at_ms = now_ms if len(touched) <= _FEW_RECORDS else 0
-            else:
+            else:  # it has ended while it waited
                 self._withdraw(record)
         if self.declines.waits:
             self.declines.applied(touched)
@@ -189,7 +231,7 @@ class Scheduler(SchedulerHooks):
             self.limits.order.discard(touched)
         self._place(scheduled, now_ms)
         self.limits.applied(touched, queues)
-        if self.last_resort.queues or self._state.durable.shortages:
+        if self.last_resort.queues or self._state.durable.shortages:  # some queue is short of room
             self.last_resort.applied(touched)
             self.ready.without_room.applied(touched, leases.release)
             self._unblock(monotonic_ms)
@@ -207,56 +249,86 @@ class Scheduler(SchedulerHooks):
         self.last_resort.advance(monotonic_ms)
 
     def source(self, log_time_ms: int, room: int) -> Iterator[tuple[Any, int, Any]]:
-        """Yield claim operations for the entry being built, with at most `room` executions."""
-        if not self._closed:
-            wall_ms = self._wall_clock_ms()
-            expected = self.early.take()
-            now_ms = min(max(self._state.log_time_ms, wall_ms), log_time_ms)
-            self.claims.deliver_due(now_ms)
-            if self._firing_to_ms is None:
-                self._fire(now_ms)
-            if not self._all_due_are_ready(now_ms):
-                self._wake_now()
-                return
-            self._firing_to_ms = None
-            if self.expirer:
-                self.expirer.advance(log_time_ms, self._settings.step)
-            if self._state.cluster_paused_ms:
-                return  # the state would refuse every claim; see `cluster_resumed`
-            room = min(room, self._settings.executions_per_entry)
-            for bound in self.claims.bind(now_ms, room):
-                room -= bound[1]
-                yield bound
-            if expected is not None and room > 0 and not self._to_load:
-                yield from self.early.bind(expected, now_ms)
-                room -= 1
-            # While log time is ahead of the clock, real due times are unknown.
-            if wall_ms >= log_time_ms and self.claims.waiters.count:
-                until_ms = now_ms + self.claims.ahead.lookahead_ms()
-                span_ms = self.claims.ahead.span_ms()
-                self._looked_ahead_to_ms = until_ms - span_ms
-                upcoming = self._upcoming(now_ms, until_ms + 2 * self.claims.ahead.batch_ms())
-                yield from self.claims.bind_ahead(upcoming, now_ms, until_ms, span_ms, room)
+        """Yield claim operations for the entry being built, with at most `room` executions.
+
+        Each comes with its number of executions, and the receiver of its result. Due work gets
+        the room first, then the job that this entry creates, then the work that is due soon.
+
+        Example: the entry has the log time 1000, and the lookahead is 20 ms. The claims A, B and C
+        wait on one queue, and the wheel has three of its executions.
+
+            due at   what happens
+            998      It fires here, without waiting for a tick, and is bound to A.
+            1015     It is leased ahead to B, whose response is held until 1015.
+            1030     It stays in the wheel. C remains for a job that may be due at once.
+        """
+        if self._closed:
+            return
+        wall_ms = self._wall_clock_ms()
+        expected = self.early.take()  # before any return, because a guess is for this entry only
+        # The clock may have moved on since the entry was stamped. The state judges by the stamp.
+        now_ms = min(max(self._state.log_time_ms, wall_ms), log_time_ms)
+        self.claims.deliver_due(now_ms)
+        if self._firing_to_ms is None:  # or else the ticks are firing a burst, step by step
+            self._fire(now_ms)
+        if not self._all_due_are_ready(now_ms):
+            # The wheel knows no priorities. A claim that was bound now could get a low priority,
+            # while a higher one with the same due time has yet to fire.
+            self._wake_now()
+            return
+        self._firing_to_ms = None
+        if self.expirer:  # the state would refuse what has expired by this entry's time
+            self.expirer.advance(log_time_ms, self._settings.step)
+        if self._state.cluster_paused_ms:
+            return  # the state would refuse every claim; see `cluster_resumed`
+        room = min(room, self._settings.executions_per_entry)
+
+        for bound in self.claims.bind(now_ms, room):
+            room -= bound[1]  # its number of executions
+            yield bound
+
+        # While buckets are loading, an early claim could overtake due jobs that are not ready yet.
+        if expected is not None and room > 0 and not self._to_load:
+            yield from self.early.bind(expected, now_ms)
+            room -= 1
+
+        # While log time is ahead of the clock, real due times are unknown.
+        if wall_ms >= log_time_ms and self.claims.waiters.count:
+            ahead = self.claims.ahead
+            until_ms = now_ms + ahead.lookahead_ms()
+            span_ms = ahead.span_ms()
+            # A span that reaches beyond `until_ms` is left for a later entry, which looks again.
+            self._looked_ahead_to_ms = until_ms - span_ms
+            # A worker that accepts executions ahead takes a batch, which may begin a batch later.
+            upcoming = self._upcoming(now_ms, until_ms + 2 * ahead.batch_ms())
+            yield from self.claims.bind_ahead(
+                upcoming, now_ms=now_ms, until_ms=until_ms, span_ms=span_ms, room=room
+            )
 
     def _upcoming(self, now_ms: int, until_ms: int) -> Iterator[list[Execution]]:
-        """Yield the executions due by `until_ms`, per due time; none while any is overdue."""
+        """Yield the executions that may be leased ahead and are due by `until_ms`, per due time."""
         first_ms = self._wheel.next_expiry()
-        if first_ms is not None and first_ms > now_ms:
-            level = self._state.level
-            for due_ms in range(first_ms, until_ms + 1):
-                instant = [item for item in self._wheel.at(due_ms) if _may_lease_ahead(item, level)]
-                if gates := self.ready.without_room.short_queues:
-                    instant = [one for one in instant if one.job.queue not in gates]
-                if self.ready.rosters or self.ready.unlike:
-                    instant = [x for x in instant if self.ready.needs(x) == needs_of(x, x.version)]
-                if instant:
-                    yield instant
+        if first_ms is None or first_ms <= now_ms:
+            return  # upcoming work must not take the claims from overdue work
+        level = self._state.level
+        for due_ms in range(first_ms, until_ms + 1):
+            instant = [item for item in self._wheel.at(due_ms) if _may_lease_ahead(item, level)]
+            # Only the way through the ready queue asks whether there is room for an execution,
+            # and whether a decline or the queue's other workers restrict who may take it.
+            short_queues = self.ready.without_room.short_queues
+            if short_queues:
+                instant = [one for one in instant if one.job.queue not in short_queues]
+            if self.ready.rosters or self.ready.unlike:
+                instant = [x for x in instant if self.ready.needs(x) == needs_of(x, x.version)]
+            if instant:
+                yield instant
 
     def allows_gathering(self, queue: str) -> bool:
         """Whether a worker that delays its next claim delays only jobs that were just enqueued.
 
-        A scheduled job needs a waiting claim before it is due, to be leased ahead. Under a limit,
-        each completion may admit a job that has waited already.
+        A busy worker does that to *gather* more jobs in one claim. But a scheduled job needs a
+        waiting claim before it is due, to be leased ahead. And under a limit, each completion may
+        admit a job that has waited already.
         """
         if self.limits.limiter(queue) is not None or self.ready.depth(queue) >= _MIN_BACKLOG:
             return False
@@ -264,7 +336,8 @@ class Scheduler(SchedulerHooks):
         if first_ms is None:
             return True
         until_ms = self.now_ms() + MAX_LOOKAHEAD_MS
-        # A search that takes more than a step ends with the cautious result.
+        # Each millisecond and each execution counts toward one step. A search that would take more
+        # ends with the cautious result.
         left = self._settings.step - max(until_ms - first_ms, 0)
         if left <= 0:
             return False
@@ -291,14 +364,14 @@ class Scheduler(SchedulerHooks):
         due: list[Execution] = []
         for execution in executions:
             if execution in places and not self._remove(execution):
-                continue
+                continue  # a claim has it, and reschedules it if the lease is refused
             due_ms = execution.due_ms
             if due_ms <= now_ms:
                 if self._is_withheld(execution, now_ms):
                     continue
                 if execution.job.recurrence is None or not self._is_held_back(execution, now_ms):
                     due.append(execution)
-            elif due_ms < loaded_to_ms:
+            elif due_ms < loaded_to_ms:  # a later one is found when its bucket is loaded
                 places[execution] = wheel.insert(due_ms, execution)
         if due:
             self._make_ready(due)
@@ -306,12 +379,14 @@ class Scheduler(SchedulerHooks):
     def _is_withheld(self, execution: Execution, now_ms: int) -> bool:
         """Whether a due execution has expired, is paused, or waits for its debounce key.
 
-        If it expires later, a timer is set for that. The state touches it when it may run.
+        The state would refuse its lease, and the leader would bind it again and again. The state
+        touches it when it may run. If it expires later, a timer is set for that.
         """
-        if execution.job.options is NO_OPTIONS and execution.table is None:
-            return False
+        is_plain = execution.job.options is NO_OPTIONS and execution.table is None
+        if is_plain:
+            return False  # an expiry and a debounce are options, and a pause is in the table
         if self._state.holds_cleanup(execution):
-            return True
+            return True  # the cluster is paused, and a clean-up must not expire meanwhile
         blocker = self._state.debounce_blocker(execution)
         if blocker is not None or self.expirer.watch(execution, now_ms):
             return True
@@ -320,6 +395,7 @@ class Scheduler(SchedulerHooks):
             and execution.job.options.hold_key
             and not waits(execution, self._state.level)
         ):
+            # The jobs of such a key run in order, so the later ones must wait for the paused one.
             self.limits.order.add(execution)
         return execution.is_paused
 
@@ -381,7 +457,11 @@ class Scheduler(SchedulerHooks):
         self.applied(executions)
 
     def _refile(self, queue: str) -> bool:
-        """Begin to file a queue's due executions again. Return False if it has none."""
+        """Begin to make a queue's due executions ready again. Return False if it has none.
+
+        A ready queue files each execution under what a claim must offer for it. That can depend on
+        the queue's workers, its *roster*, which has just changed.
+        """
         if not self.ready.depth(queue):
             return False
         self._to_refile[queue] = iter(list(self._places))
@@ -399,14 +479,16 @@ class Scheduler(SchedulerHooks):
             self.rosters.refiled(queue)
 
     def _schedule_timetable(self, job: Job, now_ms: int) -> None:
+        """Give a recurring job to the planner, unless a bucket that is yet to be loaded has it."""
         if job.timetable_advances and job.next_advance_ms < max(self._loaded_to_ms, now_ms + 1):
             self.planner.watch(job, now_ms)
 
     def _fire(self, now_ms: int) -> bool:
         """Move due items out of the wheel. Return True if more are due.
 
-        Everything due at the first of several steps becomes ready before claims get any of it.
-        Items that come due in the meantime do not extend that wait.
+        Everything due at the first of several steps becomes ready before claims get any of it, so
+        that priorities hold. Items that come due in the meantime do not extend that wait, or a
+        steady stream of them would starve the claims.
         """
         fired = self._wheel.advance(now_ms, self._settings.step)
         due: list[Execution] = []
@@ -427,7 +509,7 @@ class Scheduler(SchedulerHooks):
         if self._firing_to_ms is None:
             self._firing_to_ms = now_ms if more else None
         elif self._all_due_are_ready(now_ms):
-            self._commit.wake()
+            self._commit.wake()  # `source` has let the claims wait for this step
         return more
 
     def _all_due_are_ready(self, now_ms: int) -> bool:
@@ -444,7 +526,8 @@ class Scheduler(SchedulerHooks):
             return
         try:
             self._advance()
-        except Exception as error:  # noqa: BLE001 — executions may have been lost on their way
+        except Exception as error:  # noqa: BLE001
+            # Executions may have been lost on their way, so the scheduler is built again.
             self._failed(error)
 
     def _advance(self) -> None:
@@ -454,12 +537,14 @@ class Scheduler(SchedulerHooks):
         step = self._settings.step
         self._enqueue_near_buckets(now_ms)
         self._load(now_ms, monotonic_ms)
+        # Before all near buckets are loaded, the first job of a concurrency key may be missing.
         if not (self.limits.order.is_loaded or self._to_load):
             self.limits.order.finish_loading()
         if self.ready.rosters:
             self.rosters.advance(monotonic_ms)
         if self._to_refile:
             self._refile_step()
+        # This precedes `claims.expire`, which would release a late response instead of sending it.
         self.claims.deliver_due(now_ms)
         more = self._fire(now_ms)
         more |= self.limits.advance(now_ms)
@@ -482,7 +567,7 @@ class Scheduler(SchedulerHooks):
         width_ms = pending.width_ms
         assert timetables.width_ms == width_ms, "both indexes must have the same bucket width"
         last_ms = pending.start_of(now_ms + self._settings.horizon_ms)
-        from_ms = self._loaded_to_ms or None
+        from_ms = self._loaded_to_ms or None  # a new leader also loads all that is overdue
         self._to_load.append(_items(pending.upto(last_ms, from_ms=from_ms)))
         self._to_load.append(_items(timetables.upto(last_ms, from_ms=from_ms)))
         self._loaded_to_ms = last_ms + width_ms
@@ -498,7 +583,10 @@ class Scheduler(SchedulerHooks):
             self._adopt(records, now_ms, monotonic_ms)
 
     def _adopt(self, records: Iterable[Item], now_ms: int, monotonic_ms: int) -> None:
-        """Start tracking records from an earlier leader or from a newly loaded bucket."""
+        """Start tracking records from an earlier leader or from a newly loaded bucket.
+
+        A record may have changed since it was queued for loading, so its present state decides.
+        """
         scheduled: list[Execution] = []
         log_time_ms = self._state.log_time_ms
         taken_over = 0
@@ -521,7 +609,8 @@ class Scheduler(SchedulerHooks):
             self.wake_by(monotonic_ms)
             return
         if self._wakeup is not None and self._wake_at_ms <= monotonic_ms + 1:
-            return  # no future work can be due sooner
+            return  # no future work can be due sooner, so a busy node skips the search below
+        # The timer runs on the monotonic clock, and would sleep through a step of the wall clock.
         at_ms = monotonic_ms + self._settings.max_sleep_ms
         for due_ms in (
             self._next_due_ms(now_ms),
@@ -539,7 +628,19 @@ class Scheduler(SchedulerHooks):
         self.wake_by(at_ms)
 
     def _next_due_ms(self, now_ms: int) -> int | None:
-        """Return when the wheel next needs attention. Wakes group commit if it can lease ahead."""
+        """Return when the wheel next needs attention. Wakes group commit if it can lease ahead.
+
+        An execution needs attention twice: a lookahead before its due time, to be leased ahead,
+        and at its due time, to fire if no claim has taken it.
+
+        Example: one is due at 1000. The lookahead is 20 ms and the span 1 ms, which leaves 19 ms.
+
+            now   situation                           result
+            900   -                                   981
+            975   a small entry ended a job at 970    990, to share the entry of the next report
+            981   a claim waits                       1000, and group commit calls `source`
+            985   `source` has passed it over         1000, without waking group commit again
+        """
         due_ms = self._wheel.next_expiry()
         if due_ms is None or due_ms <= self._looked_ahead_to_ms:
             return due_ms
@@ -547,7 +648,10 @@ class Scheduler(SchedulerHooks):
         lookahead_ms = max(self.claims.ahead.lookahead_ms() - self.claims.ahead.span_ms(), 0)
         look_ms = due_ms - lookahead_ms
         if look_ms < self._ended_at_ms + lookahead_ms:
-            look_ms += lookahead_ms // 2  # the next report probably comes by then: share its entry
+            # At a low rate, entries are most of a node's CPU time. The next report probably comes
+            # within half the lookahead, and the lease can share its entry. A busy node does not
+            # wait: its commits need the whole lookahead, or jobs would be late.
+            look_ms += lookahead_ms // 2
         if look_ms > now_ms:
             return look_ms
         if self.claims.waiters.count:
@@ -594,13 +698,15 @@ class Scheduler(SchedulerHooks):
 def _may_lease_ahead(execution: Execution, level: int) -> bool:
     """Whether a worker may have an execution once it is due, whatever is submitted until then."""
     job = execution.job
+    # Only an execution with a table can be either, and that test saves the others two calls.
     if execution.table is not None and (execution.suspended or execution.is_paused):
-        return False
+        return False  # a lease would end a suspension while a message can still come in time
     options = job.options
     if options is not NO_OPTIONS and options.batch is not None:
-        return False
+        return False  # a batch is collected from due jobs
     if job.recurrence is None:
-        return options is NO_OPTIONS or options.debounce is None
+        return options is NO_OPTIONS or options.debounce is None  # a submit may still postpone it
+    # No worker gets an occurrence that starts a workflow, or one that its overlap rule blocks.
     return options.workflow is None and not waits(execution, level)
 
 

@@ -1,7 +1,16 @@
 """The replicated state machine: it applies committed log entries and returns their results.
 
+Raft calls `StateMachine.apply` on every node. That looks up the *rule* of each operation in
+`_RULES`: a function that changes the `Store`, and returns a result even for invalid input. The
+rules of an execution's life are in `apply/`. Each `Feature` brings further ones.
+
 It is deterministic: no clock, randomness or I/O. Nodes that apply the same entries hold the same
-state, byte for byte (`digest`).
+state, byte for byte (`digest`). That includes nodes of different releases, and a node that applies
+its old journal again. So what an entry does at a released feature level never changes, not even
+the order of its steps.
+
+A node that cannot apply an entry *halts*. If it skipped the entry, its state would differ from the
+others', and it could grant a lease twice or lose a job without anyone noticing.
 """
 
 # Compiled with mypyc.
@@ -152,13 +161,15 @@ def check_level(index: int, entry: Entry, level: int, supported: int) -> str | N
     and older ones could not, so all of them halt.
     """
     for operation in entry.operations:
-        # At the highest level every operation that could be decoded is allowed.
+        # At the highest level every operation that could be decoded is allowed. That saves asking,
+        # which would look at each job of a batch.
         needed = level if level >= SUPPORTED_LEVEL else operation.required_level()
         if needed > level:
             return (
                 f"entry {index}: {type(operation).__name__} needs feature level {needed}; the"
                 f" cluster is at level {level}, and this release supports level {supported}"
             )
+        # A raise from another level changes nothing (see `_raise_level`), so it halts no node.
         if (
             isinstance(operation, RaiseLevel)
             and operation.current == level
@@ -175,7 +186,10 @@ def check_limits(index: int, entry: Entry) -> str | None:
     """Return why an entry of known operations cannot be applied, if so."""
     if entry.log_time_ms > bounds.MAX_TIME_MS:
         return f"entry {index}: log time {entry.log_time_ms} is beyond the year 9999"
-    created = claimed = 0
+    # A job id or a token is `index * NUMBERED_PER_ENTRY + position`. With more positions, the next
+    # entry would give out the same numbers again.
+    created = 0
+    claimed = 0
     for operation in entry.operations:
         if isinstance(operation, CreateJobs):
             created += len(operation.jobs)
@@ -192,7 +206,10 @@ def check_limits(index: int, entry: Entry) -> str | None:
 
 
 def _lead(store: Store, operation: operations.Lead) -> str | None:
-    store.staged_letter = ()  # the request that staged it has ended with its leader's term
+    """Begin a leader's term. Its settings travel in the log, so that all nodes use the same."""
+    # A large dead letter returns from the archive in parts. The request that has staged these has
+    # ended with its leader's term, so nothing would ever use them.
+    store.staged_letter = ()
     settings = operation.settings
     for name in ClusterSettings.__struct_fields__:
         if not 0 <= getattr(settings, name) <= bounds.MAX_SETTING:
@@ -203,6 +220,8 @@ def _lead(store: Store, operation: operations.Lead) -> str | None:
 
 
 def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
+    """Raise the feature level, and adapt the state to the rules of each level that this passes."""
+    # A repeated or outdated proposal must neither lower the level nor adapt the state twice.
     if store.level != operation.current or operation.level <= store.level:
         return False
     store.level = operation.level
@@ -216,6 +235,7 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
         deadlocks.reorder_lines(store)
     if operation.current < feature_levels.KEY_RIGHTS <= operation.level:
         deadlocks.adopt_key_rights(store)
+    # This one is `<`: it came with the level after `COMPACTION`, for limits from before that.
     if operation.current < feature_levels.COMPACTION < operation.level:
         queues.keep_failures(store)
     if operation.current < feature_levels.KEY_COSTS <= operation.level:
@@ -231,10 +251,12 @@ def _start_features(store: Store) -> None:
 
 
 def _apply_once(store: Store, operation: operations.Idempotent) -> Recorded:
+    """Apply an operation that is wrapped with a request id. A repeat gets the first result."""
     return receipts.apply_once(store, operation, _RULES[type(operation.operation)])
 
 
 def _rewind_log_time(store: Store, operation: operations.RewindLogTime) -> int:
+    """Set log time back after a leader's clock was ahead, with the times that features store."""
     from_ms = store.log_time_ms
     rewound_ms = rewind.rewind_log_time(store, operation)
     for feature in FEATURES:
@@ -244,6 +266,8 @@ def _rewind_log_time(store: Store, operation: operations.RewindLogTime) -> int:
 
 
 def _apply_scoped(store: Store, scoped: operations.Scoped) -> object:
+    """Apply an operation so that its effects stay within the queues of its API key."""
+    # No `finally` is needed: a rule that raises halts the node.
     store.scope = scoped.scope
     result = _RULES[type(scoped.operation)](store, scoped.operation)
     store.scope = ()
@@ -267,7 +291,10 @@ DECLARING: Final = (
     operations.DeleteLimit,
     operations.RaiseLevel,
 )
-"""The operations after which the same declaration may get another result."""
+"""The operations after which the same declaration may get another result.
+
+They are counted, because the API reuses the result of a declaration only while that count stands.
+"""
 
 _RULES: Final[dict[type, Rule]] = {
     operations.CreateJobs: jobs.create_jobs,
@@ -327,13 +354,14 @@ _RULES: Final[dict[type, Rule]] = {
 }
 for _feature in FEATURES:
     _RULES.update(_feature.rules)
+    # A wrapper applies the operation inside it. It is given the rules, as it cannot import them.
     _RULES.update({kind: partial(rule, _RULES) for kind, rule in _feature.wrappers.items()})
 _RULES.update({kind: partial(_apply_counted, _RULES[kind]) for kind in DECLARING})
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class StateMachine(StateReader):
-    """The state of the cluster. Only `apply` and `load` change it."""
+    """The state of the cluster. Only `apply` and `load` change it. Tests may subclass it."""
 
     def __init__(self, supported_level: int = SUPPORTED_LEVEL) -> None:
         """Create an empty state that supports feature levels up to `supported_level`."""
@@ -354,7 +382,7 @@ class StateMachine(StateReader):
             # The only broad catch: any unexpected error halts the state machine.
             try:
                 previous = self._store.applied_index
-                if index > previous:
+                if index > previous:  # applying an entry twice would repeat its effects
                     return self._apply(index, decode_entry(entry))
                 self.halted = f"entry {index} does not follow entry {previous}"
             except Exception as error:  # noqa: BLE001
@@ -363,6 +391,7 @@ class StateMachine(StateReader):
 
     def _apply(self, index: int, entry: Entry) -> ApplyResult:
         store = self._store
+        # The whole entry is checked first, so a node that halts here has applied no part of it.
         self.halted = check_limits(index, entry) or check_level(
             index, entry, store.level, self.supported_level
         )
@@ -372,30 +401,35 @@ class StateMachine(StateReader):
         store.begin_entry(index, entry.log_time_ms)
         results = [_RULES[type(operation)](store, operation) for operation in entry.operations]
         assert store.job_ids_left >= 0, "the entry needs more job ids than it has"
+        # The rest is the work that operations leave behind. The state has no timer, so it happens
+        # here, and large work is spread over entries. For a plain job, only `trim` is called.
         if store.workflows.graphs:
-            agenda.advance(store)
+            agenda.advance(store)  # releases the steps whose parents have ended
         if store.reconfigured:
-            deadlocks.check_reconfigured(store)
+            deadlocks.check_reconfigured(store)  # a lower limit per key may close a cycle of waits
         if store.durable.keys.has_holders:
-            deadlocks.check_touched(store)
+            deadlocks.check_touched(store)  # so may a run that now needs a key from its holder
         if store.durable.abandoned:
-            children.cancel_abandoned(store)
+            children.cancel_abandoned(store)  # those that their parents no longer want
         if store.durable.stopped:
-            children.resume_stopped(store)
+            children.resume_stopped(store)  # those still stopping when their parents were replayed
         if store.owed_bytes:
-            reactions.create_owed(store)
-        trim(store)
+            reactions.create_owed(store)  # with the job ids that this entry has left
+        trim(store)  # retention comes last, and removes more the more the entry has touched
+        # By position, because a dataclass's constructor is interpreted, and keywords cost there.
         return ApplyResult(
-            None,
+            None,  # halt
             results,
             store.touched,
-            store.reconfigured,
+            store.reconfigured,  # queues
             store.events,
             previous,
-            store.instructed,
+            store.instructed,  # workers
             store.ended_workflows,
             store.deleted_runs,
         )
+
+    # These reads call the code of the rules, so the leader and the API judge as `apply` will.
 
     def refusal_of(self, demand: dict[str, Usage]) -> ChangeStatus | None:
         """Return why the budget or a quota would refuse this new work, given by queue."""
@@ -407,7 +441,7 @@ class StateMachine(StateReader):
 
     def is_full(self, queue: str) -> bool:
         """Return whether a queue has no room for a further job, however small."""
-        return budget.refusal(self._store, queue, 1, 1) is not None
+        return budget.refusal(self._store, queue, jobs=1, size=1) is not None
 
     def capacity(self, execution: Execution, need: Need) -> int:
         """Return how many executions with this need may run at once, if this one is among them."""
@@ -478,8 +512,9 @@ class StateMachine(StateReader):
     def dump(self) -> writer.SnapshotWriter:
         """Start a snapshot of the current state, as an iterator of chunks.
 
-        Entries may be applied while it is read. Read it to the end or close it. Several snapshots
-        may be in progress at once.
+        Entries may be applied while it is read: the store copies each record for it just before
+        changing that record. So read it to the end or close it, or that copying never stops.
+        Several snapshots may be in progress at once.
         """
         dump = writer.SnapshotWriter(self._store, SECTIONS)
         dump.attach()
@@ -515,7 +550,7 @@ class StateMachine(StateReader):
         """Switch to another store and return the previous one."""
         previous = self._store
         self._expose(store)
-        self.halted = None
+        self.halted = None  # nothing remains of the state that may have diverged
         return previous
 
     def digest(self) -> str:

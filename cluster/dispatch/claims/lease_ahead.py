@@ -1,18 +1,23 @@
 """Lease-ahead: leases executions to waiting claims shortly before they are due (decision 0005).
 
 The lease is committed by the due time, and the response is held until then. This takes consensus
-off the path from the due time to the worker.
+off the path from the due time to the worker. It is only a shortcut: an execution that is passed
+over here stays in the wheel, and reaches a claim through the ready queue, one commit later.
+
+The *lookahead* is how long before its due time an execution may be leased. A *span* is the range of
+due times that go to one claim, whose response waits for the last of them.
 
 A claim can accept executions *ahead*. It then gets those of a much wider span as soon as the lease
 is committed, and its worker waits for each due time. That takes one request per span instead of one
 per millisecond.
 
-The executions of one due time are bound all together or not at all. If there are more than the
-claims can take, the ready queue decides their order.
+The executions of one due time are bound all together or not at all, because the wheel knows no
+priorities. If there are more than the claims can take, the ready queue decides their order.
 
 A queue keeps its last claim for jobs that are due immediately. A worker with a single long poll has
-no second claim, so its sole claim is leased ahead too, and recalled if an earlier job arrives.
-After a recall, or after having claims to spare, a queue keeps its last claim for a while.
+no second claim, so its *sole* claim is leased ahead too, and *recalled* if an earlier job arrives.
+A recall costs a release and another claim. So after one, and after having claims to spare, a queue
+keeps its last claim for a while.
 
 `claimed_at` is the due time, and the lease runs in full from there. The special cases are:
 
@@ -50,7 +55,9 @@ from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 
 _CLOCK_STEP_TOLERANCE_MS: Final = 100
-"""How long a held response waits for a wall clock that was set back."""
+"""How long a held response waits for a wall clock that was set back. It must not be sent early, but
+its leases are running. So after this time they are released, which uses no attempt.
+"""
 KEEP_LAST_MS: Final = 2_000
 """How long a queue keeps its last claim for work that is due immediately."""
 
@@ -90,11 +97,13 @@ class SchedulerHooks:
 def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
     """Group upcoming executions by queue: whole due times only, at most `most` executions in all.
 
-    A queue's list ends before the first due time at which an execution requires tags. The ready
-    queue then decides which claim gets it.
+    Lease-ahead takes claims in their order, and does not compare tags. So a queue's list ends
+    before the first due time at which an execution requires tags, is pinned to a version, or keeps
+    a place of a named limit. The ready queue then decides which claim gets it. Later executions
+    are left out too, because they would take the claims that it needs.
     """
     queues: dict[str, list[Execution]] = {}
-    decided_ms: dict[str, int] = {}
+    ends_ms: dict[str, int] = {}
     room = most
     for instant in upcoming:
         room -= len(instant)
@@ -103,15 +112,16 @@ def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, 
         for execution in instant:
             queue = execution.job.queue
             options = execution.job.options
+            table = execution.table
             if (options is not NO_OPTIONS and options.requires) or (
-                execution.table is not None and (execution.table.places or execution.table.pin)
+                table is not None and (table.places or table.pin)
             ):
-                decided_ms.setdefault(queue, execution.due_ms)
+                ends_ms.setdefault(queue, execution.due_ms)
             if queue not in queues:
                 queues[queue] = []
             queues[queue].append(execution)
-    for queue, due_ms in decided_ms.items():
-        queues[queue] = [one for one in queues[queue] if one.due_ms < due_ms]
+    for queue, end_ms in ends_ms.items():
+        queues[queue] = [one for one in queues[queue] if one.due_ms < end_ms]
     return queues
 
 
@@ -133,26 +143,41 @@ def assign_to_claims(
     A claim that accepts executions ahead takes a span of `batch_ms`. That may begin as much after
     `until_ms`, so that it usually joins an entry that is written anyway. The first `workers` claims
     are of different workers, and share their executions.
+
+    Example: `until_ms` is 1020 and `span_ms` 1. The claims A and B take two executions each.
+
+        due times                A gets       B gets   what remains
+        1010, 1011, 1015         1010, 1011   1015     nothing
+        1010, 1020               1010         -        1020, whose span is not complete yet
+        1010, 1015, 1015, 1015   1010         -        all of 1015, because B could take only two
     """
     given: list[tuple[Waiter, list[Execution]]] = []
-    at = 0
+    at = 0  # the first execution that no claim has
     for waiter in waiters:
         if at == len(executions):
             return given
         request = waiter.request
         most = min(request.max_executions, max_per_claim)
-        ahead = request.ahead and batch_ms > 0
         first_ms = executions[at].due_ms
-        if first_ms > (until_ms + batch_ms if ahead else until_ms):
-            break
-        last_ms = first_ms + (batch_ms if ahead else span_ms)
-        end = _end_of_span(executions, at, last_ms if ahead else min(last_ms, until_ms))
-        taken = executions[at : at + min(most, request.share_of(end - at, workers - len(given)))]
-        if full := _count_to_fill(taken):
-            most = full
-            taken = taken[:full]
-        if not ahead and last_ms > until_ms and len(taken) < most:
-            return given
+        if request.ahead and batch_ms > 0:
+            if first_ms > until_ms + batch_ms:
+                break
+            last_ms = first_ms + batch_ms
+            is_cut_short = False
+        else:
+            if first_ms > until_ms:
+                break
+            last_ms = min(first_ms + span_ms, until_ms)
+            is_cut_short = first_ms + span_ms > until_ms
+        end = _end_of_span(executions, at, last_ms)
+        share = request.share_of(end - at, workers - len(given))
+        taken = executions[at : at + min(most, share)]
+        filling = _count_to_fill(taken)
+        if filling:
+            most = filling
+            taken = taken[:filling]
+        if is_cut_short and len(taken) < most:
+            return given  # in a later entry this claim gets the whole span, which saves a claim
         if request.tasks is not None:
             known = _known_prefix(request, taken)
             if known < len(taken):
@@ -162,13 +187,20 @@ def assign_to_claims(
         at += len(taken)
         given.append((waiter, taken))
     if at < len(executions):
-        full_ms = executions[at].due_ms
-        given = [
-            (waiter, before)
-            for waiter, taken in given
-            if (before := [one for one in taken if one.due_ms < full_ms])
-        ]
+        return _due_before(given, executions[at].due_ms)
     return given
+
+
+def _due_before(
+    given: list[tuple[Waiter, list[Execution]]], end_ms: int
+) -> list[tuple[Waiter, list[Execution]]]:
+    """Take back the executions of a due time that the claims could not take completely."""
+    kept: list[tuple[Waiter, list[Execution]]] = []
+    for waiter, taken in given:
+        before = [one for one in taken if one.due_ms < end_ms]
+        if before:
+            kept.append((waiter, before))
+    return kept
 
 
 def _end_of_span(executions: list[Execution], at: int, last_ms: int) -> int:
@@ -270,7 +302,7 @@ class SoleClaims:
         kept = self._kept_until_ms
         kept[queue] = now_ms + KEEP_LAST_MS
         kept.move_to_end(queue)
-        while next(iter(kept.values())) <= now_ms:
+        while next(iter(kept.values())) <= now_ms:  # it stops at the entry above, if not sooner
             kept.popitem(last=False)
 
     def forget(self, waiter: Waiter) -> None:
@@ -304,14 +336,19 @@ class LeaseAhead:
         self.held = HeldResponses()
 
     def lookahead_ms(self) -> int:
-        """How long before its due time an execution may be leased."""
+        """How long before its due time an execution may be leased.
+
+        It must cover a commit, which takes longer on a busy node. Beyond `MAX_LOOKAHEAD_MS`, the
+        state would refuse the lease as early.
+        """
         growth = self._settings.lookahead_growth * self._busy()
         return min(round(self._settings.lookahead_ms * (1 + growth)), MAX_LOOKAHEAD_MS)
 
     def span_ms(self) -> int:
         """Return the largest spread of due times that one claim may be leased ahead.
 
-        The first execution waits for the last, so the span is wide only on a busy node.
+        The first execution waits for the last. So the span is wide only on a busy node, where
+        fewer claims are worth that lag.
         """
         least = self._settings.lookahead_span_ms
         most = self._settings.lookahead_span_max_ms
@@ -320,7 +357,8 @@ class LeaseAhead:
     def batch_ms(self) -> int:
         """Return the span for claims that accept executions ahead; 0 if none is waiting.
 
-        Executions are then leased up to twice this beyond the lookahead.
+        Executions are then leased up to twice this beyond the lookahead. So it is at most half of
+        what the lookahead leaves of `MAX_LOOKAHEAD_MS`.
         """
         if not self._waiters.ahead or not self._settings.lookahead_ms:
             return 0
@@ -350,32 +388,48 @@ class LeaseAhead:
             if depth > 1:
                 self.sole.keep_last(queue, monotonic_ms)
             sole = depth == 1 and self.may_bind_sole(queue)
-            if (sole or depth > 1) and queue not in with_ready_work:
-                limiter = self._limits.limiter(queue)
+            usable_claims = 1 if sole else depth - 1
+            if usable_claims <= 0 or queue in with_ready_work:
+                continue
+            # The state would refuse what exceeds the queue's limits, or the jobs' named limits.
+            limiter = self._limits.limiter(queue)
+            if limiter is not None:
+                executions = self._limits.ahead(limiter, executions, now_ms)
+            named_limits = self._limits.gates.table
+            executions = named_limits.ahead(executions, now_ms)
+            waiters, workers = self._takers(queue, usable_claims, len(executions))
+            assigned = assign_to_claims(
+                waiters,
+                executions,
+                until_ms=until_ms,
+                span_ms=span_ms,
+                max_per_claim=self._settings.max_executions_per_claim,
+                # Leases that wait in a worker would take their share of the limits meanwhile.
+                batch_ms=0 if self._limits.has_settings(queue) else self.batch_ms(),
+                workers=workers,
+            )
+            for waiter, taken in assigned:
+                # Until the entry is applied, only the leader knows that these use their limits.
+                self._scheduler.reserve(taken)
+                named_limits.bind_ahead(taken)
                 if limiter is not None:
-                    executions = self._limits.ahead(limiter, executions, now_ms)
-                executions = self._limits.gates.table.ahead(executions, now_ms)
-                waiters, workers = self._takers(queue, 1 if sole else depth - 1, len(executions))
-                most = self._settings.max_executions_per_claim
-                batch_ms = 0 if self._limits.has_settings(queue) else self.batch_ms()
-                for waiter, taken in assign_to_claims(
-                    waiters, executions, until_ms, span_ms, most, batch_ms, workers
-                ):
-                    self._scheduler.reserve(taken)
-                    self._limits.gates.table.bind_ahead(taken)
-                    if limiter is not None:
-                        limiter.bind(taken)
-                    if sole:
-                        self.sole.bound[queue] = waiter
-                    yield waiter, taken, limiter
+                    limiter.bind(taken)
+                if sole:
+                    self.sole.bound[queue] = waiter
+                yield waiter, taken, limiter
 
     def _takers(self, queue: str, claims: int, executions: int) -> tuple[list[Waiter], int]:
-        """Return the claims to use, in order, and how many workers share the executions."""
+        """Return the claims to use, in order, and how many workers share the executions.
+
+        If there are more executions than the first claim's `share`, one claim of each worker goes
+        first. Otherwise a worker with several claims could get them all.
+        """
         line = list(self._waiters.first_n(queue, min(claims, executions)))
         if not line or not 0 < line[0].request.share < executions:
             return line, 1
         firsts = self._waiters.one_per_worker(queue, executions)
-        return list(dict.fromkeys(firsts + line))[:claims], len(firsts)
+        without_repeats = list(dict.fromkeys(firsts + line))
+        return without_repeats[:claims], len(firsts)
 
     def may_bind_sole(self, queue: str) -> bool:
         """Whether the only waiting claim of a queue may be leased ahead.
@@ -405,6 +459,8 @@ class LeaseAhead:
             return None
         waiter = self.sole.bound[queue]
         leases = waiter.early
+        # Without leases, its entry is still in flight, and the matcher asks again after the grant.
+        # If they are due, the new work is not earlier.
         if not leases or leases[0].execution.due_ms <= self._scheduler.now_ms():
             return None
         if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):
@@ -416,7 +472,10 @@ class LeaseAhead:
         return None
 
     def still_wanted(self, leases: list[Lease]) -> list[Lease]:
-        """Return the leases that still hold, and release those cancelled or paused meanwhile."""
+        """Return the leases that still hold, and release those cancelled or paused meanwhile.
+
+        To its user such a job was not due yet, so it must not start although it has a lease.
+        """
         if self._state.cluster_paused_ms:
             for lease in leases:
                 self._leases.release_undelivered(lease.execution, lease.token)
@@ -426,6 +485,7 @@ class LeaseAhead:
             execution = lease.execution
             if execution.token != lease.token or execution.state not in HELD:
                 continue
+            # A lease for the clean-up after a cancellation is still wanted.
             if execution.is_paused or (execution.cancel_requested and not execution.cleans_up):
                 self._leases.release_undelivered(execution, lease.token)
             else:

@@ -1,6 +1,17 @@
 """The leader's due executions, in one `FairQueue` for each queue.
 
-This module says under which key and needs an execution is filed. `FairQueue` has the order.
+The scheduler pushes an execution when it is due, and the matcher takes it for a claim. This module
+says under what it is filed. `FairQueue` has the order: by priority, then the keys in turn.
+
+- Its *key* is its partition key, or else its concurrency key. Keys take turns, so that the backlog
+  of one customer does not delay the others.
+- Its *needs* are the tags and the task that a claim must offer. Filing by them lets a claim find
+  its work without passing over the work of other workers.
+
+Two kinds of due executions wait elsewhere. Those with named limits or a batch, or whose concurrency
+key is taken, wait in *lanes*: one for each set of keys and needs. Only a lane's *head* is here, so
+a blocked backlog costs a claim nothing. Those for whose checkpoints a full queue has no room wait
+in `without_room`.
 """
 
 # Compiled with mypyc.
@@ -30,11 +41,19 @@ _USUAL_BYTES: Final = 64 * 1024
 """Executions without a larger payload and without checkpoints are taken several at a time."""
 _NO_NEEDS: Final[Needs] = ((), "")
 _IDLE_QUEUES_KEPT: Final = 256
-"""With more queues than this, one that runs empty is dropped."""
+"""With more queues than this, one that runs empty is dropped. Until then its next job reuses it."""
 
 
 class ReadyWork:
-    """Due executions by queue, in the order in which claims take them."""
+    """Due executions by queue, in the order in which claims take them.
+
+    `_queues` has every ready execution. `_resumptions`, `_counted` and `keyed` index some of them
+    again, so whatever removes an execution removes it from those too.
+
+    Example: a durable run with the concurrency key "ann" wakes from a sleep. `push` files it under
+    "ann" in `_queues` and in `_resumptions`, and counts it in `keyed`. A `take` from either
+    `FairQueue` removes it from all three, so no second claim can get it.
+    """
 
     def __init__(self, without_room: RoomBlocked, keys_take_turns: bool) -> None:
         self.without_room = without_room
@@ -42,7 +61,9 @@ class ReadyWork:
         self.clock = TurnClock()
         self._queues: dict[str, FairQueue[Execution]] = {}
         self._resumptions: dict[str, FairQueue[Execution]] = {}
-        """The resumptions of `_queues` once more, for claims on a queue at its rate limit."""
+        """The resumptions of `_queues` once more. A rate limit does not count them, so a queue at
+        that limit must find them without a search through its backlog.
+        """
         self._with_large: set[str] = set()
         """The queues that have had a table or a large payload since they were last empty."""
         self.lanes: dict[str, QueueLanes] = {}
@@ -50,9 +71,12 @@ class ReadyWork:
         self.unlike: dict[Execution, tuple[str, ...]] = {}
         """The further tags that declined executions require; see `declines`."""
         self.rosters: dict[str, Roster] = {}
-        """Of the queues in which the needs of executions depend on the workers."""
+        """The workers of each queue in which needs depend on them, as during some deploys."""
         self.keyed: dict[str, dict[Needs, dict[tuple[str, KeyRight], int]]] = {}
-        """The ready executions outside lanes, by queue, needs, concurrency key and right to it."""
+        """The ready executions outside lanes, by queue, needs, concurrency key and right to it.
+
+        Reports of usable slots and of stuck jobs read these counts. Claims do not.
+        """
         self._counted: dict[Execution, tuple[str, Needs, str, KeyRight]] = {}
         """Where each is counted in `keyed`. Its job may change before it is discarded."""
 
@@ -61,37 +85,48 @@ class ReadyWork:
         version = execution.version
         needs = needs_of(execution, version)
         if self.unlike and execution in self.unlike:
-            needs = tuple(sorted(needs[0] + self.unlike[execution])), needs[1]
-        if self.rosters and not version:
+            tags, task = needs
+            needs = tuple(sorted(tags + self.unlike[execution])), task
+        if self.rosters and not version:  # a pinned version already says which workers may take it
             return self.unpinned_needs(execution.job.queue, needs, execution.job.options.app)
         return needs
 
     def unpinned_needs(self, queue: str, own: Needs, app: str) -> Needs:
-        """See `Roster.needs`."""
+        """Add what the queue's workers imply to a job's own needs; see `Roster.needs`."""
         roster = self.rosters.get(queue)
         return own if roster is None else roster.needs(own, app)
 
     def push(self, executions: Iterable[Execution]) -> Iterable[str]:
         """Add due executions that are in no lane, and return the names of their queues."""
-        queues: dict[str, None] = {}
+        queues: dict[str, None] = {}  # a set that keeps its order
         for execution in executions:
             job = execution.job
             queues[job.queue] = None
-            if job.options is NO_OPTIONS and execution.table is None:
-                self._add(execution, _NO_NEEDS, job.partition_key, not job.partition_key, NO_TURN)
+            key = job.partition_key
+            # Needs and concurrency keys come from the options, and a pinned version from the table.
+            is_plain = job.options is NO_OPTIONS and execution.table is None
+            if is_plain:
+                self._add(execution, needs=_NO_NEEDS, key=key, is_keyless=not key, turn=NO_TURN)
                 continue
             needs = self.needs(execution)
-            key = job.partition_key or job.options.concurrency_key
-            self._add(execution, needs, key, not key, NO_TURN)
-            if job.options.concurrency_key:
+            concurrency_key = job.options.concurrency_key
+            key = key or concurrency_key
+            self._add(execution, needs=needs, key=key, is_keyless=not key, turn=NO_TURN)
+            if concurrency_key:
                 self._count_key(execution, needs)
         return queues
 
     def push_head(self, lane: Lane) -> None:
-        """Add the head of a lane. Its key waits for a turn from when it was last served."""
+        """Add the head of a lane.
+
+        Its key waits for a turn from when it was last served. By its due time, the head of an old
+        backlog would always be first.
+        """
         assert lane.head is not None
         execution = lane.head.execution
-        self._add(execution, self.needs(execution), lane.key, lane.is_keyless, lane.home.turn)
+        needs = self.needs(execution)
+        turn = lane.home.turn
+        self._add(execution, needs=needs, key=lane.key, is_keyless=lane.is_keyless, turn=turn)
 
     def _add(
         self,
@@ -101,7 +136,7 @@ class ReadyWork:
         is_keyless: bool,
         turn: TurnPosition,
     ) -> None:
-        if not self.keys_take_turns:
+        if not self.keys_take_turns:  # tasks that a test runs inline start strictly in order
             key = ""
             is_keyless = True
             turn = NO_TURN
@@ -110,7 +145,7 @@ class ReadyWork:
         if job.recurrence is None:
             priority = job.priority
             payload = job.payload
-        else:
+        else:  # a run that has begun keeps its definition when its schedule is edited
             priority = definition_of(execution).priority
             payload = payload_of(execution)
         due_ms = execution.due_ms
@@ -118,14 +153,32 @@ class ReadyWork:
         ready = self._queues.get(name)
         if ready is None:
             ready = self._queues[name] = FairQueue(self.clock)
-        ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, turn)
-        if execution.table is not None or len(payload) > _USUAL_BYTES:
+        ready.push(
+            execution,
+            needs=needs,
+            key=key,
+            is_keyless=is_keyless,
+            priority=priority,
+            due_ms=due_ms,
+            sequence=sequence,
+            turn=turn,
+        )
+        may_have_checkpoints = execution.table is not None
+        if may_have_checkpoints or len(payload) > _USUAL_BYTES:
             self._with_large.add(name)
-        if execution.table is not None and is_resumption(execution):
+        if may_have_checkpoints and is_resumption(execution):
             if name not in self._resumptions:
                 self._resumptions[name] = FairQueue(self.clock)
-            ready = self._resumptions[name]
-            ready.push(execution, needs, key, is_keyless, priority, due_ms, sequence, turn)
+            self._resumptions[name].push(
+                execution,
+                needs=needs,
+                key=key,
+                is_keyless=is_keyless,
+                priority=priority,
+                due_ms=due_ms,
+                sequence=sequence,
+                turn=turn,
+            )
 
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not ready."""
@@ -159,10 +212,12 @@ class ReadyWork:
         if ready is None:
             return []
         taken: list[Execution] = []
+        # A large execution may fill the claim alone, so its queue gives out one at a time.
         largest = MAX_CLAIM_BYTES if queue in self._with_large else _USUAL_BYTES
         while len(taken) < limit and max_bytes > 0:
             # Only as many as are sure to fit: putting some back would cost keys their turn.
-            step = min(limit - len(taken), (max_bytes - 1) // largest + 1)
+            fitting = (max_bytes - 1) // largest + 1  # rounded up, as the last may exceed the size
+            step = min(limit - len(taken), fitting)
             found = ready.take(step, offered, tasks, turns)
             taken += found
             if len(found) < step:
@@ -170,7 +225,8 @@ class ReadyWork:
             for execution in found:
                 max_bytes -= delivery_bytes(execution)
         everything = self._queues[queue]
-        self._discard_from(everything if only_resumptions else self._resumptions.get(queue), taken)
+        other_index = everything if only_resumptions else self._resumptions.get(queue)
+        self._discard_from(other_index, taken)
         self._uncount_keys(taken)
         self._drop_if_idle(queue, everything)
         return taken
@@ -180,7 +236,7 @@ class ReadyWork:
         return list(self._queues)
 
     def sets_of(self, queue: str, only_resumptions: bool = False) -> FairQueue[Execution] | None:
-        """Return a queue's ready executions without the blocked ones, or None."""
+        """Return a queue's ready executions, in sets by their needs; None for an unknown queue."""
         return (self._resumptions if only_resumptions else self._queues).get(queue)
 
     def clear(self) -> None:
@@ -198,7 +254,7 @@ class ReadyWork:
         return ready is not None and ready.has(offered, tasks)
 
     def depth(self, queue: str) -> int:
-        """Due executions that wait for a claim."""
+        """Return the number of due executions that wait for a claim, a limit or room."""
         return (
             self.unblocked_depth(queue) + self.held_in_lanes(queue) + self.without_room.depth(queue)
         )
@@ -206,7 +262,7 @@ class ReadyWork:
     def held_in_lanes(self, queue: str) -> int:
         """Return the number of due executions that wait for a limit, or behind a lane's head."""
         lanes = self.lanes.get(queue)
-        return 0 if lanes is None else lanes.total - lanes.offered
+        return 0 if lanes is None else lanes.total - lanes.offered  # offered heads are in `_queues`
 
     def unblocked_depth(self, queue: str) -> int:
         """Return the number of due executions that a claim can take at once."""
@@ -233,7 +289,9 @@ class ReadyWork:
         add_count(self.keyed.setdefault(job.queue, {}).setdefault(needs, {}), (key, right), 1)
 
     def _uncount_keys(self, executions: Iterable[Execution]) -> None:
-        for execution in executions if self._counted else ():
+        if not self._counted:
+            return  # few jobs have a concurrency key
+        for execution in executions:
             if execution in self._counted:
                 queue, needs, key, right = self._counted.pop(execution)
                 by_needs = self.keyed[queue]

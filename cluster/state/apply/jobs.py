@@ -1,4 +1,21 @@
-"""Creating and cancelling jobs."""
+"""Creates and cancels jobs. Every node applies these rules to committed entries.
+
+A plain job takes the way `create_jobs`, `create`, `_add_job`. It then has one scheduled execution,
+which `leases` takes on. The API has validated the request, but the bounds are checked here again:
+a rule must not raise, and a snapshot with an invalid record would not load.
+
+Three things make a submit return an existing job, and they are tried in this order:
+
+- The *request id* recognises a client's own retry. It gets the first result of the whole request.
+  A *checksum* of the jobs tells a retry from another request that has the same id.
+- The *idempotency key* is the user's name for one job. A *fingerprint* of the submit tells a
+  repeat from a reuse. The key is *held* for a window of time, or until its job ends.
+- A *debounced* submit is merged into the job that still waits with the same debounce key.
+
+None of them adds a job, so they come before the limits: a full queue still answers a repeat.
+
+A test of `store.level` keeps a newer rule off until all nodes know it, so their states stay equal.
+"""
 
 # Compiled with mypyc.
 
@@ -74,11 +91,15 @@ _Fields: TypeAlias = tuple[
 """The fields of `NewJob` by position. Compiled code reads a tuple faster than a struct."""
 
 _REMEMBERED: Final = (CreateStatus.CREATED, CreateStatus.DUPLICATE, CreateStatus.MERGED)
+"""A request without any of these results has changed nothing, so its retry may try again."""
 
 
 @mypyc_attr(acyclic=True)
 class _Settings:
-    """A retry policy and options: checked, interned and measured once for the jobs of a batch."""
+    """A retry policy and options: checked, interned and measured once for the jobs of a batch.
+
+    Interning lets all jobs with equal settings share one object. Invalid ones are not interned.
+    """
 
     def __init__(self, store: Store, retry: RetryPolicy | None, options: Options | None) -> None:
         self._given_retry = retry
@@ -102,38 +123,54 @@ class _Settings:
 
 
 def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
-    """Create each job, or return the earlier result for its key or for the whole request.
-
-    If the request id belongs to a trigger, nothing is created and the result has no jobs.
-    """
+    """Create each job, or return the earlier result for its key or for the whole request."""
     request_id = operation.request_id
     if not request_id:
         return JobsCreated(_create_all(store, operation))
     if len(request_id) > bounds.MAX_KEY_CHARS:
         return JobsCreated([_INVALID] * len(operation.jobs))
     window_ms = store.settings.request_memory_ms
-    known = first = store.requests.find(request_id, store.log_time_ms, window_ms)
-    checksum = operation.checksum
+    known = store.requests.find(request_id, store.log_time_ms, window_ms)
+    checksum = operation.checksum  # 0 in the operations of early feature levels
+    first = known
     if known is None and checksum and operation.first_part:
+        # A large batch is written in parts with ids of their own. If it reuses the id of a shorter
+        # batch, its later parts are unknown, and only the first part shows the reuse.
         first = store.requests.find(operation.first_part, store.log_time_ms, window_ms)
     if first is not None and checksum and (first.of_trigger or first.checksum not in (0, checksum)):
-        jobs = [created.job for created in first.answer() if created.job]
-        return JobsCreated([Created(CreateStatus.REQUEST_REUSED, 0, 0, jobs[0] if jobs else 0)])
+        return _refuse_reused_id(first)
     if known is not None:
-        if known.of_trigger:
+        if known.of_trigger:  # the id belongs to a manual run of a schedule, which created no job
             return JobsCreated([], repeated=True)
         first_answer = known.answer()
         store.counters.duplicates += len(first_answer)
         return JobsCreated(first_answer, repeated=True)
     answer = _create_all(store, operation)
     if any(created.status in _REMEMBERED for created in answer) or _is_part(store, operation):
-        record = RememberedRequest(request_id, store.log_time_ms, answer, False, checksum)
+        record = RememberedRequest(
+            key=request_id,
+            since_ms=store.log_time_ms,
+            answer=answer,
+            of_trigger=False,
+            checksum=checksum,
+        )
         store.requests.add(record)
     return JobsCreated(answer)
 
 
+def _refuse_reused_id(first: RememberedRequest) -> JobsCreated:
+    """Refuse other jobs under a known id. With the first result, they would be lost unnoticed."""
+    jobs = [created.job for created in first.answer() if created.job]
+    first_job = jobs[0] if jobs else 0
+    return JobsCreated([Created(CreateStatus.REQUEST_REUSED, 0, 0, holder=first_job)])
+
+
 def _is_part(store: Store, operation: CreateJobs) -> bool:
-    """The refusals of a part are final, because another part of its batch may create jobs."""
+    """Whether this is a part of a batch, which is remembered even if all its jobs are refused.
+
+    The client takes the batch's results as final. A delayed copy of the request must not create
+    the refused jobs afterwards.
+    """
     is_part = bool(operation.first_part) and len(operation.jobs) > 0
     return is_part and store.level >= feature_levels.REMEMBERED_PARTS
 
@@ -143,6 +180,7 @@ def _create_all(store: Store, operation: CreateJobs) -> list[Created]:
     settings = None if shared is None else _Settings(store, shared[0], shared[1])
     answer = []
     for new in operation.jobs:
+        # Without `shared`, neighbours usually have equal settings, so the previous ones are tried.
         if settings is None or (shared is None and not settings.come_from(new.retry, new.options)):
             settings = _Settings(store, new.retry, new.options)
         answer.append(create(store, new, "", settings))
@@ -158,47 +196,47 @@ def create(
 ) -> Created:
     """Check and create one job, or return the job that holds its idempotency key.
 
-    `settings` replace the job's own. A recurring job that takes up a `record` has no first run: the
-    planner goes on from the record.
+    `name` is that of a schedule. `settings` replace the job's own. `record` is what an earlier job
+    of that name has left. A job that takes it up has no first run: the planner goes on from there.
     """
     fields: _Fields = astuple(new)
     queue, _, first_ms, delay_ms, _, _, partition_key, _, _, key, _, _, key_rule = fields
     if key:
         known = holder_of_key(store, new)
         if known is not None:
-            return _known(store, new, known)
+            return _result_of_repeat(store, new, known)
     if settings is None:
         settings = _Settings(store, new.retry, new.options)
     if not _is_valid(store, fields, settings):
         return _INVALID
     waiting = _merge_target(store, queue, settings)
     if waiting is not None:
-        new = replace(new, options=settings.options)
-        refused = refusal_of_merge(store, waiting, new, settings.policy)
-        if refused is not None:
-            return Created(refused, 0, 0, queue=queue)
-        _merge(store, waiting, new, settings.policy)
-        return Created(CreateStatus.MERGED, waiting.job.id, waiting.nominal_ms)
+        return _merge_or_refuse(store, waiting, new, settings)
     no_capacity = budget.capacity_refusal(store, queue, settings.requires)
     if no_capacity is not None:
         return Created(CreateStatus[no_capacity.status.name], 0, 0)
+    # A key that is held until its job ends cannot be dropped early, so their number is bounded.
     if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):
         return _KEYS_FULL
     size = _size_of(fields, settings)
-    # Only near a limit does it matter what the job's key really adds.
+    # The budget also counts what the leader keeps for a new partition, concurrency or limit key.
+    # This first assumes the most. Only near a limit does it matter what the job's key really adds.
     refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + MAX_KEY_BYTES)
     if refusal is not None:
         key_size = 0
         if store.level >= feature_levels.KEY_COSTS:
             key_size = store.key_costs.growth(queue, partition_key, settings.options)
         refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES + key_size)
-    if refusal is None and settings.reaction_queue:  # which cannot refuse the reaction later
+    if refusal is None and settings.reaction_queue:
+        # The reaction cannot be refused when the job ends, so its queue must have room now.
         queue = settings.reaction_queue
         refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
     if refusal is not None:
         return Created(CreateStatus[refusal.name], 0, 0, queue=queue)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    job = _add_job(store, fields, settings, nominal_ms, name, size, record)
+    job = _add_job(
+        store, fields, settings=settings, nominal_ms=nominal_ms, name=name, size=size, record=record
+    )
     return Created(_CREATED, job.id, nominal_ms)
 
 
@@ -212,7 +250,10 @@ def create_accepted(store: Store, new: NewJob) -> Execution:
         _merge(store, waiting, new, settings.policy)
         return waiting
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    job = _add_job(store, fields, settings, nominal_ms, "", _size_of(fields, settings), None)
+    size = _size_of(fields, settings)
+    job = _add_job(
+        store, fields, settings=settings, nominal_ms=nominal_ms, name="", size=size, record=None
+    )
     assert isinstance(job.executions, Execution)
     return job.executions
 
@@ -223,17 +264,27 @@ def _merge_target(store: Store, queue: str, settings: _Settings) -> Execution | 
     return store.debounced.find_open(queue, settings.options)
 
 
+def _merge_or_refuse(store: Store, waiting: Execution, new: NewJob, settings: _Settings) -> Created:
+    """Return the result of a debounced submit for whose key a job is waiting."""
+    new = replace(new, options=settings.options)  # a batch may have its options in `shared`
+    refused = refusal_of_merge(store, waiting, new, settings.policy)
+    if refused is not None:
+        return Created(refused, 0, 0, queue=new.queue)
+    _merge(store, waiting, new, settings.policy)
+    return Created(CreateStatus.MERGED, waiting.job.id, waiting.nominal_ms)
+
+
 def _merge(store: Store, waiting: Execution, new: NewJob, policy: RetryPolicy) -> None:
     """Merge a debounced submit. Its idempotency key then stands for the job that covers it."""
     merge(store, waiting, new, policy)
     if new.idempotency_key:
         record = IdempotencyKey(
-            name_of_key(new),
-            store.log_time_ms,
-            short_fingerprint(new.fingerprint),
-            store.number_job(),
-            waiting.nominal_ms,
-            _window_ms(store, new.key_rule or DEFAULT_KEY_RULE),
+            name=name_of_key(new),
+            since_ms=store.log_time_ms,
+            fingerprint=short_fingerprint(new.fingerprint),
+            job=store.number_job(),  # keys are ordered by job id, so it takes an unused one
+            nominal_ms=waiting.nominal_ms,
+            window_ms=_window_ms(store, new.key_rule or DEFAULT_KEY_RULE),
         )
         store.keys.add(MergedKey(record, waiting.job.id))
 
@@ -274,11 +325,11 @@ def _nominal_ms(store: Store, first_ms: int, delay_ms: int) -> int:
     return first_ms or min(store.log_time_ms + delay_ms, bounds.MAX_TIME_MS)
 
 
-def _known(store: Store, new: NewJob, known: IdempotencyKey) -> Created:
+def _result_of_repeat(store: Store, new: NewJob, known: IdempotencyKey) -> Created:
     """Return the result of a create whose idempotency key is already held."""
     status = status_of_repeat(new, known.fingerprint)
     if status is CreateStatus.KEY_REUSED:
-        return Created(status, 0, 0, known.covering_job())
+        return Created(status, 0, 0, holder=known.covering_job())
     if status is CreateStatus.REJECTED:
         store.counters.rejected += 1
     else:
@@ -287,31 +338,35 @@ def _known(store: Store, new: NewJob, known: IdempotencyKey) -> Created:
 
 
 def _window_ms(store: Store, rule: KeyRule) -> int:
-    # A window of 0 would mean UNTIL_ENDED.
+    # It is at least 1 ms, because a window of 0 would mean `UNTIL_ENDED`.
     return rule.window_ms or store.settings.idempotency_window_ms or 1
 
 
 def _record_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nominal_ms: int) -> None:
+    """Make a new job the holder of its idempotency key."""
     window_ms = _window_ms(store, rule)
     record = IdempotencyKey(
-        key_name(job.idempotency_key, job.queue, within_queue=rule.within_queue),
-        job.created_ms,
-        short_fingerprint(fingerprint),
-        job.id,
-        nominal_ms,
-        UNTIL_ENDED if rule.until_ended else window_ms,
+        name=key_name(job.idempotency_key, job.queue, within_queue=rule.within_queue),
+        since_ms=job.created_ms,
+        fingerprint=short_fingerprint(fingerprint),
+        job=job.id,
+        nominal_ms=nominal_ms,
+        window_ms=UNTIL_ENDED if rule.until_ended else window_ms,
     )
     if rule.until_ended:
-        store.keys.keep(record)
+        store.keys.keep(record)  # beyond the job's end, so that a replay can acquire it again
         store.keys.acquire(record)
     else:
         store.keys.add(record)
-    if job.state is not JobState.ACTIVE:  # it expires before it is due
+    if job.state is not JobState.ACTIVE:  # it expires before it is due, and so has ended already
         store.keys.release(job.id)
 
 
 def _first_nominal(store: Store, known: IdempotencyKey) -> int:
-    """Return the first nominal time of a key's job; for a one-shot job, the current one."""
+    """Return the first nominal time of a key's job.
+
+    For a one-shot job it is the current one, which names its execution: an edit may have moved it.
+    """
     job = store.jobs.get(known.covering_job())
     if job is None or job.recurrence is not None:
         return known.nominal_ms
@@ -332,6 +387,7 @@ def _add_job(
     size: int,
     record: Recurrence | None,
 ) -> Job:
+    """Store a job that has passed all checks, with its first execution and its idempotency key."""
     (
         queue,
         payload,
@@ -350,35 +406,41 @@ def _add_job(
     options = settings.options
     due_ms = nominal_ms
     job = Job(
-        store.number_job(),
-        queue,
-        payload,
-        store.log_time_ms,
-        settings.policy,
-        priority,
-        partition_key,
-        timeout_ms,
-        key,
-        NO_EXECUTIONS if timetable is None else Runs(),
+        id=store.number_job(),
+        queue=queue,
+        payload=payload,
+        created_ms=store.log_time_ms,
+        retry=settings.policy,
+        priority=priority,
+        partition_key=partition_key,
+        timeout_ms=timeout_ms,
+        idempotency_key=key,
+        # A one-shot job needs no collection: its execution replaces this shared placeholder.
+        executions=NO_EXECUTIONS if timetable is None else Runs(),
         options=options,
     )
     job.size = size
     if timetable is not None:
-        recurrence = _new_recurrence(store, job, timetable, nominal_ms, record)
+        recurrence = _new_recurrence(
+            store, job, timetable=timetable, first_ms=nominal_ms, record=record
+        )
         recurrence.name = name
         job.recurrence = recurrence
-        due_ms = job.next_advance_ms
-        store.touched.append(job)
+        due_ms = job.next_advance_ms  # the nominal time plus the jitter
+        store.touched.append(job)  # so that the leader plans the next occurrence
         store.events.of_job(job, EventKind.JOB_CREATED)
     elif settings.debounced and options.debounce is not None:
         due_ms = debounced_due_ms(options.debounce, nominal_ms, nominal_ms)
     store.add_job(job)
     if record is None:
-        add_execution(store, job, nominal_ms, due_ms, job.id)
+        # Job ids rise in log order, so jobs with equal due times go in the order of their creation.
+        add_execution(store, job, nominal_ms=nominal_ms, due_ms=due_ms, sequence=job.id)
+    # A repair of log time must know whether the due time was computed from a wrong log time.
     if (first_ms or delay_ms) and timetable is None and store.level >= feature_levels.TIME_REPAIR:
         job.delay_ms = AT_INSTANT if first_ms else delay_ms
     if key:
-        _record_key(store, job, fingerprint, key_rule or DEFAULT_KEY_RULE, nominal_ms)
+        rule = key_rule or DEFAULT_KEY_RULE
+        _record_key(store, job, fingerprint=fingerprint, rule=rule, nominal_ms=nominal_ms)
     return job
 
 
@@ -386,7 +448,7 @@ def _new_recurrence(
     store: Store, job: Job, timetable: Timetable, first_ms: int, record: Recurrence | None
 ) -> Recurrence:
     now_ms = store.log_time_ms
-    made = 1 if record is None else 0
+    made = 1 if record is None else 0  # the number of occurrences that this entry creates
     recurrence = Recurrence(store.share_timetable(timetable), first_ms, made, job.id)
     if record is not None:
         copy_record(record, recurrence)
@@ -430,6 +492,8 @@ def _is_valid(store: Store, fields: _Fields, settings: _Settings) -> bool:
     ):
         return False
     if settings.debounced:
+        # A debounce sets the due time itself. And a merged submit has no job of its own, whose end
+        # would release its key.
         until_ended = key_rule is not None and key_rule.until_ended
         if first_ms or delay_ms or timetable is not None or until_ended:
             return False
@@ -460,13 +524,14 @@ def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") ->
         store.end_timetable(job)
         job.state = JobState.CANCELLED
         store.events.of_job(job, EventKind.JOB_CANCELLED, why)
-    elif not force:
+    elif not force:  # it is cancelled already, and a repeat must not cut its clean-ups short
         return _cancel_status(store, job)
     for execution in store.executions_of(job):
         store.will_change(execution)
         if execution.state not in TERMINAL:
             cancellation.cancel(store, execution, why, force=force)
         elif force and execution.state is ExecutionState.CANCELLED and execution.table is not None:
+            # It has ended, but its children may still be cleaning up.
             endings.skip_cleanups_of_children(store, execution.table)
     free_key_if_idle(store, job)
     return _cancel_status(store, job)
@@ -475,7 +540,7 @@ def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") ->
 def _cancel_status(store: Store, job: Job) -> CancelStatus:
     executions = store.executions_of(job)
     if any(execution.state not in TERMINAL for execution in executions):
-        return CancelStatus.REQUESTED
+        return CancelStatus.REQUESTED  # a worker has yet to stop it, or to clean up
     if job.recurrence is None and executions[0].state is not ExecutionState.CANCELLED:
-        return CancelStatus.FINISHED
+        return CancelStatus.FINISHED  # for example, it succeeded before its worker could stop it
     return CancelStatus.CANCELLED

@@ -1,9 +1,13 @@
 """Leases and fencing: claim, start, progress, success, failure, release and expiry.
 
+Every node applies these rules to committed entries. A plain job passes `claim` and `succeed`.
+The leader chooses what to lease, but from a state that is older than the entry, and its timers are
+not trusted. So `_lease` checks every condition again.
+
 Every report carries a fencing token. It is accepted if and only if that token is the latest one
 granted for the execution, the execution is not terminal, and the holder has not already failed or
 released it. So a report that arrives after the lease expired is still accepted until another worker
-claims the execution. After that it is rejected as stale.
+claims the execution, which saves running the job again. After that it is rejected as stale.
 
 A reserved lease may wait in its worker's buffer. Until it is started, releasing it keeps the
 execution's place in its queue. Its worker runs a last attempt only after the start is committed, so
@@ -11,6 +15,9 @@ a last attempt that expires unstarted has never run, and is released instead of 
 
 A worker may report a timeout while the handler still runs. The attempt then has an error but stays
 open, so it keeps its concurrency limits and is not retried until its lease ends.
+
+An execution's *table* has its checkpoints, parent, pause and pinned version. Most have none, and
+skip the rules for those. A test of `store.level` keeps a newer rule off until all nodes know it.
 """
 
 # Compiled with mypyc.
@@ -19,7 +26,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
 from timeball.cluster.state.apply import cancellation, deadlines
 from timeball.cluster.state.apply.budget import shed_details
@@ -92,14 +99,14 @@ _OVER_QUOTA: Final = (
     " 4 MiB: return less, or raise the quota"
 )
 _SMALL_RESULT: Final = 256
-"""A result of up to this many bytes is always accepted."""
+"""A result of up to this many bytes is always accepted, so that work can end in a full cluster."""
 
 
 def claim(store: Store, operation: Claim) -> list[int]:
     """Lease the executions that are eligible, and return a token or 0 for each.
 
-    A repeated request id returns the leases that it still holds and grants nothing new. Every
-    lease of a worker is granted here.
+    Every lease of a worker is granted here. A worker repeats a request id if the response was lost.
+    It then gets the leases that it still holds, which would otherwise expire, and nothing new.
     """
     wanted = operation.executions
     request_id = operation.request_id
@@ -107,29 +114,41 @@ def claim(store: Store, operation: Claim) -> list[int]:
         not 0 < operation.lease_ms <= bounds.MAX_DURATION_MS
         or len(request_id) > bounds.MAX_KEY_CHARS
     ):
-        return [0] * len(wanted)
+        return [0] * len(wanted)  # a rule must not raise, because that would halt every node
     if request_id:
         remembered = remembered_claim(store, request_id)
         if remembered is not None:
-            tokens_by_hold = {(job, nominal_ms): token for job, nominal_ms, token in remembered}
-            return [tokens_by_hold.get(hold, 0) for hold in wanted]
+            tokens_by_name = {(job, nominal_ms): token for job, nominal_ms, token in remembered}
+            return [tokens_by_name.get(name, 0) for name in wanted]
     if store.cluster_paused_ms:
         return [0] * len(wanted)
+    # Compiled code reads a struct's fields slowly, so these are read once for all executions.
     worker = operation.worker[: bounds.MAX_WORKER_CHARS]
     lease_ms = operation.lease_ms
     reserve = operation.reserve
+    # A token follows from the entry's index and the position in it, so a refusal uses one up too.
     token = store.number_tokens(len(wanted))
     tokens: list[int] = []
     is_draining = bool(store.draining_versions) and pins.is_draining(store, operation.offered)
     for job, nominal_ms in wanted:
         if is_draining and pins.is_new_work(store.execution(job, nominal_ms), operation.tasks):
-            leased = False
+            leased = False  # the leader may have bound the claim before its version began to drain
         else:
-            leased = _lease(store, job, nominal_ms, token, worker, lease_ms, operation, reserve)
+            leased = _lease(
+                store,
+                job_id=job,
+                nominal_ms=nominal_ms,
+                token=token,
+                worker=worker,
+                lease_ms=lease_ms,
+                operation=operation,
+                reserve=reserve,
+            )
         tokens.append(token if leased else 0)
         token += 1
     granted = tokens if all(tokens) else [one for one in tokens if one]
     store.counters.claimed += len(granted)
+    # A claim that got nothing is not remembered, so the leader can bind it to other executions.
     if request_id and granted:
         store.claims.add(RememberedClaim(request_id, store.log_time_ms, granted))
     return tokens
@@ -154,52 +173,90 @@ def _lease(
     operation: Claim,
     reserve: bool,
 ) -> bool:
+    """Grant one lease, or return False. The leader reschedules an execution that is refused."""
     execution = store.execution_to_change(job_id, nominal_ms)
     now_ms = store.log_time_ms
-    if execution is None or execution.state is not _SCHEDULED or waits(execution, store.level):
+    # An earlier operation may have ended or leased it. A second lease would let two workers run it.
+    if execution is None or execution.state is not _SCHEDULED:
         return False
-    if execution.is_paused or (
-        store.deadlines.times and deadlines.cancel_if_overdue(store, execution)
-    ):
+    # Its schedule forbids overlap, and another occurrence is running or goes first.
+    if waits(execution, store.level):
+        return False
+    # The pause may have been committed after the leader chose the execution.
+    if execution.is_paused:
+        return False
+    # No attempt starts after the deadline. The leader's cancellation may be late, so this makes it.
+    if store.deadlines.times and deadlines.cancel_if_overdue(store, execution):
         return False
     options = execution.job.options
-    if options is not NO_OPTIONS and (
-        not _can_run(operation, options) or expires_by(execution, now_ms)
-    ):
-        return False
+    if options is not NO_OPTIONS:
+        # An edit may have given the job another task or other tags than the leader saw.
+        if not _can_run(operation, options):
+            return False
+        # No attempt starts at or after the expiry. The leader proposes to skip the execution.
+        if expires_by(execution, now_ms):
+            return False
+    # A pinned run stays on the version that began it: other code may not fit its checkpoints.
     if execution.table is not None and not pins.may_lease(execution, operation.offered):
         return False
     if store.debounced.count and _is_debouncing(store, execution):
         return False
-    claimed_ms = execution.due_ms
+    claimed_ms = execution.due_ms  # when the worker may start
     if claimed_ms <= now_ms:
         claimed_ms = now_ms
-    elif claimed_ms > now_ms + bounds.MAX_LOOKAHEAD_MS or execution.suspended:
-        return False  # the claim of a suspended one decides deadlines, so it is not leased ahead
+    elif claimed_ms > now_ms + bounds.MAX_LOOKAHEAD_MS:
+        # Never early. The leader may lease only this far ahead, and holds the response until then.
+        return False
+    elif execution.suspended:
+        # Its lease ends its wait. A message that still comes before the wait's end must be in time.
+        return False
+    # The limits come last, because they take the lease's share when they allow it.
     if not admit(store, execution, token, claimed_ms):
         return False
+
     lease_execution(store, execution, token)
+    # The claim counts the attempt. A job that kills its worker reports nothing, and would
+    # otherwise be retried for ever.
     execution.attempts_used += 1
+    number = 1 if execution.tries is None else execution.latest.number + 1
+    attempt = Attempt(
+        token=token,
+        worker=worker,
+        lease_ms=lease_ms,
+        claimed_ms=claimed_ms,
+        number=number,
+        reserved=reserve,
+    )
     if execution.tries is None:
-        number = 1
-        execution.tries = Attempt(token, worker, lease_ms, claimed_ms, number, reserve)
+        execution.tries = attempt  # a single attempt needs no tuple
     else:
-        number = execution.latest.number + 1
-        attempt = Attempt(token, worker, lease_ms, claimed_ms, number, reserve)
-        if store.level >= feature_levels.ANNOTATIONS and _continues_attempt(execution):
-            attempt.progress = execution.latest.progress
-        execution.tries = (*_attempts_to_keep(execution), attempt)
-        store.recharge(execution)
-        if execution.table is not None:
-            streams.discard_unkept(store, execution)
+        _append_attempt(store, execution, attempt)
     if options is not NO_OPTIONS and options.pin:
         pins.begin(store, execution, operation.offered)
-    job = execution.job
-    due_ms = execution.due_ms
     store.events.add(
-        _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
+        what=_LEASED_EVENT,
+        state=1,  # the number of `ExecutionState.LEASED`
+        queue=execution.job.queue,
+        job_id=job_id,
+        nominal_ms=nominal_ms,
+        token=token,
+        number=number,
+        due_ms=execution.due_ms,
+        who=worker,
+        why="",
     )
     return True
+
+
+def _append_attempt(store: Store, execution: Execution, attempt: Attempt) -> None:
+    """Add the attempt of a retry or a resumption to the earlier ones."""
+    if store.level >= feature_levels.ANNOTATIONS and _continues_attempt(execution):
+        attempt.progress = execution.latest.progress
+    execution.tries = (*_attempts_to_keep(execution), attempt)
+    store.recharge(execution)  # the memory budget counts its new size
+    if execution.has_extra_state:
+        # The task runs again from its last checkpoint, and would repeat the later stream items.
+        streams.discard_unkept(store, execution)
 
 
 def _continues_attempt(execution: Execution) -> bool:
@@ -211,7 +268,7 @@ def _continues_attempt(execution: Execution) -> bool:
 def _attempts_to_keep(execution: Execution) -> tuple[Attempt, ...]:
     """Make room for one more attempt. A suspension goes first, so that failures stay visible."""
     attempts = execution.attempts
-    if execution.table is not None and len(attempts) >= bounds.ATTEMPTS_KEPT:
+    if execution.has_extra_state and len(attempts) >= bounds.ATTEMPTS_KEPT:
         for place, attempt in enumerate(attempts):
             if attempt.outcome is Outcome.SUSPENDED:
                 return attempts[:place] + attempts[place + 1 :]
@@ -228,7 +285,7 @@ def _is_debouncing(store: Store, execution: Execution) -> bool:
 def _can_run(operation: Claim, options: Options) -> bool:
     """Whether a claim has the tags and the task that a job needs."""
     if options.workflow is not None:
-        return False
+        return False  # such an occurrence is leased to the workflow that it starts, not to a worker
     requires = options.requires
     tasks = operation.tasks
     task = options.task
@@ -255,8 +312,10 @@ def _start(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult
             store.touched.append(execution)  # the leader counts `timeout_ms` from now
         store.events.of_execution(execution, EventKind.STARTED)
         return _ACCEPTED
-    # A quick job's report often comes before the start that the leader proposes for it.
-    has_reported = 0 < token == execution.token and execution.latest.outcome not in _LATE_OUTCOMES
+    # A quick job's report often comes before the start that the leader proposes for it. That is
+    # no sign of a stale worker, so it is not counted as one.
+    is_latest = token > 0 and token == execution.token
+    has_reported = is_latest and execution.latest.outcome not in _LATE_OUTCOMES
     if not (has_reported and store.level >= feature_levels.LATE_STARTS):
         store.counters.stale += 1
     return _stale_or_finished(execution, token)
@@ -287,8 +346,9 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
     """Complete one execution. `has_room` means that the caller has checked `result_verdict`."""
     fields: tuple[int, int, int, bytes, int, bytes] = astuple(item)  # read more than once
     job_id, nominal_ms, token, result, started_ms, output = fields
+    # An open lease has the latest token, so one lookup replaces the checks for most reports.
     execution = store.held(job_id, nominal_ms, token)
-    if execution is None:
+    if execution is None:  # the report is late, repeated or stale
         verdict = check_success(store, item)
         execution = store.execution_to_change(job_id, nominal_ms)
         if execution is None or verdict is not _ACCEPTED:
@@ -297,17 +357,10 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
         return ItemResult.TOO_LARGE
     if len(result) > _SMALL_RESULT:
         verdict = _ACCEPTED if has_room else result_verdict(store, execution, result)
-        if verdict is ItemResult.NO_ROOM:
-            need = Need(len(result), True, len(result))
-            store.durable.shortages.append(Shortage(execution, need))
-            _release_attempt(store, execution)
-            return verdict
         if verdict is not _ACCEPTED:
-            why = _OVER_QUOTA if store.memory.fits(len(result)) else NO_ROOM_FOR_RESULT
-            failure = Failure(job_id, nominal_ms, token, RESULT_REFUSED, why)
-            _fail(store, replace(failure, started_ms=started_ms, output=output))
+            _refuse_result(store, execution, item, verdict)
             return verdict
-        if execution.table is not None:
+        if execution.table is not None:  # it may have a parent, which keeps a copy
             backpressure.charge_result(store, execution, len(result))
     _close_attempt(store, execution, _SUCCEEDED, started_ms)
     execution.result = result
@@ -318,8 +371,33 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
     return _ACCEPTED
 
 
+def _refuse_result(store: Store, execution: Execution, item: Success, verdict: ItemResult) -> None:
+    """End the attempt of a child or a step whose result does not fit."""
+    size = len(item.result)
+    if verdict is ItemResult.NO_ROOM:
+        # Room will come, so this uses no attempt. The shortage makes the leader deliver the
+        # execution again only then. Waiting with the lease would block the work that frees room.
+        need = Need(size, is_result=True, refused=size)
+        store.durable.shortages.append(Shortage(execution, need))
+        _release_attempt(store, execution)
+        return
+    failure = Failure(
+        job=item.job,
+        nominal_ms=item.nominal_ms,
+        token=item.token,
+        error_type=RESULT_REFUSED,
+        message=_OVER_QUOTA if store.memory.fits(size) else NO_ROOM_FOR_RESULT,
+        started_ms=item.started_ms,
+        output=item.output,
+    )
+    _fail(store, failure)
+
+
 def result_verdict(store: Store, execution: Execution, result: bytes) -> ItemResult:
-    """Return `ACCEPTED` if there is room for a result; see `backpressure.result_verdict`."""
+    """Return `ACCEPTED` if there is room for a result; see `backpressure.result_verdict`.
+
+    Only a result that a parent or a workflow keeps can be refused. Retention bounds the others.
+    """
     is_kept = execution.table is not None or execution.job.id in store.workflows.steps_by_job
     if len(result) <= _SMALL_RESULT or not is_kept:
         return _ACCEPTED
@@ -332,6 +410,7 @@ def check_success(store: Store, item: Success) -> ItemResult:
     if execution is None:
         return ItemResult.UNKNOWN
     verdict = check_report(store, execution, item.token, _SUCCEEDED)
+    # The first result stays. "Duplicate" would tell the worker that its other result is stored.
     if verdict is _DUPLICATE and execution.result != item.result:
         store.counters.stale += 1
         return ItemResult.FINISHED
@@ -365,7 +444,12 @@ def _fail(store: Store, item: Failure) -> ItemResult:
         _keep_output(execution, item.output)
     store.counters.failed += 1
     _retry_or_die(
-        store, execution, TransitionEvent.FAIL, attempt, item.retry_after_ms, item.non_retryable
+        store,
+        execution,
+        event=TransitionEvent.FAIL,
+        attempt=attempt,
+        retry_after_ms=item.retry_after_ms,
+        non_retryable=item.non_retryable,
     )
     return verdict
 
@@ -378,9 +462,12 @@ def _time_out(store: Store, item: Failure) -> ItemResult:
     verdict = check_report(store, execution, item.token, Outcome.TIMED_OUT)
     if execution.token != item.token or execution.state in TERMINAL:
         return verdict
+    # A duplicate goes on: the leader may have ended the attempt first, but only the worker knows
+    # where the handler was stuck.
     if verdict is not _ACCEPTED and verdict is not _DUPLICATE:
         return verdict
     attempt = execution.latest
+    # Even an empty error is stored, because it tells `_expire` that the attempt has timed out.
     attempt.error = _error(item) or attempt.error or AttemptError()
     if item.output:
         _keep_output(execution, item.output)
@@ -391,12 +478,12 @@ def _time_out(store: Store, item: Failure) -> ItemResult:
         _retry_or_die(
             store,
             execution,
-            TransitionEvent.EXPIRE,
-            attempt,
-            item.retry_after_ms,
-            item.non_retryable,
+            event=TransitionEvent.EXPIRE,
+            attempt=attempt,
+            retry_after_ms=item.retry_after_ms,
+            non_retryable=item.non_retryable,
         )
-    else:
+    else:  # only the error and the output have changed, which the memory budget must count
         store.recharge(execution)
         shed_details(store, execution)
     return verdict
@@ -406,7 +493,7 @@ def _keep_output(execution: Execution, output: bytes) -> None:
     """Store the latest attempt's output, and drop the oldest beyond `OUTPUTS_KEPT`."""
     execution.latest.output = output[-bounds.MAX_OUTPUT_BYTES :]
     with_output = [attempt for attempt in execution.attempts if attempt.output]
-    if execution.table is not None:  # earlier suspensions lose theirs first
+    if execution.has_extra_state:  # earlier suspensions lose theirs first, so failures keep theirs
         earlier = with_output[:-1]
         suspended = [one for one in earlier if one.outcome is Outcome.SUSPENDED]
         others = [one for one in earlier if one.outcome is not Outcome.SUSPENDED]
@@ -432,7 +519,10 @@ def _error(item: Failure) -> AttemptError | None:
 def release(store: Store, operation: Release) -> list[ItemResult]:
     """Release leases. Each execution is due again at once, and the attempt does not count."""
     unstarted = set(operation.unstarted)
-    return [_release(store, *hold, hold[2] in unstarted) for hold in operation.holds]
+    return [
+        _release(store, job_id=job, nominal_ms=nominal, token=token, unstarted=token in unstarted)
+        for job, nominal, token in operation.holds
+    ]
 
 
 def _release(store: Store, job_id: int, nominal_ms: int, token: int, unstarted: bool) -> ItemResult:
@@ -444,7 +534,7 @@ def _release(store: Store, job_id: int, nominal_ms: int, token: int, unstarted: 
         return verdict
     if unstarted:
         release_unstarted(store, execution)
-    else:
+    else:  # the handler may have run, so the lease keeps its cost at the rate limits
         _release_attempt(store, execution)
     return verdict
 
@@ -459,8 +549,9 @@ def release_unstarted(store: Store, execution: Execution, due_ms: int = 0) -> No
 def _release_attempt(store: Store, execution: Execution, due_ms: int = 0) -> None:
     """End the latest attempt without counting it."""
     if not due_ms:
+        # One that only waited in a worker's buffer keeps its due time, and so its place in line.
         due_ms = execution.due_ms if is_unstarted_reservation(execution) else store.log_time_ms
-    refund_attempt(store, execution, Outcome.RELEASED, 0, b"")
+    refund_attempt(store, execution, outcome=Outcome.RELEASED, started_ms=0, output=b"")
     if execution.cancel_requested and not execution.cleans_up:
         cancellation.resume_or_end(store, execution, TransitionEvent.RELEASE)
     else:
@@ -495,12 +586,14 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
     if execution is None:
         return ItemResult.UNKNOWN
     outcome = Outcome.TIMED_OUT if timed_out else Outcome.LEASE_EXPIRED
+    # A report, and even the next claim, may have been committed since the leader proposed this.
     if execution.token != token or token not in store.leased:
         attempt = _attempt_of(execution, token)
         if attempt is not None and attempt.outcome is outcome:
             return _DUPLICATE
         return _stale_or_finished(execution, token)
-    refund_if_shared(execution)
+    refund_if_shared(execution)  # in a batch, another job may be to blame
+    # An earlier attempt may run before its start is committed, so only the last is known unused.
     is_last = execution.attempts_used >= retry_of(execution).max_attempts
     if is_last and is_unstarted_reservation(execution):
         release_unstarted(store, execution)
@@ -515,6 +608,7 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
 
 def check_report(store: Store, execution: Execution, token: int, reported: Outcome) -> ItemResult:
     """Decide whether a report is accepted, a duplicate or stale. See the module docstring."""
+    # An execution that was never leased has the token 0, which must end nothing.
     if token == execution.token and token:
         outcome = execution.latest.outcome
         if outcome is reported:
@@ -525,6 +619,7 @@ def check_report(store: Store, execution: Execution, token: int, reported: Outco
         if outcome in _LATE_OUTCOMES:
             return _ACCEPTED
     else:
+        # A worker repeats a report whose response was lost, perhaps after the next attempt began.
         earlier = _attempt_of(execution, token)
         if earlier is not None and earlier.outcome is reported:
             return _DUPLICATE
@@ -546,10 +641,14 @@ def _retry_or_die(
     retry_after_ms: int = -1,
     non_retryable: bool = False,
 ) -> None:
-    """Retry, dead-letter or cancel an execution after a failed or expired attempt."""
+    """Retry, dead-letter or cancel an execution after a failed or expired attempt.
+
+    A `retry_after_ms` from the worker replaces the policy's backoff, unless it is negative.
+    """
     policy = retry_of(execution)
     reason = dead_reasons.reason_for(policy, execution, attempt, non_retryable)
     if execution.cancel_requested and not execution.cleans_up:
+        # A cancelled execution is neither retried nor a dead letter. It may still clean up.
         cancellation.resume_or_end(store, execution, event)
     elif reason and execution.cancel_requested:
         give_up_cleanup(store, execution, event, CLEANUP_FAILED)
@@ -563,11 +662,12 @@ def _retry_or_die(
             used = max(execution.attempts_used, 1)
             retry_after_ms = backoff_ms(policy, execution.job.id, execution.nominal_ms, used)
         delay_ms = min(retry_after_ms, bounds.MAX_DURATION_MS)
-        held = execution.state is not _SCHEDULED
+        # After a late report it is scheduled already, and its lease's expiry has counted the retry.
+        was_leased = execution.state is not _SCHEDULED
         due_ms = min(store.log_time_ms + delay_ms, bounds.MAX_TIME_MS)
         reschedule(store, execution, event, due_ms)
         shed_details(store, execution)
-        if held and execution.state is _SCHEDULED:
+        if was_leased and execution.state is _SCHEDULED:  # or it would expire before its retry
             store.counters.retried += 1
 
 
@@ -576,7 +676,7 @@ def _close_attempt(
 ) -> Attempt:
     """Record how the latest attempt ended. `started_ms` comes from the worker (0: unknown)."""
     tries = execution.tries
-    attempt = tries if type(tries) is Attempt else execution.latest
+    attempt = tries if type(tries) is Attempt else execution.latest  # a first attempt saves a call
     attempt.outcome = outcome
     attempt.finished_ms = store.log_time_ms
     if started_ms and not attempt.started_ms:
@@ -586,9 +686,9 @@ def _close_attempt(
         # The stored time is that of the first heartbeat, a third of a lease after the start.
         attempt.started_ms = min(max(started_ms, attempt.claimed_ms), attempt.started_ms)
     if started_ms and (store.start_windows or store.limits.size):
-        note_start(store, execution, attempt)
+        note_start(store, execution, attempt)  # rate limits count from the real start
     if execution.table is not None and outcome not in UNCOUNTED:
-        execution.table.continues = False
+        execution.table.continues = False  # so a retry is a new start, which rate limits count
     return attempt
 
 

@@ -234,7 +234,13 @@ class Execution:
         self.result = b""
         self.tries: Attempt | tuple[Attempt, ...] | None = None
         self.table: ExecutionTable | None = None
-        """Its checkpoints, messages and parent; None for most executions."""
+        """All that only some executions need. It is created at its first use.
+
+        None means that the execution has no checkpoint, message, stream, warning or parent. It is
+        not suspended, paused, pinned, idle or cleaning up, and keeps no key between its leases.
+        That holds for most executions, and for a durable task until it stores something. A table
+        does not imply a durable task: pausing any execution creates one.
+        """
         self.size = 0
         """The bytes that it is charged for (see `sizes.execution_bytes`)."""
 
@@ -285,6 +291,11 @@ class Execution:
             attempt.rewind(now_ms)
         if self.table is not None:
             self.table.rewind(now_ms)
+
+    @property
+    def has_extra_state(self) -> bool:
+        """Whether it has a `table`. Code that runs for every job tests that, to save this call."""
+        return self.table is not None
 
     @property
     def suspended(self) -> bool:

@@ -108,8 +108,8 @@ RULES = (
         "leased-execution-is-leased-again",
         "An execution that is leased or finished cannot be claimed.",
         f"{LEASES}::_lease",
-        "execution is None or execution.state is not _SCHEDULED or",
-        "execution is None or",
+        "execution is None or execution.state is not _SCHEDULED:",
+        "execution is None:",
         ["test_claim_of_a_leased_finished_or_unknown_execution_is_rejected"],
     ),
     Mutant(

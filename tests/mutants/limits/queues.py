@@ -205,8 +205,8 @@ RULES = (
         "lease-ahead-ignores-queue-limits",
         "Lease-ahead respects the queue's limits.",
         "cluster/dispatch/claims/lease_ahead.py::LeaseAhead.assign",
-        "if limiter is not None:\n                    executions",
-        "if False:\n                    executions",
+        "if limiter is not None:\n                executions",
+        "if False:\n                executions",
         ["test_lease_ahead_respects_queue_limits"],
     ),
     Mutant(
@@ -237,8 +237,8 @@ RULES = (
         "two-of-a-job-are-leased",
         "Unless overlap is allowed, two executions of a job are never leased at a time.",
         f"{LEASES}::_lease",
-        "execution.state is not _SCHEDULED or waits(execution, store.level)",
-        "execution.state is not _SCHEDULED",
+        "if waits(execution, store.level):",
+        "if False:",
         ["test_exclusive_overlap_policies_never_lease_two_occurrences_at_once"],
     ),
     Mutant(

@@ -121,8 +121,8 @@ RULES = (
         "durable-leased-ahead",
         "A suspended execution is not leased before its due time.",
         "cluster/state/apply/leases.py::_lease",
-        " or execution.suspended",
-        "",
+        "elif execution.suspended:",
+        "elif False:",
         NOT_EARLY,
     ),
     Mutant(
