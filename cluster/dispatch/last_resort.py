@@ -1,15 +1,25 @@
 """Lets executions through a full queue in which nothing advances (decision 0043).
 
-The holders of the overdraft may wait for executions that have no room, in ways that the state
-cannot see. So when no job of a task has ended for a while, its oldest one without room becomes a
-holder too. The interval doubles with each holder of that task, so the queue grows only with the
-logarithm of the time. One that was let through and ends passes its place on at once.
+A durable task must store checkpoints to reach its end, and only its end frees its memory. So in a
+full queue, a few executions may grow beyond the limit: the *holders* of the *overdraft*. All others
+wait for room. But a holder may wait for one of those in a way that the state cannot see, such as
+for a message that it would send. The queue would then stand still for ever.
 
-Executions that have a message, or a wait behind them, are a group of their own within their task.
-They may be nearly done, so the holders that still wait for that do not delay them.
+The leader cannot tell that from a long wait, so it goes by time. When no job of a task has ended
+for an *interval*, it proposes `LetThrough`, and the task's oldest execution without room becomes a
+holder too. The interval doubles with each holder of that task, so a wrong guess is cheap: the queue
+grows only with the logarithm of the time. One that was let through and ends passes its place on at
+once.
 
-So are those whose follow-ups were refused. Each that is let through lengthens the interval until
-the queues of its follow-ups have room, or have shrunk to their earlier size.
+Example: a task has three large holders, which all wait for messages. After 8 s without an end, a
+fourth is let through, and 16 s later a fifth. If that one ends, the sixth follows at once.
+
+Each task has its own interval, and two kinds of its executions form *groups* with their own:
+
+- The *woken* ones have a message, or a wait behind them. They may be nearly done, so the holders
+  that still wait for that do not delay them.
+- Those whose follow-ups were refused. Each that is let through lengthens the interval until the
+  queues of its follow-ups have room, or have shrunk to their earlier size.
 
 What being let through allows:
 
@@ -19,7 +29,7 @@ What being let through allows:
   as stays free in the cluster. Its group has the long intervals while the queues of the follow-ups
   have other jobs.
 - A third holder of a task needs room in the cluster: half of the budget is free, or the budget is
-  not full and all debts take less than a sixth of it.
+  not full and all debts take less than a sixth of it. A *debt* is what is stored beyond a limit.
 """
 
 from __future__ import annotations
@@ -42,15 +52,17 @@ from timeball.cluster.state.schema.durable import CheckpointKind
 from timeball.cluster.state.schema.operations import LetThrough
 
 _MIN_INTERVAL_MS: Final = 5_000
+"""The shortest interval, and the longest time between two checks of a full queue."""
 _WORKING_FACTOR: Final = 120
 """Holders that run or sleep will probably end by themselves, so intervals are this much longer."""
 _SMALL_BYTES: Final = 64 * 1024
 """It takes four holders below this size to double the interval."""
 _MAX_DOUBLINGS: Final = 40
+"""This only keeps the power from overflowing: 2**40 s is for ever."""
 _REFUSAL_MS: Final = 30_000
 """A refused write that is not repeated within this time is no longer wanted."""
 _MAX_EXAMINED: Final = 500
-"""How many blocked executions of each rank one check examines."""
+"""How many executions of each line one check examines, so that it does not block the loop."""
 
 
 class _Group(NamedTuple):
@@ -67,6 +79,7 @@ class _Grant(NamedTuple):
 
     execution: Execution
     root: Execution
+    """Its topmost waiting ancestor, or itself. That one holds the overdraft together with it."""
     group: _Group
     workflow: Workflow | None
     """It keeps the result of `root` after that has ended."""
@@ -77,17 +90,22 @@ class _Refusal(NamedTuple):
 
     at_ms: int
     is_message: bool
+    """It was a message to the execution, and not the execution's own write."""
     stored_bytes: int
+    """What the execution had stored then. A change shows that it has gone on."""
     size: int
     targets: tuple[str, ...]
     """The queues of its follow-ups, if it is a completion."""
 
     def stands(self, execution: Execution, now_ms: int) -> bool:
         """Return whether the write is probably still being repeated."""
-        has_gone_on = execution.state in TERMINAL or _stored_bytes(execution) != self.stored_bytes
+        if execution.state in TERMINAL or _stored_bytes(execution) != self.stored_bytes:
+            return False
+        # One that has given up its lease for lack of room repeats the write only at its next lease,
+        # however late that is. So does one whose completion was refused.
         backs_off = not (self.is_message or execution.state in HELD or pending_calls(execution))
         is_recent = now_ms < self.at_ms + _REFUSAL_MS
-        return not has_gone_on and (backs_off or is_recent or bool(self.targets))
+        return backs_off or bool(self.targets) or is_recent
 
 
 class _Completion(NamedTuple):
@@ -105,8 +123,11 @@ class _FullQueue:
 
     def __init__(self, now_ms: int) -> None:
         self.advanced_ms = now_ms
+        """When an execution of a waiting group last ended, or nothing waited."""
         self.check_ms = now_ms
+        """When to look at the queue next."""
         self.is_stalled = False
+        """Only for reports. It decides nothing."""
         self.since_ms: dict[_Group, int] = {}
         """When an execution of each waiting group last ended or was let through."""
         self.vacant: set[_Group] = set()
@@ -121,18 +142,23 @@ class _FullQueue:
 
     def has_let_through(self, execution: Execution) -> bool:
         """Return whether an execution still has all that the last resort can give it."""
-        if (table := execution.table) is None:
+        table = execution.table
+        if table is None:
             return False
         if self.has_follow_ups_of(execution):
             return table.may_exceed_quotas
         return table.is_let_through and table.overdraws
 
     def take_turn(self, group: _Group, sizes: list[int], is_waiting: bool, now_ms: int) -> bool:
-        """Begin a group's next interval if the present one has passed, which `sizes` lengthen."""
+        """Return whether a group's interval has passed. If so, begin the next one.
+
+        `sizes` are those of the group's holders. `is_waiting` means that none of them is working.
+        """
         doublings = sum(1 if size >= _SMALL_BYTES else 0.25 for size in sizes)
         interval_ms = max(int(1_000 * 2 ** min(doublings, _MAX_DOUBLINGS)), _MIN_INTERVAL_MS)
         due_ms = self.since_ms[group] + _factor(is_waiting) * interval_ms
-        if now_ms < due_ms and not (is_waiting and group in self.vacant):
+        takes_vacant_place = is_waiting and group in self.vacant  # which adds no holder
+        if now_ms < due_ms and not takes_vacant_place:
             self.check_ms = min(self.check_ms, due_ms)
             return False
         self.since_ms[group] = now_ms
@@ -140,7 +166,8 @@ class _FullQueue:
         return True
 
     def note_stall(self, is_waiting: bool, now_ms: int) -> None:
-        self.is_stalled |= now_ms >= self.advanced_ms + _factor(is_waiting) * _MIN_INTERVAL_MS
+        if now_ms >= self.advanced_ms + _factor(is_waiting) * _MIN_INTERVAL_MS:
+            self.is_stalled = True
 
 
 class LastResort:
@@ -164,7 +191,9 @@ class LastResort:
     def stalled_for_ms(self, queue: str) -> int:
         """Return for how long a queue that needs the last resort has not advanced, or else 0."""
         full = self.queues.get(queue)
-        return self._now_ms() - full.advanced_ms if full is not None and full.is_stalled else 0
+        if full is None or not full.is_stalled:
+            return 0
+        return self._now_ms() - full.advanced_ms
 
     def applied(self, touched: Iterable[Execution | Job]) -> None:
         """Note the refusals and the ends of an entry."""
@@ -172,34 +201,46 @@ class LastResort:
         for execution, need, _, is_message, targets in self._state.durable.shortages:
             full = self.queues.setdefault(execution.job.queue, _FullQueue(now_ms))
             if need.refused:
-                stored = _stored_bytes(execution)
                 full.refused[execution] = _Refusal(
-                    now_ms, is_message, stored, need.refused, targets
+                    at_ms=now_ms,
+                    is_message=is_message,
+                    stored_bytes=_stored_bytes(execution),
+                    size=need.refused,
+                    targets=targets,
                 )
         for record in touched:
             if type(record) is Execution and record.state in TERMINAL:
                 self._ended(record, now_ms)
 
     def _ended(self, execution: Execution, now_ms: int) -> None:
+        """An end shows that its task advances, so the intervals of that task begin again."""
         link = None if execution.table is None else execution.table.parent
         parent = None if link is None else self._state.execution(link.job, link.nominal_ms)
         if parent is None and execution.job.queue not in self.queues and not self._grants:
-            return
-        job = (execution if parent is None else self._state.root_of(parent)).job
+            return  # it has nothing to do with a full queue
+        job = execution.job if parent is None else self._state.root_of(parent).job
         groups = {_Group(job.queue, job.options.task, is_woken) for is_woken in (False, True)}
-        own = (one for one in self._grants if one.root is execution or one.execution is parent)
-        if (grant := next((one for one in own if one.workflow is None), None)) is not None:
-            self._grants.remove(grant)
+        grant = self._end_grant(execution, parent)
         for full in self.queues.values():
             if full.has_follow_ups_of(execution):
                 full.advanced_ms = now_ms
                 full.is_stalled = False
             for group in groups & full.since_ms.keys():
-                full.advanced_ms = full.since_ms[group] = now_ms
+                full.advanced_ms = now_ms
+                full.since_ms[group] = now_ms
                 full.is_stalled = False
                 if grant is not None and grant.root is execution and grant.group == group:
                     full.vacant.add(group)
                     full.check_ms = now_ms
+
+    def _end_grant(self, ended: Execution, parent: Execution | None) -> _Grant | None:
+        """Remove and return a grant whose room is free again: its root or its child has ended."""
+        for grant in self._grants:
+            is_over = grant.root is ended or grant.execution is parent
+            if is_over and grant.workflow is None:  # a workflow still keeps the result
+                self._grants.remove(grant)
+                return grant
+        return None
 
     def advance(self, now_ms: int) -> None:
         """Check the queues whose time has come."""
@@ -207,15 +248,19 @@ class LastResort:
             if now_ms < full.check_ms:
                 continue
             full.check_ms = now_ms + _MIN_INTERVAL_MS
+            # Forget what no longer takes or wants room, so that it lengthens no interval.
             self._grants = [one for one in self._grants if self._is_in_use(one)]
             self._completions = [one for one in self._completions if self._still_fills(one)]
             full.refused = {x: last for x, last in full.refused.items() if last.stands(x, now_ms)}
             waiting = self._waiting(queue, full)
+            # The interval of a new group counts from when the queue last advanced.
             full.since_ms = {one: full.since_ms.get(one, full.advanced_ms) for one in waiting}
             full.vacant.intersection_update(waiting)
             for group, execution in waiting.items():
-                check = self._check_follow_ups if group.has_follow_ups else self._check
-                check(full, group, execution, now_ms)
+                if group.has_follow_ups:
+                    self._check_follow_ups(full, group, execution, now_ms)
+                else:
+                    self._check(full, group, execution, now_ms)
             if not waiting:
                 full.advanced_ms = now_ms
                 full.is_stalled = False
@@ -238,6 +283,7 @@ class LastResort:
         return grant.root.state not in TERMINAL and (is_holder or has_children)
 
     def _still_fills(self, completion: _Completion) -> bool:
+        """Whether follow-ups that were let through are yet to come, or still overfill a queue."""
         targets = completion.refusal.targets
         has_grown = self._bytes_of(targets) > completion.earlier_bytes
         is_unused = completion.execution.state not in TERMINAL
@@ -250,11 +296,12 @@ class LastResort:
     def _waiting(self, queue: str, full: _FullQueue) -> dict[_Group, Execution]:
         """Return the next execution of each group. One that was let through in vain goes last."""
         if self._state.is_paused(queue):
-            return {}
+            return {}  # it stands still on purpose, and more room would not help
         short = self._without_room.short_queues.get(queue)
         found = list(islice(full.refused, _MAX_EXAMINED))
-        for line in () if short is None else short.ranks.values():
-            found += islice(line, _MAX_EXAMINED)
+        if short is not None:
+            for line in short.ranks.values():
+                found += islice(line, _MAX_EXAMINED)
         first: dict[_Group, Execution] = {}
         found.sort(key=lambda x: (full.has_let_through(x), -x.job.priority, self._age(x)))
         for one in found:
@@ -267,10 +314,14 @@ class LastResort:
         return first
 
     def _age(self, execution: Execution) -> tuple[int, int]:
-        """Children go before their parent, which would add more of them."""
+        """Return a sort key: the oldest family or workflow goes first.
+
+        Within a family, children go before their parent, which would add more of them.
+        """
         root = self._state.root_of(execution)
         workflow = self._workflow_of(root)
-        return root.sequence if workflow is None else workflow.id, execution is root
+        created = root.sequence if workflow is None else workflow.id
+        return created, execution is root
 
     def _workflow_of(self, execution: Execution) -> Workflow | None:
         step = self._state.workflows.steps_by_job.get(execution.job.id)
@@ -289,11 +340,11 @@ class LastResort:
         has_message = full.has_message_for(execution) and execution.job.queue in state.durable.debts
         # The sender of a refused message may be a holder that repeats it, and so seems to work.
         is_waiting = has_message or self._only_wait(group, holders, execution)
-        full.note_stall(is_waiting, now_ms)
+        full.note_stall(is_waiting, now_ms)  # first, so that it is reported even if nothing helps
         if state.level < feature_levels.LAST_RESORT or full.has_let_through(execution):
             return
         if len(holders) > 1 and not state.memory.has_room_for_debts:
-            return
+            return  # further debts would stop the new work of the other queues
         if not full.take_turn(group, [one.size for one in holders], is_waiting, now_ms):
             return
         root = state.root_of(execution)
@@ -328,6 +379,7 @@ class LastResort:
 
     def _holders_of(self, group: _Group) -> list[Execution]:
         """Return those that lengthen a group's interval, as often as each was let through."""
+        # Woken holders count for both groups of a task. The others do not delay the woken group.
         groups = {group, group._replace(is_woken=True)}
         granted = [one.execution for one in self._grants if one.group in groups]
         others = (one for one in self._state.durable.holders if one not in granted)
@@ -361,6 +413,7 @@ class LastResort:
         full = self.queues.get(queue)
         short = self._without_room.short_queues.get(queue)
         is_blocked = short is not None and execution in short.blocked
+        # A refused message stops its sender, and not the execution that it is for.
         is_refused = full and execution in full.refused and not full.has_message_for(execution)
         if is_blocked or is_refused or execution.state in TERMINAL:
             return False

@@ -142,7 +142,8 @@ class Rosters:
         self._built.clear()
         self._harmless.clear()
         for stored in self._state.worker_profiles:
-            self._stored.setdefault(stored.queue, []).append(profile := _from_stored(stored))
+            profile = _from_stored(stored)
+            self._stored.setdefault(stored.queue, []).append(profile)
             if not profile.is_draining(draining):
                 self._latest.update(dict.fromkeys(profile.app_names, profile))
         served = self._workers.queues_by_version() if changed else {}
@@ -187,24 +188,30 @@ class Rosters:
     def to_record(self, entries: Iterable[Presence]) -> RecordProfiles | None:
         """Return the operation that stores a worker's profiles, if any is new and has room."""
         state = self._state
+        if state.level < feature_levels.WORKER_PROFILES:
+            return None
         added = []
         dropped = []
         free = MAX_PROFILE_BYTES - state.worker_profiles.size
-        for entry in entries if state.level >= feature_levels.WORKER_PROFILES else ():
+        for entry in entries:
             queue = entry.queue
             profile = entry.profile
             if self._stored.get(queue, ())[-1:] == [profile] or self._is_full(queue, profile):
                 continue
-            if not _is_new(roster := self.of(queue), profile):
+            roster = self.of(queue)
+            if not _is_new(roster, profile):
                 continue
             new = _to_stored(queue, profile)
             room = min(free, state.free_bytes(queue))
             growth = profile_bytes(new)
             old = _same_key(roster, profile)
             if not old and (len(roster.stored) >= MAX_PROFILES_PER_QUEUE or growth > room):
+                # Replace the oldest profile without a worker, if possible one that is not active.
                 absent = [one for one in roster.stored if one not in roster.current]
-                if not (old := sorted(absent, key=roster.active.__contains__)[:1]):
+                if not absent:
                     continue
+                inactive = [one for one in absent if one not in roster.active]
+                old = inactive[:1] or absent[:1]
             growth -= sum(profile_bytes(_to_stored(queue, one)) for one in old)
             if growth <= max(room, 0):
                 free -= growth

@@ -148,7 +148,8 @@ class SlotCount:
         lanes = ready.lanes.get(queue)
         keyed = ready.keyed.get(queue, {}) if self._limiter.limits_keys else {}
         is_cut_short = False
-        for needs, count in () if sets is None else sets.by_needs():
+        by_needs = () if sets is None else sets.by_needs()
+        for needs, count in by_needs:
             if not is_wanted(needs):
                 continue
             keys = keyed.get(needs, {})

@@ -106,7 +106,8 @@ class HealthMonitor:
         """Say which nodes cannot reach a member over HTTP, and why; None if none has said so."""
         if not (failures := self._failures(name)):
             return None
-        who = f"node{'s' * (len(failures) > 1)} {', '.join(sorted(failures))}"
+        noun = "nodes" if len(failures) > 1 else "node"
+        who = f"{noun} {', '.join(sorted(failures))}"
         return f"{who} cannot reach node {name} at {failures[min(failures)]}"
 
     def is_isolated(self, name: str) -> bool:

@@ -17,7 +17,8 @@ from timeball.cluster.health.bottlenecks import (
 from timeball.cluster.health.node_health import Found
 
 PERIOD_S = 1.0
-PERIODS, MIN_BEHIND = 10, 5
+PERIODS = 10
+MIN_BEHIND = 5
 """A node is reported if it was behind in five of its last ten periods. A burst is shorter."""
 SHOWN_S = 30.0
 """The problem stays for this long afterwards, so that it does not flap."""
@@ -67,7 +68,8 @@ class OverloadMonitor:
         """Report that the node has recently fallen behind."""
         now_s = self._clock()
         if now_s - self._last_s >= PERIOD_S:
-            self._periods.append(period := self._end_period(now_s))
+            period = self._end_period(now_s)
+            self._periods.append(period)
             behind = [one for one in self._periods if one.symptom]
             if period.symptom and len(behind) >= MIN_BEHIND:
                 remedy = f": {INSTALL_COMPILED}" if self._would_compiling_help(behind) else ""

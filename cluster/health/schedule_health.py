@@ -121,7 +121,8 @@ class ScheduleJudge:
         for run in islice(recurrence.live.values(), _EXAMINED):
             workflow = self._state.workflows.get(workflow_id_of(run))
             candidates = [run]
-            for subgraph in islice(workflow.subgraphs.values(), _EXAMINED) if workflow else ():
+            subgraphs = workflow.subgraphs.values() if workflow else ()
+            for subgraph in islice(subgraphs, _EXAMINED):
                 room = _EXAMINED_STEPS - len(candidates)
                 for job_id in islice(filter(None, subgraph.jobs), max(room, 0)):
                     if (step := self._state.job(job_id)) is not None:
@@ -238,7 +239,9 @@ def _failure(job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
         what = "Its last run failed" if count == 1 else f"Its last {count:,} runs failed"
         return what + _error_of(max(dead, key=lambda each: each.finished_ms)) if dead else what
     for run in islice(recurrence.live.values(), _EXAMINED):
-        failed = run.attempts_used - (run.state is not ExecutionState.SCHEDULED)
+        failed = run.attempts_used
+        if run.state is not ExecutionState.SCHEDULED:
+            failed -= 1  # the attempt that is running has not failed
         last = _last_ended(run)
         if last is not None and last.outcome is Outcome.SUSPENDED:
             continue  # it has made progress since

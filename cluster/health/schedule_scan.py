@@ -57,6 +57,7 @@ class ScheduleScan:
 
     async def _yield_now(self) -> None:
         """On a busy node the slices grow with the loop's iterations, so that the scan ends."""
-        self.spent_us, left_s = 0, self._clock()
+        self.spent_us = 0
+        left_s = self._clock()
         await asyncio.sleep(0)
         self._slice_us = max(int(min((self._clock() - left_s) / 4, SLICE_S) * 1e6), _SLICE_US)

@@ -69,8 +69,10 @@ class GateTable:
         """Return an empty lane, and count it at the gates of its uses and its concurrency key."""
         gates = [self.gate(use.limit, use.key, True) for use in uses]
         key_gate = self.gate(queue.name, key, False) if key and queue is not None else None
-        for gate in gates if key_gate is None else [*gates, key_gate]:
+        for gate in gates:
             gate.lanes += 1
+        if key_gate is not None:
+            key_gate.lanes += 1
         home = key_gate or (gates[0] if gates or batch is None else batch.gate)
         for gate in gates:
             if gate.lanes < home.lanes or (gate.lanes == home.lanes and not home.key):
@@ -105,7 +107,8 @@ class GateTable:
             lane.home.lanes -= 1
             if not lane.home.lanes:
                 del self._partitions[lane.home.key]
-        for gate in lane.gates if lane.key_gate is None else [*lane.gates, lane.key_gate]:
+        gates = lane.gates if lane.key_gate is None else [*lane.gates, lane.key_gate]
+        for gate in gates:
             gate.lanes -= 1
             self.drop_if_unused(gate)
 

@@ -280,8 +280,9 @@ class Gatekeeper:
 
     def unbind(self, executions: Iterable[Execution]) -> None:
         """Stop counting executions as bound. The state counts those that it leased."""
-        for execution in executions if self.table.bound else ():
-            self._free(self.table.unbind(execution))
+        if self.table.bound:
+            for execution in executions:
+                self._free(self.table.unbind(execution))
         if self._full_limits:
             self.memory_changed()
 
@@ -294,8 +295,10 @@ class Gatekeeper:
     def delayed(self, queue: str, now_ms: int) -> set[Needs]:
         """Return the needs of the lanes that wait only for time to pass, or for others to end."""
         totals = self._queues.get(queue)
-        found = set()
-        for lane in () if totals is None else self._lanes.values():
+        found: set[Needs] = set()
+        if totals is None:
+            return found
+        for lane in self._lanes.values():
             if lane.queue is totals and lane.head is not None and not lane.is_offered:
                 obstacles = self._state.limit_obstacles(lane.head.execution, now_ms)
                 is_passing = {one.reason for one in obstacles} <= set(_PASSING)
@@ -541,7 +544,8 @@ class Gatekeeper:
 
     def _wait(self, lane: Lane, gate: Gate, *, aside: bool) -> None:
         self._end_turn(lane, None if aside else gate)
-        lane.gate, lane.stay = gate, self.table.next_number()
+        lane.gate = gate
+        lane.stay = self.table.next_number()
         self.table.count_waiting(lane, lane.size)
         if lane.queue is not None:
             lane.queue.waiting_at(gate)[lane] = None

@@ -207,6 +207,8 @@ class QueueLimits:
         plain = []
         for execution in executions:
             job = execution.job
+            # Limits come from the options, from an `ACQUIRE` in the table, or from the definition
+            # that a run of a schedule has kept.
             if job.options is not NO_OPTIONS or execution.table is not None or limits_of(execution):
                 now_ms = now_ms or self._now_ms()
                 if job.options.hold_key:
@@ -372,14 +374,15 @@ class QueueLimits:
                 gates.limit_changed(limit, key)
             gates.memory_changed()
         ended: dict[QueueLimiter, list[Execution]] = {}
-        for record in touched if self._limiters or gates.tickets else ():
-            if type(record) is not Execution:
-                continue
-            if record in gates.tickets:
-                gates.check_tickets(record)
-            limiter = self._limiters.get(record.job.queue)
-            if limiter is not None and (record.state not in HELD or record.is_idle):
-                ended.setdefault(limiter, []).append(record)
+        if self._limiters or gates.tickets:
+            for record in touched:
+                if type(record) is not Execution:
+                    continue
+                if record in gates.tickets:
+                    gates.check_tickets(record)
+                limiter = self._limiters.get(record.job.queue)
+                if limiter is not None and (record.state not in HELD or record.is_idle):
+                    ended.setdefault(limiter, []).append(record)
         for limiter, executions in ended.items():
             self._recheck(limiter, executions)
         if gates.has_work:

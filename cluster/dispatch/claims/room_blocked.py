@@ -94,9 +94,11 @@ class RoomBlocked:
         self, touched: Iterable[Execution | Job], release: Callable[[Execution], None]
     ) -> None:
         """Process an entry. `release` ends the lease of a worker that waits in its slot."""
+        # The scheduler also calls this between entries, when the shortages are those already seen.
         is_new = self._index != self._state.applied_index
         self._index = self._state.applied_index
-        for execution, need, refused, _, _ in self._state.durable.shortages if is_new else ():
+        shortages = self._state.durable.shortages if is_new else []
+        for execution, need, refused, _, _ in shortages:
             if not need.size:
                 continue
             short = self.short_queues.setdefault(execution.job.queue, _ShortQueue())
@@ -211,5 +213,9 @@ def _rank_of(execution: Execution, need: Need) -> _Line:
     """Those that are nearest to their end go first. Each task has its own room."""
     has_message = execution.table is not None and execution.table.unread > 0
     job = execution.job
-    progress = _has_stored(execution) + (has_message or has_waited(execution))
+    progress = 0
+    if _has_stored(execution):
+        progress += 1
+    if has_message or has_waited(execution):
+        progress += 1
     return -progress, -job.priority, need.size > SMALL_BYTES, need.is_result, job.options.task

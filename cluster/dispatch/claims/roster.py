@@ -110,8 +110,9 @@ class Roster:
         self.draining = {one for one in (*stored, *self.current) if one.is_draining(draining)}
         self.active = set(self.current - self.draining)
         absent = {one.fleet: one for one in stored if one not in self.draining}
-        for one in self.active if absent else ():
-            absent.pop(one.fleet, None)
+        if absent:
+            for one in self.active:
+                absent.pop(one.fleet, None)
         self._known = {*self.current, *self.draining, *absent.values()}
         self.active.update(one for one in absent.values() if not _is_outdated(one, latest))
         active_apps = set(latest).union(*(one.app_names for one in self.active))

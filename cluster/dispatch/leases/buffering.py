@@ -31,7 +31,8 @@ def start_within_ms(state: StateMachine, queue: str, leases: list[Lease]) -> int
     limits = state.limits
     rate = None if configured is None else configured.settings.rate_limit
     within_ms = None if rate is None else delivery_ms(rate)
-    for lease in leases if limits.shares else ():
+    limited = leases if limits.shares else ()  # without named limits, no lease has a share
+    for lease in limited:
         if (share := limits.shares.get(lease.token)) is None:
             continue
         if share.acquired:
@@ -62,8 +63,9 @@ def is_recalled(state: StateMachine, execution: Execution, now_ms: int) -> bool:
     if NEVER_MS < _start_before_ms(execution) <= now_ms:
         return True
     share = state.limits.shares.get(execution.token)
-    for limit, key in () if share is None else share.places:
-        usage = state.limits.usage(limit, key, now_ms)
-        if usage.paused or usage.held_until_ms:
-            return True
+    if share is not None:
+        for limit, key in share.places:
+            usage = state.limits.usage(limit, key, now_ms)
+            if usage.paused or usage.held_until_ms:
+                return True
     return state.is_paused(execution.job.queue)

@@ -421,7 +421,8 @@ class LeaseTracker:
         group = self._groups.get(at_ms)
         if group is None:
             group = self._groups[at_ms] = _DeadlineGroup(self._wheel.insert(at_ms, at_ms))
-        lease.check_ms, lease.place = at_ms, len(group.leases)
+        lease.check_ms = at_ms
+        lease.place = len(group.leases)
         group.leases.append(lease)
         group.held += 1
 

@@ -297,7 +297,9 @@ class _Step:
         kept = 1 if pending and withdrawn is None else 0
         if room < kept:
             return None
-        left = self.left() + (withdrawn is not None)
+        left = self.left()
+        if withdrawn is not None:
+            left += 1  # a withdrawn occurrence no longer counts as one of the schedule's runs
         position_ms = max([self._at_ms, *[fate.last_ms for fate in outcomes]])
         made = self._make(decision.cut_ms, position_ms, left, room - kept)
         if not made.ended and (made.planned_ms <= self._at_ms or not (made.nominals or kept)):

@@ -22,7 +22,8 @@ class JobLine:
     def add(self, job: Job) -> None:
         """Append a job, unless it is in the line."""
         if job not in self.priorities:
-            self.priorities[job], self._queues[job] = job.priority, job.queue
+            self.priorities[job] = job.priority
+            self._queues[job] = job.queue
             self._lines[job.priority][job] = None
             self.by_queue.setdefault(job.queue, OrderedDict())[job] = None
 

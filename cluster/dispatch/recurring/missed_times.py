@@ -35,7 +35,9 @@ class CountedTimes:
         width_ms = 1_024
         while count_between(timetable, to_ms - width_ms, to_ms) <= keep:
             width_ms *= 2
-        low_ms, high_ms = to_ms - width_ms, to_ms  # more than that after low, not after high
+        # More than `keep` times follow `low_ms`, and at most `keep` follow `high_ms`.
+        low_ms = to_ms - width_ms
+        high_ms = to_ms
         while high_ms - low_ms > 1:
             middle_ms = (low_ms + high_ms) // 2
             if count_between(timetable, middle_ms, to_ms) <= keep:

@@ -210,7 +210,8 @@ class Planner:
         self._times.clear()
         self._due.clear()
         self._postponed.steps.clear()
-        self._late, self.waiting = JobLine(), JobLine()
+        self._late = JobLine()
+        self.waiting = JobLine()
         self._steps.clear()
 
     def _free_budget(self, now_ms: int) -> int:

@@ -212,6 +212,8 @@ def shed_details(store: Store, execution: Execution) -> None:
     lost = [] if execution.job.options.batch is None else lost_attempts(execution)
     earlier = [one for one in lost if one is not attempt]  # or it would be retried for ever
     for one in earlier:
-        one.error, one.progress, one.output = None, b"", b""
+        one.error = None
+        one.progress = b""
+        one.output = b""
     execution.tries = (*earlier, attempt) if earlier else attempt
     store.recharge(execution)

@@ -52,7 +52,7 @@ def replay_dead(
     if not replays.has_checkpoint(store, execution, from_checkpoint):
         return ItemResult.UNKNOWN_CHECKPOINT
     result = _reopen(store, execution)
-    if result is ItemResult.ACCEPTED and execution.table is not None:
+    if result is ItemResult.ACCEPTED and execution.has_extra_state:
         replays.prepare(store, execution, from_checkpoint, _reopen, drop_messages=drop_messages)
     return result
 

@@ -23,7 +23,8 @@ def cancel_overdue(store: Store, operation: CancelOverdue) -> list[int]:
     count = 0
     for job_id, nominal_ms in operation.executions:
         execution = store.execution_to_change(job_id, nominal_ms)
-        count += execution is not None and cancel_if_overdue(store, execution)
+        if execution is not None and cancel_if_overdue(store, execution):
+            count += 1
     return [count]
 
 

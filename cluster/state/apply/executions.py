@@ -126,7 +126,7 @@ def lease_execution(store: Store, execution: Execution, token: int) -> None:
     recurrence = job.recurrence
     if recurrence is not None and execution.tries is None and store.level >= PREVIOUS_SUCCESS:
         begin_run(recurrence, execution)
-    if execution.table is not None:
+    if execution.table is not None:  # it may have been suspended, or have kept its key
         tables.resume(store, execution)
         store.durable.keys.discard(execution)
         store.durable.keys.add_lease(execution)
@@ -173,7 +173,7 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
 
 def _keeps_key(store: Store, execution: Execution, event: TransitionEvent) -> bool:
     """A dead letter has given up its key, so its replay waits like a new job."""
-    if execution.table is None and store.level < feature_levels.ORDERED_KEYS:
+    if not execution.has_extra_state and store.level < feature_levels.ORDERED_KEYS:
         return False
     return event is not TransitionEvent.REPLAY and has_limited_key(store, execution.job)
 
@@ -184,7 +184,7 @@ def finish(
     """Move an execution to a terminal state, and complete its job if nothing remains."""
     job = execution.job
     counts = store.queues[job.queue]
-    if execution.table is not None:
+    if execution.table is not None:  # it may be paused
         tables.end_pause(store, execution)
     if store.deadlines.times:
         store.deadlines.discard(execution)
@@ -222,7 +222,7 @@ def finish(
     store.touched.append(execution)
     store.events.moved(execution, event, execution.reason)
     if (
-        execution.table is not None
+        execution.table is not None  # it may have a parent
         or job.recurrence is not None
         or store.debounced.count
         or store.durable.waiters
@@ -234,7 +234,9 @@ def finish(
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
     if store.notification_rules and (
-        has_failed(execution) or execution.table is not None or NOTIFICATION_TAG in job.options.tags
+        has_failed(execution)
+        or execution.table is not None  # it may end with a child's death that it has not handled
+        or NOTIFICATION_TAG in job.options.tags
     ):
         notification_counts.execution_ended(store, execution)
     if job.state is _ACTIVE:
@@ -253,9 +255,10 @@ def _wake_waiters(store: Store, ended: Execution) -> None:
     elif store.debounced.count and job.options.debounce is not None:
         _give_turn(store, store.debounced.remove(ended), ended)
     is_awaited = job.id in store.durable.awaiting and store.level >= feature_levels.WAIT_RULES
-    if ended.table is not None or is_awaited:
+    may_have_family_or_requests = ended.table is not None
+    if may_have_family_or_requests or is_awaited:
         replies.announce(store, ended)
-    if ended.table is not None:
+    if may_have_family_or_requests:
         endings.execution_ended(store, ended)
     if store.durable.waiters:
         waiters.execution_ended(store, ended)
@@ -346,7 +349,7 @@ def request_cancel(store: Store, execution: Execution, why: str = "") -> None:
     store.touched.append(execution)
     if execution.job.options.workflow is not None:
         store.workflows.stopping.append((execution, store.scope))
-    elif execution.table is not None or store.scope:  # it may yet call a child
+    elif execution.has_extra_state or store.scope:  # it may yet call a child
         table = tables.table_of(store, execution)
         table.scope = store.scope
         endings.abandon(store, table.children.values(), store.scope)
@@ -443,11 +446,11 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
         store.pending.discard(execution.due_ms, execution)
         store.retrying.pop(execution, None)
         counts.scheduled -= 1
-        if execution.table is not None:
+        if execution.table is not None:  # it may be suspended, or keep its key
             tables.end_suspension(store, execution)
             store.durable.keys.discard(execution)
     elif state is _LEASED or state is _RUNNING:
-        if execution.table is not None:
+        if execution.table is not None:  # its lease may be idle
             idle.set_activity(store, execution, Activity.ACTIVE)
         del store.leased[execution.token]
         if store.limits.size:

@@ -48,8 +48,9 @@ def uses_of(execution: Execution, now_ms: int, level: int) -> Uses:
     if _is_exempt(execution, level):
         costs.clear()
     awaited = table.awaited_acquire(now_ms)
-    for use in () if awaited is None else _acquisition(awaited).uses:
-        costs[use.limit, use.key] = costs.get((use.limit, use.key), 0) + use.cost
+    if awaited is not None:
+        for use in _acquisition(awaited).uses:
+            costs[use.limit, use.key] = costs.get((use.limit, use.key), 0) + use.cost
     return tuple([LimitUse(limit, key, cost) for (limit, key), cost in costs.items()])
 
 
@@ -66,7 +67,8 @@ def obstacles_of(store: Store, execution: Execution, now_ms: int) -> list[Obstac
 
 def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bool:
     """Return whether all limits allow this lease now. If so, take its share of each."""
-    if execution.table is None and not store.configured and not limits_of(execution):
+    may_acquire = execution.table is not None  # an `ACQUIRE` checkpoint uses limits too
+    if not may_acquire and not store.configured and not limits_of(execution):
         return True
     limits = store.limits
     now_ms = store.log_time_ms
@@ -222,7 +224,7 @@ def _grant(store: Store, execution: Execution, checkpoint: Checkpoint, token: in
 
 def _places(execution: Execution, own: Uses) -> tuple[LimitKey, ...]:
     places = [(use.limit, use.key) for use in own]
-    if execution.table is None:
+    if execution.table is None:  # it has acquired nothing
         return tuple(places)
     return tuple(dict.fromkeys(places + _acquired_places(execution)))
 

@@ -74,7 +74,9 @@ def error_type_of(execution: Execution) -> str:
     attempt = next((each for each in reversed(execution.attempts) if each.finished_ms), None)
     if attempt is None:
         return ""
-    return (attempt.error and attempt.error.error_type) or attempt.outcome.name.lower()
+    if attempt.error is not None and attempt.error.error_type:
+        return attempt.error.error_type
+    return attempt.outcome.name.lower()
 
 
 def execution_ended(store: Store, execution: Execution) -> None:

@@ -76,7 +76,8 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
     elif rule == SKIP:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
     elif rule == CANCEL_RUNNING:
-        for other in [*ahead, execution] if behind else ahead:
+        superseded = [*ahead, execution] if behind else ahead  # only the newest remains
+        for other in superseded:
             _supersede(store, other)
     else:
         buffered = sum(not _keeps_place(other) for other in (ahead + behind)[1:])

@@ -37,7 +37,7 @@ def set_paused(store: Store, operation: SetPaused) -> Changed:
         return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
     if not operation.paused:
         tables.end_pause(store, execution)
-    elif execution.table is not None or fits_control(store, TABLE_BYTES + warning_bytes(reason)):
+    elif execution.has_extra_state or fits_control(store, TABLE_BYTES + warning_bytes(reason)):
         tables.table_of(store, execution).pause = Pause(store.log_time_ms, reason)
         store.durable.add_paused(execution)
         store.recharge(execution)

@@ -204,7 +204,7 @@ def _trim_dead(store: Store, steps: int) -> None:
 def _remove_oldest_dead(store: Store) -> None:
     """A durable step that a waiting run will resume becomes the newest dead letter instead."""
     oldest = next(iter(store.dead))
-    step = None if oldest.table is None else store.workflows.steps_by_job.get(oldest.job.id)
+    step = store.workflows.steps_by_job.get(oldest.job.id) if oldest.has_extra_state else None
     if step is None or not is_awaited_by_run(store, step[0].workflow):
         expire_dead(store, oldest)
         return
@@ -222,7 +222,7 @@ def expire_dead(store: Store, execution: Execution) -> None:
 
 def will_resume(store: Store, dead: Execution) -> bool:
     """Return whether a dead letter is a durable step that a retry of its workflow will resume."""
-    step = None if dead.table is None else store.workflows.steps_by_job.get(dead.job.id)
+    step = store.workflows.steps_by_job.get(dead.job.id) if dead.has_extra_state else None
     if step is None:
         return False
     return _is_being_reset(step[0].workflow) or is_awaited_by_run(store, step[0].workflow)
@@ -242,7 +242,7 @@ def is_awaited_by_run(store: Store, workflow: Workflow) -> bool:
 def _is_about_to_resume(store: Store) -> bool:
     """Whether the oldest dead letter is a durable step that a retry has not reached yet."""
     oldest = next(iter(store.dead))
-    step = None if oldest.table is None else store.workflows.steps_by_job.get(oldest.job.id)
+    step = store.workflows.steps_by_job.get(oldest.job.id) if oldest.has_extra_state else None
     return step is not None and _is_being_reset(step[0].workflow)
 
 

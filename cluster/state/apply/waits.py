@@ -134,7 +134,9 @@ def steps_of(store: Store, run: Execution) -> Iterator[Execution | None]:
     """Yield the active steps of a workflow's run. It ends only when all of them have."""
     is_running = run.job.options.workflow is not None and run.state is ExecutionState.RUNNING
     workflow = store.workflows.get(workflow_id_of(run)) if is_running else None
-    for _, subgraph in () if workflow is None else sorted(workflow.subgraphs.items()):
+    if workflow is None:
+        return
+    for _, subgraph in sorted(workflow.subgraphs.items()):
         for state, job_id in zip(subgraph.states, subgraph.jobs, strict=True):
             if state == ACTIVE:
                 yield find(store, job_id, 0)

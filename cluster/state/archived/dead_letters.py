@@ -266,7 +266,8 @@ def _recall(
             overdue.undo_cancellation(letter.execution, store.log_time_ms)
         overdue.renew_expiry(store, letter.execution)
         if _put_back(store, letter, "", with_workflow=True) is None:
-            store.counters.died += is_overdue  # as in `overdue.make_dead`
+            if is_overdue:
+                store.counters.died += 1  # as in `overdue.make_dead`
             letter.execution.finished_ms = store.log_time_ms  # dead letters are in this order
             recalled.append(letter.execution)
     return recalled
@@ -313,7 +314,7 @@ def _replay_all(
             letter = None  # it came with its parent too
         refusal = None if letter is None else _put_back(store, letter, from_checkpoint)
         if refusal is None:
-            if letter is not None and letter.execution.table is not None:
+            if letter is not None and letter.execution.has_extra_state:
                 _accept_results(store, related)
             replay = Replay(
                 [operation.executions[place][:3]], from_checkpoint, operation.drop_messages

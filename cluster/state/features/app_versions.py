@@ -28,7 +28,9 @@ _PART = 8
 
 def record_version(store: Store, operation: RecordVersion) -> ChangeStatus:
     """Skip a variant that has no content and is not stored, as making room may bring about."""
-    known, version, app = store.declarations.versions, operation.version, app_of(operation.version)
+    known = store.declarations.versions
+    version = operation.version
+    app = app_of(operation.version)
     rank = -1 if operation.make_latest else known.rank(version)
     if not is_version(version) or rank >= MAX_RECORDED_VERSIONS:
         return ChangeStatus.INVALID
@@ -41,7 +43,9 @@ def record_version(store: Store, operation: RecordVersion) -> ChangeStatus:
             known.assign(replace(variant, versions=versions))
 
     new = [one for one in (*operation.variants, *operation.replaced) if not is_stored(one)]
-    growth = sum(map(variant_size, new)) + VERSION_BYTES * (known.rank(version) < 0)
+    growth = sum(map(variant_size, new))
+    if known.rank(version) < 0:  # the version is new too
+        growth += VERSION_BYTES
     if growth and not _make_room(store, app, growth, rank):
         return ChangeStatus.NO_MEMORY
     if rank < 0:

@@ -195,7 +195,8 @@ def _named_jobs(store: Store, operation: Operation | None) -> list[int]:
     if isinstance(operation, operations.SendRow):
         named = store.names.get(operation.schedule.name) if operation.schedule else None
         return [] if named is None else [named.id]
-    if isinstance(job_id := getattr(operation, "job", None), int):
+    job_id = getattr(operation, "job", None)
+    if isinstance(job_id, int):
         return [job_id]
     return [item[0] for item in getattr(operation, "executions", ())]
 

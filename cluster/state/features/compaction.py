@@ -68,7 +68,9 @@ class _AgeLimits:
 
     def dead(self) -> Iterator[tuple[int, Execution]]:
         """A dead letter that can be replayed has no default limit."""
-        for letter in self._store.dead if self._failures else ():
+        if not self._failures:
+            return
+        for letter in self._store.dead:
             keep_ms = self._limit_of(letter, self._of_failures)
             if letter.job.state is JobState.CANCELLED:
                 keep_ms = min(keep_ms, self._default_ms)

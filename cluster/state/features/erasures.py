@@ -108,9 +108,10 @@ def _delete(store: Store, items: list[ErasedItem]) -> None:
             place = (item.dead_in, item.job, item.nominal_ms)
             store.events.add(EventKind.PURGED, _DEAD, *place, 0, 0, item.nominal_ms, "", REQUESTED)
             store.counters.purged += 1
-    for ended in store.finished if any(map(store.jobs.get, schedules)) else ():
-        if isinstance(ended, EndedJob) and ended.job.id in schedules:
-            finished[ended] = None
+    if any(map(store.jobs.get, schedules)):
+        for ended in store.finished:
+            if isinstance(ended, EndedJob) and ended.job.id in schedules:
+                finished[ended] = None
     retention.delete_finished(store, list(finished))
 
 

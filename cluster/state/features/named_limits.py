@@ -115,12 +115,12 @@ def hold_limit(store: Store, operation: HoldLimit) -> ChangeStatus:
         return ChangeStatus.UNCHANGED
     if key is None:
         limits.define(replace(definition, held_until_ms=until_ms))
-    elif held is None and not (
-        fits_control(store, size := key_bytes(key)) and limits.fits(name, size)
-    ):
-        return ChangeStatus.NO_MEMORY
-    else:
-        limits.set_hold_end(name, key, now_ms, until_ms)
+        return ChangeStatus.CHANGED
+    if held is None:  # the key has no record yet
+        size = key_bytes(key)
+        if not (fits_control(store, size) and limits.fits(name, size)):
+            return ChangeStatus.NO_MEMORY
+    limits.set_hold_end(name, key, now_ms, until_ms)
     return ChangeStatus.CHANGED
 
 

@@ -180,7 +180,10 @@ def _counting(summary: DroppedEntries | None, entry: AuditEntry) -> DroppedEntri
 
 
 def _with_names(names: tuple[str, ...] | None, more: Iterable[str]) -> tuple[str, ...] | None:
-    if names is None or len(both := {*names, *more}) > _MAX_NAMES:
+    if names is None:
+        return None
+    both = {*names, *more}
+    if len(both) > _MAX_NAMES:
         return None
     return tuple(sorted(both))
 

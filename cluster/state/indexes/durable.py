@@ -128,7 +128,9 @@ class DurableIndex:
         """Undo `add_awaiting`."""
         if self.receiving and _waits_for_message(execution):
             self._discard_receiver(execution)
-        for job, message_id in _awaited_replies(execution) if self.awaiting else ():
+        if not self.awaiting:
+            return
+        for job, message_id in _awaited_replies(execution):
             by_id = self.awaiting[job]
             del by_id[message_id][execution]
             if not by_id[message_id]:
@@ -139,7 +141,9 @@ class DurableIndex:
     def _discard_receiver(self, execution: Execution) -> None:
         own = (execution.job.queue, execution.job.options.task)
         # An edit of its schedule may have changed the queue or the task.
-        for group in [own] if execution in self.receiving.get(own, ()) else list(self.receiving):
+        is_under_own = execution in self.receiving.get(own, ())
+        groups = [own] if is_under_own else list(self.receiving)
+        for group in groups:
             self.receiving[group].pop(execution, None)
             if not self.receiving[group]:
                 del self.receiving[group]

@@ -86,7 +86,8 @@ class EndedSchedules:
     def _count(self, copy: Job, one: int) -> None:
         self.size += one * job_bytes(copy)
         if home := home_of(copy):
-            add_count(homes := self.homes.setdefault(copy.options.app, {}), home, one)
+            homes = self.homes.setdefault(copy.options.app, {})
+            add_count(homes, home, one)
             if not homes:
                 del self.homes[copy.options.app]
 
@@ -114,9 +115,22 @@ def _copy(job: Job, payload: bytes, with_record: bool) -> Job:
     ended.ended = True
     if with_record:
         copy_record(job.recurrence, ended)
-    head = job.id, job.queue, payload, 0, job.retry, job.priority, job.partition_key
-    copy = Job(*head, job.timeout_ms, "", Runs(), ended, job.options)
-    copy.state, copy.version = JobState.COMPLETED, job.version
+    copy = Job(
+        id=job.id,
+        queue=job.queue,
+        payload=payload,
+        created_ms=0,
+        retry=job.retry,
+        priority=job.priority,
+        partition_key=job.partition_key,
+        timeout_ms=job.timeout_ms,
+        idempotency_key="",
+        executions=Runs(),
+        recurrence=ended,
+        options=job.options,
+    )
+    copy.state = JobState.COMPLETED
+    copy.version = job.version
     return copy
 
 

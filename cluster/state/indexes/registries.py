@@ -192,7 +192,8 @@ class TaskDeclarations:
         self.changes += 1
         self._by_name.setdefault(task.name, {})[task.queue] = task
         self._index_sensitive(task.name)
-        self.count, self.size = self.count + 1, self.size + task_size(task)
+        self.count += 1
+        self.size += task_size(task)
 
     def remove(self, task: TaskDeclaration) -> None:
         """Remove a stored task."""
@@ -205,7 +206,8 @@ class TaskDeclarations:
         if not self._by_name[task.name]:
             del self._by_name[task.name]
         self._index_sensitive(task.name)
-        self.count, self.size = self.count - 1, self.size - task_size(task)
+        self.count -= 1
+        self.size -= task_size(task)
 
     def _index_sensitive(self, name: str) -> None:
         by_queue = {queue: task.sensitive for queue, task in self.named(name).items()}

@@ -131,7 +131,8 @@ class Workflows:
         """Add a workflow without steps whose id is higher than all earlier ones."""
         self.by_id[workflow.id] = workflow
         self._ids.append(workflow.id)
-        self.running += workflow.state is _RUNNING
+        if workflow.state is _RUNNING:
+            self.running += 1
 
     def remove(self, workflow: Workflow) -> None:
         """Remove an ended workflow that has no steps left."""

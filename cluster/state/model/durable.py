@@ -483,7 +483,8 @@ class ExecutionTable:
         self.awaited = {}
         self.places = {}
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = self.internal_records = 0
-        self._past_message_ids, self._message_ids = past_ids, set(past_ids)
+        self._past_message_ids = past_ids
+        self._message_ids = set(past_ids)
         self._replies = {}
         self.is_closed = False
         self._past_bytes = sum(_ID_BYTES + _text_bytes(one) for one in past_ids)

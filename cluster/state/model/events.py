@@ -171,10 +171,12 @@ class EventBatch:
         write_i64_le(written, number)
         write_i64_le(written, due_ms)
         if queue is not self._queue:
-            self._queue, self._queue_place = queue, self._place_of(queue)
+            self._queue_place = self._place_of(queue)
+            self._queue = queue
         write_i32_le(written, i32(self._queue_place))
         if who is not self._who:
-            self._who, self._who_place = who, self._place_of(who) if who else 0
+            self._who_place = self._place_of(who) if who else 0
+            self._who = who
         write_i32_le(written, i32(self._who_place))
         write_i32_le(written, i32(self._place_of(why)) if why else 0)
 

@@ -383,7 +383,9 @@ class Runs:
     def __len__(self) -> int:
         if self._many is not None:
             return len(self._many)
-        return 0 if self._first is None else 1 if self._second is None else 2
+        if self._first is None:
+            return 0
+        return 1 if self._second is None else 2
 
     def __bool__(self) -> bool:
         return len(self) > 0

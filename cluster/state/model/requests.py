@@ -27,7 +27,9 @@ def status_of(execution: Execution, message_id: str) -> RequestStatus:
     table = execution.table
     if table is None or not table.has_message(message_id):
         return RequestStatus.EXPIRED
-    if (reply := table.reply_to(message_id)) is not None and (found := reply_in(reply.message)):
+    reply = table.reply_to(message_id)
+    found = None if reply is None else reply_in(reply.message)
+    if found:
         return found[0]
     is_over = execution.state in TERMINAL or table.is_past(message_id)
     return RequestStatus.UNANSWERED if is_over else RequestStatus.PENDING

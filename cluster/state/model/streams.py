@@ -84,7 +84,8 @@ class Stream:
         removed = self.chunks[place:]
         del self.chunks[place:]
         self.kept = min(self.kept, place)
-        self.last_id += bool(removed)
+        if removed:
+            self.last_id += 1
         self.size -= sum(map(chunk_bytes, removed))
         return removed
 
@@ -97,7 +98,8 @@ class Stream:
         for place, chunk in enumerate(self.cut(first), first):
             if not is_discarded(chunk.source):
                 self._add(chunk.source, chunk.count, chunk.data)
-                self.kept += place < kept
+                if place < kept:
+                    self.kept += 1
 
     def align(self, source: str, original: list[Chunk]) -> list[tuple[int, bytes]]:
         """Cut a source's items back to where they agree with another stream's.

@@ -48,7 +48,9 @@ def name_given(job: Job) -> str:
     """Return the name that the put gave. If it is not stored, return one that finds the job too."""
     assert job.recurrence is not None
     put = job.options.put
-    return (put and put.name) or job.recurrence.name.removeprefix(f"{home_of(job)}.")
+    if put is not None and put.name:
+        return put.name
+    return job.recurrence.name.removeprefix(f"{home_of(job)}.")
 
 
 def shown_name(job: Job) -> str:
@@ -143,7 +145,9 @@ def must_wait(job: Job, queue: str, partition_key: str, options: Options) -> boo
     assert job.recurrence is not None
     moves = changes_place(job, queue, partition_key, options)
     reroutes = moves or (options.task, options.requires) != (job.options.task, job.options.requires)
-    for run in job.recurrence.live.values() if reroutes else ():
+    if not reroutes:
+        return False
+    for run in job.recurrence.live.values():
         holds_key = run.table is not None and run.table.holds_key
         if run.version or (moves and (holds_key or run.state is not ExecutionState.SCHEDULED)):
             return True

@@ -108,7 +108,12 @@ def is_ahead(one: Execution, other: Execution, level: int) -> bool:
 
 def place_in_line(execution: Execution, level: int) -> tuple[int, int, int, int]:
     """Return an execution's sort key in the line. It is unique within a job."""
-    began = 1 if execution.resumes else 2 if execution.token else 3
+    if execution.resumes:
+        began = 1
+    elif execution.token:  # it has had a lease
+        began = 2
+    else:
+        began = 3
     holds_key = execution.table is not None and execution.table.holds_key
     if not (holds_key and level >= KEY_HOLDERS_FIRST):
         began += 3

@@ -175,9 +175,13 @@ class Subgraph:
     def copy(self) -> Subgraph:
         """Return a copy that later changes of the steps do not affect."""
         twin = Subgraph(self.workflow, self.number, self.graph, self.owner, self.owner_place)
-        twin.states, twin.open = bytearray(self.states), bytearray(self.open)
-        twin.unmet, twin.causes = self.unmet.copy(), self.causes.copy()
-        twin.jobs, twin.ends, twin.added = self.jobs.copy(), self.ends.copy(), self.added.copy()
+        twin.states = bytearray(self.states)
+        twin.open = bytearray(self.open)
+        twin.unmet = self.unmet.copy()
+        twin.causes = self.causes.copy()
+        twin.jobs = self.jobs.copy()
+        twin.ends = self.ends.copy()
+        twin.added = self.added.copy()
         twin.open_steps = self.open_steps
         twin.failed = self.failed
         twin.result_bytes = self.result_bytes
@@ -273,8 +277,11 @@ class Workflow:
         twin.scope = self.scope
         twin.time_zone = self.time_zone
         twin.previous_success_ms = self.previous_success_ms
-        twin.agenda, twin.counts = self.agenda.copy(), self.counts.copy()
-        twin.queues, twin.edges, twin.size = self.queues.copy(), self.edges, self.size
+        twin.agenda = self.agenda.copy()
+        twin.counts = self.counts.copy()
+        twin.queues = self.queues.copy()
+        twin.edges = self.edges
+        twin.size = self.size
         return twin
 
 

@@ -10,7 +10,8 @@ from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
 
 KINDS: Final = ("cancel", "empty", "run_now", "retry", "move", "force_cancel")
 CANCEL, EMPTY, RUN_NOW, RETRY, MOVE, FORCE_CANCEL = KINDS  # the last skips clean-ups; level 10
-RUNNING, FINISHED, STOPPED, FAILED = STATES = ("running", "finished", "stopped", "failed")
+STATES = ("running", "finished", "stopped", "failed")
+RUNNING, FINISHED, STOPPED, FAILED = STATES
 
 MAX_RUNNING: Final = 20
 MAX_KEPT: Final = 100

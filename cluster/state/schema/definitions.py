@@ -11,8 +11,9 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.task_schedules import TaskPut
 
-EXPONENTIAL, LINEAR, FIXED, LIST = BACKOFFS = ("exponential", "linear", "fixed", "list")
+BACKOFFS = ("exponential", "linear", "fixed", "list")
 """How the delay grows from one attempt to the next (see `backoff`)."""
+EXPONENTIAL, LINEAR, FIXED, LIST = BACKOFFS
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -105,14 +106,9 @@ class Window(Exclusion, frozen=True, tag=2):
 
 
 CATCH_UP_RULES = ("none", "one", "all")
-ALLOW, SKIP, BUFFER_ONE, CANCEL_RUNNING, BUFFER_ALL = OVERLAPS = (
-    "allow",
-    "skip",
-    "buffer_one",
-    "cancel_running",
-    "buffer_all",
-)
+OVERLAPS = ("allow", "skip", "buffer_one", "cancel_running", "buffer_all")
 """What happens to an occurrence that becomes due while another of the same job is active."""
+ALLOW, SKIP, BUFFER_ONE, CANCEL_RUNNING, BUFFER_ALL = OVERLAPS
 
 
 class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):

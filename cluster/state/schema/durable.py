@@ -137,8 +137,8 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     error: AttemptError | None = None
     """Why a call failed: its child's last error, or one of the `CHILD_` types."""
     call_hash: int = 0  # feature level 10
-    """Identifies the call that created it (0: unknown). Only workers interpret it: they notice
-    when changed code makes another call under the same name.
+    """Identifies the call that created it (0: unknown). Only workers interpret it, for example
+    to notice that changed code makes another call under the same name.
     """
     acquisition: Acquisition | None = None  # feature level 14
     """What an `ACQUIRE` asks for, or was granted."""

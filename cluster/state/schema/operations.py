@@ -585,8 +585,9 @@ class SkipExpired(Operation, frozen=True, tag=23):
     executions: Sequence[tuple[int, int]]
 
 
-QUIET, TERMINATE = INSTRUCTIONS = ("quiet", "terminate")
+INSTRUCTIONS = ("quiet", "terminate")
 """Instructions for a worker: stop claiming and finish current jobs; or do that and then exit."""
+QUIET, TERMINATE = INSTRUCTIONS
 
 
 class InstructWorker(AdminOperation, frozen=True, tag=24):

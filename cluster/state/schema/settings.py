@@ -38,8 +38,9 @@ class ClusterSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The maximum number of keys held until their job ends. Further creates are rejected."""
 
 
-ACTIVE, PAUSED, DRAINING = QUEUE_STATES = ("active", "paused", "draining")
+QUEUE_STATES = ("active", "paused", "draining")
 """A paused queue accepts jobs but delivers none. A draining queue delivers but accepts none."""
+ACTIVE, PAUSED, DRAINING = QUEUE_STATES
 
 
 class RateLimit(msgspec.Struct, frozen=True, array_like=True, gc=False):

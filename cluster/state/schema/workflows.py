@@ -31,8 +31,9 @@ WORK_PER_ENTRY = 5_000
 WORK_PER_TOUCHED = 20
 """What an entry may do in addition, for each record that its operations touched."""
 
-ON_SUCCESS, ON_FAILURE, ALWAYS = WHENS = (0, 1, 2)
+WHENS = (0, 1, 2)
 """Whether a step runs if all its parents succeeded, if one failed, or in any case."""
+ON_SUCCESS, ON_FAILURE, ALWAYS = WHENS
 _EDGES_PER_ITEM = 50
 
 
@@ -122,8 +123,14 @@ class StepEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return msgspec.structs.replace(self, started_ms=started_ms, finished_ms=finished_ms)
 
 
-PENDING, QUEUES, KEYS, DRAFT, SIZE, DEPTH = "pending", "queues", "keys", "draft", "size", "depth"
-"""The limit that a refusal is about."""
+# The limit that a refusal is about.
+PENDING = "pending"
+QUEUES = "queues"
+KEYS = "keys"
+DRAFT = "draft"
+SIZE = "size"
+DEPTH = "depth"
+
 OVERLAP = "overlap"
 """With `BEGUN`: another run of the same schedule is active."""
 

@@ -180,7 +180,8 @@ class SnapshotLoader(JobLoader):
         for job in self._recurring:
             self._check_whole(job)
             store.index_round(job)
-            self._ended_jobs -= not job.executions and job.timetable_ended
+            if not job.executions and job.timetable_ended:
+                self._ended_jobs -= 1
         if self._ended_jobs:
             refuse("ended jobs do not match the retention list")
         self._workflows.finish()

@@ -168,7 +168,8 @@ class WorkflowLoader:
         WORKFLOW_FIELDS.load(record, workflow)
         workflow.set_schedule_queue(record.schedule_queue)
         self._index.add(workflow)
-        self._unlisted += not (running or record.dropping)
+        if not (running or record.dropping):
+            self._unlisted += 1
 
     def _begin_subgraph(self, record: SubgraphRecord) -> None:
         workflow = self._workflow
@@ -212,12 +213,14 @@ class WorkflowLoader:
         subgraph.open_steps -= 1 - record.open
         subgraph.unmet[place] = record.unmet
         subgraph.causes[place] = record.cause
-        subgraph.jobs[place], subgraph.ends[place] = record.job, record.end
+        subgraph.jobs[place] = record.job
+        subgraph.ends[place] = record.end
         if record.job:
             self._index.steps_by_job[record.job] = (subgraph, place)
         self._place += 1
         if self._place == len(subgraph.states):
-            self._unused -= not subgraph.graph.users
+            if not subgraph.graph.users:
+                self._unused -= 1
             self._index.attach(subgraph)
             self._subgraph = None
 
@@ -227,7 +230,8 @@ class WorkflowLoader:
         subgraph = None if workflow is None else workflow.subgraphs.get(number)
         if subgraph is None or not (START <= kind <= DROP and 0 <= place < len(subgraph.states)):
             refuse("a workflow has an invalid task")
-        self._unlisted += not subgraph.workflow.agenda
+        if not subgraph.workflow.agenda:
+            self._unlisted += 1
         subgraph.workflow.agenda.append((kind, number, place, done))
 
     def _busy(self, workflow_id: int) -> None:

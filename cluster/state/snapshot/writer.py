@@ -57,8 +57,10 @@ _ABSENT: Final = b""
 _Sections: TypeAlias = dict[int, Iterable[object]]
 """The fields of the records of each kind, as they were when the snapshot began."""
 CHUNK_HEAD: Final = Layout(">BBBI")
-_PAIR, _ARRAY_32, _BINARY_32 = 0x92, 0xDD, 0xC6
-"""MessagePack's marks of an array of two, and of an array or bytes with a length in four bytes."""
+# MessagePack's marks of an array of two, and of an array or bytes with a length in four bytes.
+_PAIR = 0x92
+_ARRAY_32 = 0xDD
+_BINARY_32 = 0xC6
 
 
 def count_jobs(chunk: bytes) -> int:

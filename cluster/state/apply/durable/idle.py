@@ -20,7 +20,7 @@ from timeball.cluster.state.store import Store, count_key
 
 def change(store: Store, execution: Execution, wanted: Activity, heeds_pause: bool) -> Activity:
     """Apply a worker's request, and return the activity of its lease."""
-    if execution.table is None:
+    if not execution.has_extra_state:
         return Activity.ACTIVE
     # Other workers would wait for this until their time limit, and lose a message to it.
     if wanted is Activity.ACTIVE and heeds_pause and store.is_still():
@@ -93,7 +93,9 @@ def _has_places(store: Store, execution: Execution) -> bool:
     """Return whether each named limit of an idle lease has a place that no active lease has."""
     limits = store.limits
     share = limits.shares.get(execution.token)
-    for place in () if share is None else share.places:
+    if share is None:
+        return True
+    for place in share.places:
         allowance = limits.allowance(*place)
         if allowance is not None and allowance.max_concurrency:
             returning = sum(limits.has_place(one, *place) for one in store.durable.returning)

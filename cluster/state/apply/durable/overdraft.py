@@ -152,7 +152,11 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
     if held is None:
         # A holder may wait for days. It must not block one that has its wait behind it.
         is_woken = is_woken or any(has_waited(one) for one in line)
-        allowed = 1 + is_woken + _leads_workflows(store, line[-1])
+        allowed = 1
+        if is_woken:
+            allowed += 1
+        if _leads_workflows(store, line[-1]):
+            allowed += 1
         rivals = [root for root in roots if root.job.queue == line[-1].job.queue]
         if store.level < LAST_RESORT:
             allowed += _places_for_senders(store, rivals, line[-1].job.options.task)

@@ -59,8 +59,10 @@ def make_dead(store: Store, execution: Execution) -> None:
     """Move a stopped execution from the finished ones to the dead letters."""
     store.will_change(execution)
     counts = store.queues[execution.job.queue]
-    counts.cancelled -= execution.state is ExecutionState.CANCELLED
-    counts.skipped -= execution.state is ExecutionState.SKIPPED
+    if execution.state is ExecutionState.CANCELLED:
+        counts.cancelled -= 1
+    elif execution.state is ExecutionState.SKIPPED:
+        counts.skipped -= 1
     counts.dead += 1
     store.counters.died += 1  # less replays and purges, this is the number of dead letters
     store.refund(execution)
@@ -78,7 +80,8 @@ def undo_cancellation(execution: Execution, now_ms: int) -> None:
     move(execution, TransitionEvent.REPLAY, ExecutionState.DEAD)
     execution.job.state = JobState.COMPLETED
     execution.cancel_requested = False
-    execution.finished_ms, execution.due_ms = now_ms, min(execution.due_ms, now_ms)
+    execution.finished_ms = now_ms
+    execution.due_ms = min(execution.due_ms, now_ms)
     if execution.table is not None:
         execution.table = uncancelled(execution.table)
     elif execution.job.options.expires_after_ms:

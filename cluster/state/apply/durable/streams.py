@@ -143,10 +143,12 @@ def discard_unkept(store: Store, execution: Execution) -> int:
         call = table.checkpoints.get(source)
         return call is None or call.child is None or store.level < feature_levels.SHARED_STREAMS
 
-    streams.is_full, size_before = streams.stays_full, streams.size
+    streams.is_full = streams.stays_full
+    size_before = streams.size
     for stream in streams.by_name.values():
         stream.discard(is_of_lease, stream.kept)
-    _changed(store, execution, freed := size_before - streams.size)
+    freed = size_before - streams.size
+    _changed(store, execution, freed)
     if freed:
         _pass_on(store, execution, None)
     return freed
@@ -183,7 +185,9 @@ def _stop_sharing(store: Store, parent: Execution, sources: Collection[str]) -> 
     children = {} if parent.table is None else parent.table.children
     for job_id in (children[source] for source in sources if source in children):
         job = store.jobs.get(job_id)
-        for child in () if job is None else store.executions_of(job):
+        if job is None:
+            continue
+        for child in store.executions_of(job):
             if (streams := _streams_of(child)) is not None and streams.shared:
                 store.will_change(child)
                 streams.shared = ()
@@ -193,7 +197,8 @@ def _stop_sharing(store: Store, parent: Execution, sources: Collection[str]) -> 
 def _pass_on(store: Store, child: Execution, added: Sequence[Items] | None) -> None:
     """Copy a change to the ancestors that share it. Without `added`, compare the streams."""
     while _shares(child) and (parent := overdraft.parent_of(store, child)) is not None:
-        child, added = parent, _copy(store, parent, child, added)
+        added = _copy(store, parent, child, added)
+        child = parent
 
 
 def _copy(

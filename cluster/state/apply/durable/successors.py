@@ -139,7 +139,8 @@ def acquire_key_again(store: Store, dead: Execution) -> bool:
     is_closed = dead.table is not None and dead.table.is_closed and job.recurrence is None
     if key is None and is_closed and store.level >= feature_levels.REPLAYED_KEYS:
         # It may have passed its key on at an earlier feature level.
-        keys.keep(key := _key_for(dead, None))
+        key = _key_for(dead, None)
+        keys.keep(key)
     if key is not None and keys.find(key.name, store.log_time_ms) is not key:
         keys.acquire(key)
     return True

@@ -104,7 +104,8 @@ def begin_suspension(store: Store, execution: Execution, names: tuple[str, ...])
     """Mark a scheduled execution as waiting for these pending checkpoints, or as snoozing."""
     table = execution.table
     assert table is not None
-    table.suspended, table.waiting_for = True, dict.fromkeys(names)
+    table.suspended = True
+    table.waiting_for = dict.fromkeys(names)
     store.queues[execution.job.queue].suspended += 1
     store.durable.suspended += 1
     store.durable.add_awaiting(execution)

@@ -248,7 +248,8 @@ def _is_valid(store: Store, item: CheckpointWrite) -> bool:
         and bool(item.uses) is (kind is CheckpointKind.ACQUIRE)
         and (kind is CheckpointKind.RECEIVE or has_deadline is (kind is CheckpointKind.SLEEP))
         and _has_valid_message(store, item)
-        and bool(item.child) + bool(item.awaited) == (kind is CheckpointKind.CALL)
+        and bool(item.child or item.awaited) is (kind is CheckpointKind.CALL)
+        and not (item.child and item.awaited)
         and (item.child is not None or not item.shared)
         and len({name for _, name in item.shared}) == len(item.shared) <= MAX_STREAMS
         and (item.child is None or children.is_valid_child(store, item.child))

@@ -71,8 +71,15 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
         return written
     if key.window_ms != UNTIL_ENDED and key.job == job.id and jobs.can_hold_keys(store, 1):
         # Its window may end before the job does, and the next message would start a second one.
-        head = key.name, job.created_ms, key.fingerprint, job.id, key.nominal_ms
-        store.keys.keep(held := IdempotencyKey(*head, UNTIL_ENDED))
+        held = IdempotencyKey(
+            name=key.name,
+            since_ms=job.created_ms,
+            fingerprint=key.fingerprint,
+            job=job.id,
+            nominal_ms=key.nominal_ms,
+            window_ms=UNTIL_ENDED,
+        )
+        store.keys.keep(held)
         store.keys.acquire(held)
     return Created(CreateStatus.MERGED, job.id, holder.nominal_ms)
 

@@ -135,7 +135,7 @@ def _loses_key_unawares(store: Store, execution: Execution) -> bool:
 
 def _does_without_table(store: Store, execution: Execution) -> bool:
     """In a full queue, a snooze is a plain delay, unless only a table keeps it from expiring."""
-    if execution.table is not None or store.level < feature_levels.DRAINING_BUDGET:
+    if execution.has_extra_state or store.level < feature_levels.DRAINING_BUDGET:
         return False
     return not (may_grow(store, execution.job.queue, TABLE_BYTES) or expires_ms(execution))
 

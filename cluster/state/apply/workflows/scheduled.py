@@ -36,8 +36,11 @@ from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus, ItemRes
 from timeball.cluster.state.schema.workflows import OVERLAP, GraphPart, WorkflowResult, decode_steps
 from timeball.cluster.state.store import Store
 
-FAILED, CANCELLED, REFUSED = "WorkflowFailed", "WorkflowCancelled", "WorkflowRefused"
-"""The error types of an occurrence's attempts."""
+# The error types of an occurrence's attempts.
+FAILED = "WorkflowFailed"
+CANCELLED = "WorkflowCancelled"
+REFUSED = "WorkflowRefused"
+
 _NO_WORKFLOW = "workflow"
 """The worker of an attempt whose workflow could not be created."""
 
