@@ -4,6 +4,11 @@ The state lists each execution that finds its queue short of room. From then on,
 those of its task that have stored nothing yet, are delivered only as far as there is room: for one
 more value, or for a table like the task's latest. Other jobs, and executions that wake from a wait,
 are delivered as usual: they may end without growing. A new leader learns the shortages again.
+
+Without this, a full queue would lease each execution only for its next write to be refused again.
+A *holder* may grow beyond the limit of its queue, so that it can end and free room; see
+`apply.durable.overdraft`. A blocked execution is in two *lines*: that of its *rank*, which says how
+near it is to its end, and that of its *family*, in which a holder's children are found at once.
 """
 
 from __future__ import annotations
@@ -32,9 +37,11 @@ class _ShortQueue:
 
     def __init__(self) -> None:
         self.of_task: dict[str, Need] = {}
+        """The largest need of each task. It is the estimate for its new executions."""
         self.table_bytes: dict[str, int] = {}
         """By task, the table of the latest execution that has waited or ended."""
         self.needs: dict[Execution, Need] = {}
+        """Those of the executions that have themselves found the queue short."""
         self.running: dict[Execution, set[str]] = {}
         """The executions that room is kept for, with the names of their refused checkpoints."""
         self.returned: set[Execution] = set()
@@ -108,6 +115,8 @@ class RoomBlocked:
             short.of_task[task] = max(estimate, short.of_task.get(task, estimate))
             names = short.running.setdefault(execution, set()) if execution.state in HELD else set()
             if refused in names:
+                # Its worker repeats the write instead of suspending. It must not keep a slot and
+                # a share of the limits from a holder.
                 release(execution)
             elif refused:
                 names.add(refused)

@@ -2,6 +2,9 @@
 
 The count is part of the entry that causes the event, so no failover loses or repeats one. Callers
 come here only if there is a rule.
+
+The death of a child is not counted at once, because its parent may catch the error and go on. The
+parent has *handled* it when it stores a further checkpoint, or succeeds.
 """
 
 from __future__ import annotations
@@ -43,10 +46,10 @@ class _Call(msgspec.Struct):
 def _stems_from_notification(payload: bytes) -> bool:
     """Whether a notification's task has created the job. Counting its death would be a loop."""
     if NOTIFICATION_HEADER.encode() not in payload:
-        return False
+        return False  # a search of the bytes saves decoding almost every payload
     try:
         return NOTIFICATION_HEADER in msgspec.msgpack.decode(payload, type=_Call).headers
-    except (ValueError, RecursionError):
+    except (ValueError, RecursionError):  # a payload can be anything, and a rule must not raise
         return False
 
 
@@ -102,6 +105,7 @@ def leaves_memory(store: Store, dead: Execution) -> None:
 
 
 def _awaits_ancestor(store: Store, dead: Execution) -> bool:
+    """Whether a death is still uncounted, because an unfinished ancestor may yet handle it."""
     while _may_be_handled(dead):
         link = None if dead.table is None else dead.table.parent
         parent = None if link is None else store.execution(link.job, link.nominal_ms)
@@ -121,7 +125,7 @@ def _awaits_ancestor(store: Store, dead: Execution) -> bool:
 
 def _count_unhandled_children(store: Store, ended: Execution) -> None:
     unhandled = _unhandled_children(store, ended)
-    for child in unhandled:
+    for child in unhandled:  # the list grows meanwhile, so deep chains need no recursion
         _count_death(store, child)
         unhandled += _unhandled_children(store, child)
 

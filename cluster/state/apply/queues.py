@@ -44,7 +44,7 @@ def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
     known = store.configured.get(name)
     version = 0 if known is None else known.version
     before = DEFAULT_QUEUE_SETTINGS if known is None else known.settings
-    if operation.version not in (-1, version):
+    if operation.version not in (-1, version):  # -1 accepts any version
         return QueueConfigured(ChangeStatus.OTHER_VERSION, version, before)
     declared = store.declarations.queues.get(name)
     if operation.reset:
@@ -52,7 +52,7 @@ def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
     result = replace_settings(store, name, _changed(before, operation.change))
     is_applied = result.status in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED)
     if is_applied and operation.change.archive_keep_ms > 0:
-        store.configured[name].keeps_failures = False
+        store.configured[name].keeps_failures = False  # see `keep_failures`
     if is_applied and declared is not None and store.level >= feature_levels.LASTING_OVERRIDES:
         overrides = _overrides(declared, operation, result.settings)
         store.declarations.queues[name] = replace(declared, overrides=overrides)
@@ -60,7 +60,10 @@ def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
 
 
 def _cleared(settings: QueueSettings, declared: QueueSettings) -> QueueSettings:
-    """Quotas and archive limits that no code declares stay: their defaults might delete history."""
+    """Return the settings after a reset, which goes back to what code declares.
+
+    Quotas and archive limits that no code declares stay: their defaults might delete history.
+    """
     for name in LIMITS:
         if getattr(declared, name) or name in _DELIVERY_LIMITS:
             settings = replace(settings, **{name: getattr(declared, name)})
@@ -70,7 +73,10 @@ def _cleared(settings: QueueSettings, declared: QueueSettings) -> QueueSettings:
 def _overrides(
     declared: QueueDeclaration, operation: ConfigureQueue, settings: QueueSettings
 ) -> tuple[str, ...]:
-    """Removing a limit that no code declares overrides nothing."""
+    """Return the limits that an operator has set, which no later declaration lifts.
+
+    Removing a limit that no code declares overrides nothing.
+    """
     kept = () if operation.reset else declared.overrides
     return tuple(
         [
@@ -101,17 +107,22 @@ def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueC
         del store.configured[name]
         store.configured_names.remove(name)
         return QueueConfigured(ChangeStatus.CHANGED, 0, settings)
+    # Versions come from one counter, so none returns after a queue's settings were removed.
     version = store.counters.configured
     configured = ConfiguredQueue(settings, version)
     if known is not None and settings.archive_keep_ms == before.archive_keep_ms:
         configured.keeps_failures = known.keeps_failures
     if settings.state == PAUSED and store.level >= feature_levels.PAUSE_TIMES:
-        configured.paused_ms = (0 if known is None else known.paused_ms) or store.log_time_ms
-    if (rate := settings.rate_limit) is not None:
+        paused_before_ms = 0 if known is None else known.paused_ms
+        configured.paused_ms = paused_before_ms or store.log_time_ms
+    rate = settings.rate_limit
+    if rate is not None:
+        # The recent starts are carried over, or each change of the settings would allow a burst.
         meter = None if known is None else known.meter
         now_ms = store.log_time_ms
         configured.meter = RateMeter(rate) if meter is None else meter.carried_over(rate, now_ms)
-        store.start_windows += int(configured.has_window)
+        if configured.has_window:
+            store.start_windows += 1
     if known is None:
         store.configured_names.add(name)
     store.configured[name] = configured
@@ -147,19 +158,25 @@ def _without_default_burst(settings: QueueSettings) -> QueueSettings:
 
 def _changed(before: QueueSettings, change: QueueChange) -> QueueSettings:
     rate = before.rate_limit
-    if change.rate_limit is not None:
+    if change.rate_limit is not None:  # a rate of no executions removes the limit
         rate = change.rate_limit if change.rate_limit.executions else None
-    of_key = change.max_concurrency_per_key
     return QueueSettings(
-        change.state or before.state,
-        before.max_concurrency if change.max_concurrency == -1 else change.max_concurrency,
-        before.max_concurrency_per_key if of_key == -1 else of_key,
-        rate,
-        before.archive_keep_ms if change.archive_keep_ms == -1 else change.archive_keep_ms,
-        before.archive_max_bytes if change.archive_max_bytes == -1 else change.archive_max_bytes,
-        before.max_pending if change.max_pending == -1 else change.max_pending,
-        before.max_bytes if change.max_bytes == -1 else change.max_bytes,
+        state=change.state or before.state,
+        max_concurrency=_given_or(change.max_concurrency, before.max_concurrency),
+        max_concurrency_per_key=_given_or(
+            change.max_concurrency_per_key, before.max_concurrency_per_key
+        ),
+        rate_limit=rate,
+        archive_keep_ms=_given_or(change.archive_keep_ms, before.archive_keep_ms),
+        archive_max_bytes=_given_or(change.archive_max_bytes, before.archive_max_bytes),
+        max_pending=_given_or(change.max_pending, before.max_pending),
+        max_bytes=_given_or(change.max_bytes, before.max_bytes),
     )
+
+
+def _given_or(given: int, before: int) -> int:
+    """A change leaves a setting alone with -1, because 0 is a value: it restores the default."""
+    return before if given == -1 else given
 
 
 def is_draining(store: Store, queue: str) -> bool:
@@ -199,7 +216,8 @@ def admit(store: Store, execution: Execution, claimed_ms: int) -> bool:
         right = key_right(execution, store.level)
         if store.durable.keys.capacity(job.queue, key, right, per_key, leased) <= 0:
             return False
-    if (meter := charged_meter(store, execution)) is not None:
+    meter = charged_meter(store, execution)
+    if meter is not None:  # the rate comes last, so that a refused lease is not charged
         if not meter.capacity(store.log_time_ms):
             return False
         meter.add(store.log_time_ms, claimed_ms, 1)

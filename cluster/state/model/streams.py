@@ -6,6 +6,9 @@ id therefore finds how many of its items are left, however much it has missed (d
 Items are packed into chunks, so a token costs little more than its bytes. A cut takes an id too. A
 reader's position is its last id and its length, so a node can also tell that it lags behind the
 reader. A reader that starts at the end carries the number of items that it has skipped.
+
+A chunk's *source* names the checkpoint or the call that has written it. When that step has to run
+again, its items are removed by that name, so that the stream does not have them twice.
 """
 
 from __future__ import annotations
@@ -60,6 +63,8 @@ class Stream:
 
     def append(self, items: Items) -> None:
         """Add items at the end."""
+        # A chunk is removed as a whole. So items join the last one only if it is not kept yet, and
+        # has their source. Their ids must also follow its own, with no removal in between.
         last = self.chunks[-1] if len(self.chunks) > self.kept else None
         if (
             last is None
@@ -95,6 +100,7 @@ class Stream:
         places = (place for place, one in chunks if is_discarded(one.source))
         first = next(places, len(self.chunks))
         kept = self.kept
+        # Readers know only cuts of the end. So the items that stay are added again, with new ids.
         for place, chunk in enumerate(self.cut(first), first):
             if not is_discarded(chunk.source):
                 self._add(chunk.source, chunk.count, chunk.data)
@@ -117,7 +123,7 @@ class Stream:
                 break
             offset = offset + len(chunk.data)
             count = count + chunk.count
-        rest = []
+        rest = []  # `offset` is now the agreeing bytes, counted from the start of each chunk
         for chunk in original:
             if chunk.end > count:
                 rest.append((min(chunk.end - count, chunk.count), chunk.data[max(offset, 0) :]))
@@ -204,4 +210,5 @@ class Streams:
 def chunk_bytes(chunk: Chunk | Items) -> int:
     """Return what a chunk is charged for."""
     source = chunk.source
-    return CHUNK_BYTES + len(source) * (1 if source.isascii() else 4) + len(chunk.data)
+    char_bytes = 1 if source.isascii() else 4  # the most that Python takes for a character
+    return CHUNK_BYTES + len(source) * char_bytes + len(chunk.data)

@@ -1,4 +1,12 @@
-"""The schedules that were put for a task: which jobs they are, and which options are their own."""
+"""The schedules that were put for a task: which jobs they are, and which options are their own.
+
+A *put* is a program's request to create or replace a named schedule. Such a schedule *follows* its
+task: when a deploy changes the task's options, the schedule gets them too (decision 0053). Only the
+options that the put has *given* itself, or that an edit has changed since, stay as they are.
+
+Its name begins with its *home*, the queue that it was put for. That stays when it follows its task
+to another queue, so the next put still finds it.
+"""
 
 from __future__ import annotations
 

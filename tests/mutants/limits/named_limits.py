@@ -61,8 +61,8 @@ RULES = (
         "claims-ignore-the-acquire",
         "The claim that ends a wait for an acquire is admitted with its uses.",
         f"{USAGE}::uses_of",
-        "if awaited is None else",
-        "if True else",
+        "if awaited is not None:",
+        "if False:",
         ["test_claim_of_a_suspended_execution_is_admitted_with_its_acquire"],
     ),
     Mutant(

@@ -245,8 +245,8 @@ RULES = (
         "retry-loses-the-overlap-slot",
         "A started occurrence keeps the overlap slot while it waits for a retry.",
         f"{OVERLAP}::place_in_line",
-        "2 if execution.token else 3",
-        "3",
+        "elif execution.token:",
+        "elif False:",
         ["test_occurrence_waiting_for_a_retry_keeps_the_overlap_slot"],
     ),
     Mutant(

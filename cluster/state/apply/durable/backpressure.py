@@ -4,7 +4,12 @@ It may fill the limit of its queue, and go beyond it as `overdraft` allows. What
 without a lease. Each shortage is listed for the leader, which delivers the execution again when
 `capacity` says that it has room.
 
-Below the feature level `DRAINING_BUDGET`, only the whole budget limits work in progress.
+What is stored beyond the limit is a *debt*. The debts of a queue share its *margin*. Beyond that,
+only the *holders* of the overdraft may grow. An execution that is *let through* was made one by the
+leader, because its queue had stalled.
+
+Below the feature level `DRAINING_BUDGET`, only the whole budget limits work in progress. The rules
+of earlier levels stay here, because an old journal must be applied as it was then.
 
 One child at a time counts as work in progress, and so does a message that a receive waits for. That
 child is exempt from `max_pending`, because waiting parents may be what fills it. Further children,
@@ -45,7 +50,9 @@ def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool =
     """Return whether an execution may grow by `size` bytes, which the caller then stores."""
     if store.level < feature_levels.DRAINING_BUDGET:
         return _take_from_budget(store, execution, size)
-    size = max(size, 1) + (TABLE_BYTES if execution.table is None else 0)
+    size = max(size, 1)
+    if execution.table is None:  # its first write also creates its table
+        size += TABLE_BYTES
     if not store.durable.debts and size <= budget.free_bytes(store, execution.job.queue):
         return True
     if not _has_room(store, execution, size, is_woken=is_woken):
@@ -78,7 +85,7 @@ def overshoot(store: Store, execution: Execution, size: int) -> bool:
         reserve = overdraft_bytes // 4 if is_small else 0
     if debts + size > reserve:
         return False
-    table_of(store, execution)
+    table_of(store, execution)  # creates the table, in which the debt is stored
     store.durable.add_debt(execution, size)
     return True
 
@@ -120,7 +127,8 @@ def refuse(store: Store, execution: Execution, size: int, name: str) -> ChangeSt
     """List a write for which there is no room, and return the limit that it has reached."""
     if store.level < feature_levels.DRAINING_BUDGET:
         return ChangeStatus.NO_MEMORY
-    size += TABLE_BYTES if execution.table is None else 0
+    if execution.table is None:
+        size += TABLE_BYTES
     store.durable.shortages.append(Shortage(execution, Need(size, refused=size), name))
     return budget.refusal(store, execution.job.queue, 0, size) or ChangeStatus.NO_MEMORY
 
@@ -166,7 +174,8 @@ def should_suspend(store: Store, execution: Execution, size: int) -> bool:
 def capacity(store: Store, execution: Execution, need: Need) -> int:
     """Return how many executions with this need may run at once, if this one is among them.
 
-    An estimate never keeps an execution from the overdraft: it may need less.
+    `need.size` may be an estimate from other executions of the task. It never keeps this one from
+    the overdraft, because this one may need less. Only the size of its own refused write does.
     """
     queue = execution.job.queue
     size = need.size
@@ -175,6 +184,7 @@ def capacity(store: Store, execution: Execution, need: Need) -> int:
         is_blocked = _step_verdict(store, execution, size) is ItemResult.NO_ROOM
         least = bounds.MAX_SETTING if table is not None and table.is_let_through else 1
         return 0 if is_blocked else max(budget.reserve_bytes(store, queue) // size, least)
+    # A child's result is stored by its parent, so it is the parent that needs the room.
     keeper = overdraft.parent_of(store, execution) if need.is_result else execution
     if keeper is None:
         return bounds.MAX_SETTING
@@ -205,7 +215,10 @@ def result_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
 
 
 def _step_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
-    """The oldest workflow of a queue never waits. Its step fails if the workflow is too large."""
+    """The oldest workflow of a queue never waits. Its step fails if the workflow is too large.
+
+    Only the end of a workflow frees its results, so if all of them waited, none would ever end.
+    """
     queue = execution.job.queue
     index = store.workflows
     freed = execution.size - (0 if execution.table is None else execution.table.debt)
@@ -247,8 +260,11 @@ def refusal_of_child(store: Store, parent: Execution, new: NewJob) -> ChangeStat
         return ChangeStatus.FULL
     if counts is not None and not counts.can_add_requirements(requires, store.level):
         return ChangeStatus.TOO_MANY_REQUIREMENTS
-    if parent.table is not None and parent.table.children and not parent.table.is_let_through:
-        if (refusal := budget.refusal(store, queue, 1, size)) is not None:
+    table = parent.table
+    is_further_child = table is not None and bool(table.children) and not table.is_let_through
+    if is_further_child:
+        refusal = budget.refusal(store, queue, 1, size)
+        if refusal is not None:
             note_refusal(store, parent, size)
         return refusal
     if store.level < feature_levels.DRAINING_BUDGET or overdraft.writes_left(store, queue, size):

@@ -20,7 +20,7 @@ from timeball.cluster.state.store import Store, count_key
 
 def change(store: Store, execution: Execution, wanted: Activity, heeds_pause: bool) -> Activity:
     """Apply a worker's request, and return the activity of its lease."""
-    if not execution.has_extra_state:
+    if execution.table is None:
         return Activity.ACTIVE
     # Other workers would wait for this until their time limit, and lose a message to it.
     if wanted is Activity.ACTIVE and heeds_pause and store.is_still():
