@@ -122,6 +122,13 @@ def test_the_list_of_decisions_is_complete() -> None:
     assert listed == {page.name for page in directory.glob("0*.md")}
 
 
+def test_the_changelog_has_a_heading_for_unreleased_changes_and_a_date_for_each_release() -> None:
+    text = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    first, *releases = re.findall(r"^## (.+)$", text, re.MULTILINE)
+    assert first == "Unreleased"
+    assert [x for x in releases if not re.fullmatch(r"[\d.]+ \(\d{4}-\d\d-\d\d\)", x)] == []
+
+
 def pages_under(entry: object) -> list[str]:
     """Return the paths in a part of the site's navigation."""
     if isinstance(entry, str):
