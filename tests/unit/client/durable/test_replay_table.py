@@ -75,7 +75,7 @@ def other_enqueue(_run, live):
     mail.enqueue(live("Monday", "Tuesday"))
 
 
-@row("leaves a loop of receives early, and the loop has only waited", answers=2)
+@row("leaves a loop early in which it has only called `receive`", answers=2)
 def waiting_loop(run, live):
     for _ in range(live(2, 1)):
         run.receive("answer")
@@ -83,7 +83,7 @@ def waiting_loop(run, live):
         run.checkpoint("ship", int)
 
 
-@row("leaves a loop of receives early, at one that timed out")
+@row("leaves a loop of reminders early, after a `receive` that timed out")
 def reminders(run, live):
     for number in range(2):
         with suppress(TimeoutError):
@@ -96,8 +96,7 @@ def reminders(run, live):
 
 
 @row(
-    'replaces the step before the only receive of a name, as "update contact" does '
-    '"create contact"',
+    'calls "update contact" in place of "create contact", before its only `receive`',
     answers=1,
 )
 def sign_up(run, live):
@@ -112,8 +111,8 @@ def other_text(_run, live):
 
 
 OTHER_QUESTION = (
-    "replaces the step before a receive whose name repeats, or by a step with the same first word "
-    'or another id, as "ask 2" does "ask 1"'
+    'calls "ask bob" in place of "ask ann", or "update 2" in place of "create 1", before a '
+    "`receive`; or replaces any step before a `receive` whose name repeats"
 )
 
 
@@ -137,8 +136,8 @@ def repeated_receive(run, live):
 
 
 OTHER_ACTION = (
-    'replaces the action on an answer between two receives of one name, as "pay 2" does "pay 1", '
-    'or "send parcel" does "send receipt"'
+    'calls "pay 2" in place of "pay 1", or "send parcel" in place of "send receipt", between two '
+    "receives of one name"
 )
 
 
