@@ -1,4 +1,17 @@
-"""Client methods of the worker protocol: claims, heartbeats and reports."""
+"""Client methods of the worker protocol: claims, heartbeats and reports.
+
+All of them are safe to repeat after a lost response: a node recognises a claim by its request id,
+and a report by its fencing token. They have connections of their own (`TrafficClass.LEASES`), so
+that a heartbeat never waits behind the program's enqueues.
+
+A claim whose response reaches no caller is *withdrawn*: the cluster ends it, and releases what it
+has granted. Otherwise each such job would wait for its lease to expire, and lose an attempt.
+Closing the connection is not enough, because the node may have responded already, and a proxy may
+keep the claim open.
+
+`facts.changes` declares that a method changes the cluster. A durable task's replay skips the
+changes that it has made before, but `logged=False` exempts these, which are a worker's own.
+"""
 
 from __future__ import annotations
 
@@ -89,6 +102,9 @@ class LeaseCalls(BaseClient):
             tasks=as_tags("tasks", tasks) or msgspec.UNSET,
         )
         body = encode_request(claim)
+        # These options go into the `Prefer` header: an older node ignores an unknown preference,
+        # but would reject an unknown field. The first says that the caller can load large values
+        # from the object store.
         preferences = [messages.PREFER_STORED]
         if prefetch:
             preferences.append("lease=reserved")
@@ -102,16 +118,24 @@ class LeaseCalls(BaseClient):
             preferences.append(f"apps={'+'.join(apps)}")
         if code:
             preferences.append(f"code={code}")
+        prefer = ", ".join(preferences)
         call = lease_call(
-            "/v1/claims", messages.Claimed, body, ", ".join(preferences), claim.wait_ms
+            "/v1/claims", messages.Claimed, body, prefer=prefer, wait_ms=claim.wait_ms
         )
         call = call._replace(on_timeout=partial(self._own_claims.note_timeout, claim_id))
-        if request_id:
+        if request_id:  # its caller may repeat it to get the same leases, so it is not withdrawn
             return await self._call(call, timeout_ms)
+        return await self._claim_or_withdraw(call, claim_id, timeout_ms)
+
+    async def _claim_or_withdraw(
+        self, call: HttpCall[messages.Claimed], claim_id: str, timeout_ms: Duration | None
+    ) -> messages.Claimed:
+        """Send a claim whose id only this client knows, so that nothing else can withdraw it."""
         with self._own_claims.watching(claim_id) as watch:
             try:
                 claimed = await self._call(call, timeout_ms)
             except asyncio.CancelledError:
+                # This waits briefly, because the event loop may end right after the cancellation.
                 await self._own_claims.withdraw_cancelled(claim_id, self._withdraw_briefly)
                 raise
             except OutcomeUnknown:
@@ -121,12 +145,17 @@ class LeaseCalls(BaseClient):
                 if self._is_blocking:  # the program is ending, and with it any thread
                     await withdraw_now(claim_id, self._withdraw_briefly)
                 raise
+        # A frozen node may still read a try that has timed out, and lease jobs for nobody.
+        # If a later try has got jobs, it is a mere repeat, and a withdrawal would release them.
         if watch.has_timed_out and not claimed.executions:
             await self._abandon_claim(claim_id)
         return claimed
 
     async def _abandon_claim(self, request_id: str) -> None:
-        """Withdraw a claim in the background."""
+        """Withdraw a claim in the background, so that the caller's deadline holds.
+
+        A blocking client runs these coroutines without an event loop, so it needs a thread.
+        """
         if not self._is_blocking:
             self._own_claims.withdraw_in_task(request_id, self._withdraw_briefly)
         elif isinstance(self._transport, HttpTransport):
@@ -196,13 +225,12 @@ class LeaseCalls(BaseClient):
         """
         results: list[messages.Heartbeat] = []
         for batch in in_batches(items):
-            body = encode_request({"items": batch})
-            path = "/v1/executions/heartbeat"
             call = HttpCall(
-                "POST",
-                path,
-                messages.HeartbeatAnswers,
-                body,
+                method="POST",
+                path="/v1/executions/heartbeat",
+                response_type=messages.HeartbeatAnswers,
+                body=encode_request({"items": batch}),
+                # It only extends leases, so a lost response leaves no outcome in doubt.
                 writes=False,
                 traffic=TrafficClass.LEASES,
             )
@@ -212,12 +240,15 @@ class LeaseCalls(BaseClient):
     async def _report(
         self, verb: str, items: Sequence[_Held], timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
+        """Send reports in as many requests as their number and their size need."""
         results: list[messages.Report] = []
         for batch, count in encode_batches(items):
             body = encode_request({"items": batch})
+            # Nearly all reports are accepted, so a minimal response lists only the others.
             call = lease_call(f"/v1/executions/{verb}", messages.Reports, body, "return=minimal")
             reported = (await self._call(call, timeout_ms)).results
-            results += _expand_minimal(reported, items[len(results) : len(results) + count])
+            sent = items[len(results) : len(results) + count]
+            results += _expand_minimal(reported, sent)
         return results
 
 
@@ -229,10 +260,15 @@ def lease_call(
     path: str, kind: type[T], body: bytes, prefer: str = "", wait_ms: int = 0
 ) -> HttpCall[T]:
     """Build a write that a node recognises by its request id or its fencing tokens."""
-    traffic = TrafficClass.LEASES
-    repeat = Repeat.ALWAYS_SAFE
     return HttpCall(
-        "POST", path, kind, body, prefer=prefer, wait_ms=wait_ms, traffic=traffic, repeat=repeat
+        method="POST",
+        path=path,
+        response_type=kind,
+        body=body,
+        prefer=prefer,
+        wait_ms=wait_ms,
+        traffic=TrafficClass.LEASES,
+        repeat=Repeat.ALWAYS_SAFE,
     )
 
 
@@ -241,7 +277,8 @@ def _expand_minimal(
 ) -> list[messages.Report]:
     """Return one result per item from a minimal response, which omits accepted reports.
 
-    `Prefer` is only a hint, so the response may also be a full one.
+    `Prefer` is only a hint, so the response may also be a full one. Only the reports of a minimal
+    response have a `place`, their index among the items. It is removed, so both look the same.
     """
     if reported and reported[0].place is None:
         return reported

@@ -4,6 +4,9 @@ async def …                       "loop"     a task in the worker's event loop
 def …                             "thread"   a thread of a bounded pool
 def …, with run_in="process"      "process"  a separate process
 
+`worker/runner.py` gives a plain handler to a `ThreadPool`, whose thread calls `call_plain`. The
+outcome returns to the event loop through a `Mailbox`.
+
 Context variables follow a handler into a thread, but not into a process. Middleware, which runs in
 the worker, sets `PROCESS_SCOPE` instead, and the process enters that scope around the handler.
 """
@@ -31,7 +34,7 @@ RunIn = Literal["loop", "thread", "process"]
 Handler = Callable[[ExecutionContext], Any]
 """A plain or async function that takes an `ExecutionContext`. Its return value is stored."""
 Scope = Callable[[], AbstractContextManager[object]]
-"""Must be picklable."""
+"""Must be picklable, because it is sent to the process together with the handler."""
 
 PROCESS_SCOPE: ContextVar[Scope | None] = ContextVar("timeball.process_scope", default=None)
 log = logging.getLogger("timeball.worker")
@@ -45,7 +48,11 @@ class HandlerSpec(NamedTuple):
 
 
 def handling(function: Handler, run_in: RunIn | None, what: str = "the handler") -> HandlerSpec:
-    """Decide where a handler runs. Raises TypeError or ValueError if it cannot run there."""
+    """Decide where a handler runs. Raises TypeError or ValueError if it cannot run there.
+
+    Calling a generator or an async function in a thread only creates an object, and runs none of
+    its body. So such a mistake is refused here, where the handler is defined, and not in each job.
+    """
     if not callable(function):
         raise TypeError(
             f"{what} must be a function that takes an ExecutionContext, got {function!r}"
@@ -66,14 +73,19 @@ def handling(function: Handler, run_in: RunIn | None, what: str = "the handler")
 
 def is_async(function: Callable[..., object]) -> bool:
     """Return whether a function or callable object is async."""
+    # `inspect` does not recognise an object whose `__call__` is async.
     call = getattr(function, "__call__", None)  # noqa: B004 - inspected, not a callable check
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)
 
 
 def check_importable(chosen: HandlerSpec, what: str = "the handler") -> HandlerSpec:
-    """Return `chosen`. Raises TypeError if it runs in a process that could not import it."""
+    """Return `chosen`. Raises TypeError if it runs in a process that could not import it.
+
+    The process gets the handler as a pickle, which only names it. This is no part of `handling`,
+    because a decorator calls that before the function's name is bound in its module.
+    """
     if chosen.run_in == "process":
-        import pickle  # slow to import
+        import pickle  # only here, because every program that defines a task would pay for it
 
         try:
             pickle.dumps(chosen.function)
@@ -86,20 +98,28 @@ def check_importable(chosen: HandlerSpec, what: str = "the handler") -> HandlerS
 
 
 def call_plain(function: Handler, context: ExecutionContext) -> object:
-    """Call a plain handler in this thread, as the current execution."""
+    """Call a plain handler in this thread, as the current execution.
+
+    Each job has its own context variables, so `CURRENT` needs no reset. The stack of a
+    timed-out handler is found by this frame's variable `context`; see `timeouts.py`.
+    """
     CURRENT.set(context)
     context.handler = function
+    # This tells a durable run which thread is its own, and a stopped worker that it still runs.
     HANDLER_THREADS[context] = threading.current_thread()
     try:
         result = function(context)
     finally:
         del HANDLER_THREADS[context]
+    # A plain wrapper around an async function passes `handling`, but none of its work was done.
+    # Most handlers return None, which is faster to test.
     if result is not None and inspect.iscoroutine(result):
-        result.close()
+        result.close()  # or Python would also warn that it was never awaited
         raise TypeError("the handler is a plain function that returned a coroutine: make it async")
     if context.durable is not None:
-        context.durable.check()
-    if context.follow_ups is not None:  # it may have added some in an event loop of its own
+        context.durable.check()  # raises if it must not succeed, as when it has caught a suspension
+    if context.follow_ups is not None:
+        # If it has added some in an event loop of its own, their enqueue hooks are still to run.
         context.follow_ups.finish_blocking()
     return result
 
@@ -120,6 +140,9 @@ class ThreadPool:
 
     The standard library's pool keeps a program from ending while a handler hangs. These are daemon
     threads: a stopping worker abandons a handler that does not end, and its lease expires.
+
+    Only the event loop's thread calls the methods, so the counters need no lock. There is a thread
+    for all submitted work, so none waits behind a handler. Threads stay until `close`.
     """
 
     def __init__(self, name: str) -> None:
@@ -134,6 +157,7 @@ class ThreadPool:
         Raises RuntimeError if the system cannot start another thread.
         """
         if self._busy >= self._threads:
+            # The thread starts before anything is counted, so a failure leaves the pool as it was.
             name = f"{self._name}-{self._threads + 1}"
             threading.Thread(target=self._serve, name=name, daemon=True).start()
             self._threads += 1
@@ -150,6 +174,8 @@ class ThreadPool:
             self._work.put(None)
 
     def _serve(self) -> None:
+        # A real new thread has no event loop. Only the first one warns, which may run before or
+        # after `submit` has counted it.
         if self._threads <= 1 and current_loop() is not None:
             log.warning(
                 "gevent has patched this process, so plain tasks run in the thread of the worker's "
@@ -158,11 +184,18 @@ class ThreadPool:
             )
         while (work := self._work.get()) is not None:
             work()
-            del work
+            del work  # or an idle thread would keep its last job's values
 
 
 class Mailbox:
-    """Passes calls from threads to an event loop, with one wake-up for all that accumulate."""
+    """Passes calls from threads to an event loop, with one wake-up for all that accumulate.
+
+    `call_soon_threadsafe` would take a system call for each job. It would also hide the outcomes
+    from the watchdog, the thread that reports them while the loop is blocked; see `pending`.
+
+    No lock is needed: a call is queued before `_woken` is read, and `_drain` clears that before it
+    counts the calls. At worst, two threads both wake the loop.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._wake = partial(post, loop, self._drain)
@@ -182,6 +215,7 @@ class Mailbox:
 
     def _drain(self) -> None:
         self._woken = False  # first, so that a call that arrives during the drain is not missed
+        # Later calls wait for the next drain, or busy threads could keep the loop here for ever.
         for _ in range(len(self._calls)):
             callback, arguments = self._calls.popleft()
             callback(*arguments)

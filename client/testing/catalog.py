@@ -13,7 +13,7 @@ from timeball.client.runtime import django_project
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.endings import defined_task
 from timeball.client.tasks.queues import queue_declarations
-from timeball.client.tasks.routing import tasks_in
+from timeball.client.tasks.served import tasks_in
 
 Tasks: TypeAlias = "App | Iterable[Task[..., Any] | App | Any]"
 """An app, or a list of tasks, apps and Django tasks."""

@@ -1,4 +1,22 @@
-"""Keeps a worker's leases alive with heartbeats, and enforces their local deadlines."""
+"""Keeps a worker's leases alive with heartbeats, and enforces their local deadlines.
+
+A lease is kept from its arrival until its report is acknowledged. Its first heartbeat is due after
+a third of its duration, so a short job needs none, and two may fail before the lease ends.
+
+A lease's *deadline* is its end or its attempt's timeout, whichever is first. It is counted from the
+moment at which the claim or heartbeat was sent. The cluster counts from later, so a worker that is
+cut off interrupts its handler before another worker gets the job. A lease ends early in two ways:
+
+    lost      the cluster has said so; the handler's outcome is not reported
+    lapsed    it has only run out here; the cluster accepts an outcome until it leases the job again
+
+A *freeze* is a time in which this process did not run, as under `docker pause`. The cluster may
+have been frozen too, and then keeps the lease. So a lease is *in doubt* after a freeze, until a
+heartbeat is answered.
+
+The *watchdog* is a thread that calls this module while the event loop is blocked. That is why
+`leases` is copied before each loop over it, and why the logger is one that cannot block.
+"""
 
 from __future__ import annotations
 
@@ -22,23 +40,33 @@ log = DeferringLogger("timeball.worker")
 PROGRESS_MS = 1_000
 """New progress is sent this long after the previous heartbeat at the earliest."""
 _BATCH_FRACTION = 18
-"""Heartbeats that are due within this fraction of a lease share a request."""
-_MAX_SLEEP_MS = 60_000
+"""A heartbeat may go early by this fraction of its lease, so that it shares a request."""
+_MIN_RETRY_MS = 50
 WATCH_AFTER_MS = 50
 """Only a lease that is held this long is worth a request that waits for cancellations."""
 _WATCH_MS = 10_000
+_WATCH_RETRY_MS = 1_000
+_OLD_NODE_RETRY_MS = 60_000
+"""A node that lacks the route for cancellations gets it only with an upgrade."""
 _ANNOUNCE_STOP_MS = 100
 """Jobs that end within this time need no heartbeat to announce a stop."""
 _NOT_HELD = ("lost", "finished", "unknown")
 
 
 class LeaseKeeper:
-    """Sends the heartbeats of all leases, with at most one request in flight.
+    """Sends the heartbeats of all leases. The worker's loop has at most one request in flight.
 
     The callbacks run in the worker's loop. `interrupted` gets a lease that was lost or whose job
     was cancelled, `frozen` those that expired because this process did not run, `wanted` a
     buffered one that an idle worker could run, and `denied` the rejection of the API key. Unless
     they say otherwise, plain methods work in any thread.
+
+    `run` sleeps until `_wake_ms`, so whatever brings a heartbeat or a deadline forward must call
+    `_wake_by`. A `beat_due_ms` of `NEVER_MS` means that the API key has been rejected.
+
+    Example, with a lease of 9 s and a claim that was sent at 0: the deadline is 9, and a heartbeat
+    is due at 3. Its response moves the deadline to 12, however late it arrives. If all heartbeats
+    from 6 on fail, the lease lapses at 12, and its handler is interrupted.
     """
 
     def __init__(
@@ -52,12 +80,17 @@ class LeaseKeeper:
         hold_timeouts: bool = True,
     ) -> None:
         self.holds_timeouts: bool | None = None if hold_timeouts else False
-        """Whether a lease outlasts its timeout; None until the cluster has said so."""
+        """Whether a lease outlasts its timeout; None until the cluster has said so.
+
+        A thread cannot be cancelled. So the worker takes the timeout over from the cluster, and
+        keeps the lease until the handler has stopped. Otherwise the retry would run beside it.
+        """
         self.on_interrupt: Callable[[Lease], None] = lambda _: None
         """Like `interrupted`, but called at once, in any thread."""
         self.on_next_lease: Callable[[], None] | None = None
-        """Called when leases arrive, while it is set."""
-        self._hold_timeouts = hold_timeouts
+        """Called when leases arrive. The watchdog sets it while it rests."""
+        self._wants_timeouts = hold_timeouts
+        # An older node rejects these fields of a heartbeat, which are then omitted for a while.
         self._reports_timeout = NewerField("reports_timeout")
         self._stopping_field = NewerField("stopping")
         self._is_stopping = False
@@ -72,6 +105,7 @@ class LeaseKeeper:
         self._loop = asyncio.get_running_loop()
         self._clock = clock_of(self._loop)
         self._checked_ms = self.now_ms()
+        """When the deadlines were last checked. A long gap reveals a freeze."""
         self._beating = False
         self._failures = 0
         self._has_leases = asyncio.Event()
@@ -91,8 +125,9 @@ class LeaseKeeper:
             if lease.beat_due_ms < first_ms:
                 first_ms = lease.beat_due_ms
         self._wake_by(first_ms)
-        if (arrived := self.on_next_lease) is not None:
-            arrived()
+        on_next_lease = self.on_next_lease  # read once, because the watchdog may clear it
+        if on_next_lease is not None:
+            on_next_lease()
 
     def drop(self, lease: Lease) -> None:
         """Stop keeping a lease alive."""
@@ -122,10 +157,12 @@ class LeaseKeeper:
     def cancel_token(self, token: int, cleans_up: bool, overdue: bool) -> None:
         """Interrupt the handler of a cancelled job.
 
-        With `cleans_up`, it may store the checkpoints whose functions cannot be stopped. That ends
-        with the next call without it, and only then does the time until it is stuck begin.
+        `cleans_up` means that a durable task will get another lease to undo its work. It may first
+        store the checkpoints whose functions cannot be stopped, so that the clean-up knows of them.
+        That time ends with the next call without `cleans_up`. Repeated calls change nothing.
         """
-        if (lease := self.leases.get(token)) is None:
+        lease = self.leases.get(token)
+        if lease is None:
             return
         context = lease.context
         if not cleans_up and (context.may_finish or not context.cancelled):
@@ -134,7 +171,9 @@ class LeaseKeeper:
         elif cleans_up and not context.must_stop:
             context.cancel(may_finish=True, overdue=overdue)
             if lease.cancellable and context.durable is not None:
+                # Its task is cancelled at once. It ends by suspending, and the clean-up follows.
                 context.durable.suspend(Suspension(context.execution_id, token, delay_ms=0))
+            # Not `_interrupt`, which would start the time after which the handler counts as stuck.
             post(self._loop, self._interrupted, lease)
 
     def beat_by(self, lease: Lease, at_ms: int) -> None:
@@ -149,7 +188,7 @@ class LeaseKeeper:
             yield
             return
         lease.pause_timeout(self.now_ms())
-        self.beat_by(lease, self.now_ms())
+        self.beat_by(lease, self.now_ms())  # only a heartbeat's response moves the deadline
         try:
             yield
         finally:
@@ -158,7 +197,10 @@ class LeaseKeeper:
 
     @contextlib.contextmanager
     def importing(self, token: int) -> Iterator[None]:
-        """Give a process's imports a limit of their own, in place of the attempt's timeout."""
+        """Give a process's imports a limit of their own, in place of the attempt's timeout.
+
+        Otherwise an import that takes longer than the timeout would kill every attempt.
+        """
         lease = self.leases.get(token)
         now_ms = self.now_ms()
         if lease is None or lease.context.must_stop:
@@ -167,7 +209,7 @@ class LeaseKeeper:
         left_ms = lease.limit_ms - now_ms
         lease.context.notes[IMPORTING_NOTE] = True
         lease.limit(now_ms + max(left_ms, IMPORT_MS))
-        self.beat_by(lease, now_ms)  # which moves its deadline
+        self.beat_by(lease, now_ms)  # only a heartbeat's response moves the deadline
         try:
             yield
         finally:
@@ -180,7 +222,8 @@ class LeaseKeeper:
         """Send the new progress of a lease soon."""
         lease = self.leases.get(token)
         if lease is not None and lease.progress_due_ms == NEVER_MS:
-            lease.progress_due_ms = due_ms = max(self.now_ms(), lease.beat_sent_ms + PROGRESS_MS)
+            due_ms = max(self.now_ms(), lease.beat_sent_ms + PROGRESS_MS)
+            lease.progress_due_ms = due_ms
             self._wake_by(due_ms)
 
     async def run(self) -> None:
@@ -188,13 +231,19 @@ class LeaseKeeper:
         async with asyncio.TaskGroup() as group:
             while True:
                 self.enforce_deadlines()
-                if not self._beating and (due := self.due()):
+                due = [] if self._beating else self.due()
+                if due:
                     self._beating = True
+                    # In the background, so that a slow response delays no deadline.
                     group.create_task(self._beat_in_background(due))
                 await self._sleep()
 
     async def watch_cancellations(self, worker: str) -> None:
-        """Bring the heartbeat of a cancelled lease forward. If this fails, it comes when due."""
+        """Wait for cancellations with long polls, so that a handler stops at once.
+
+        A cancellation only brings the lease's heartbeat forward, whose response decides. So if this
+        fails, nothing is lost: the heartbeat comes when it is due.
+        """
         after = 0
         while True:
             await self._wait_for_long_lease()
@@ -202,7 +251,8 @@ class LeaseKeeper:
                 cancelled = await self._client.cancellations(worker, after=after, wait_ms=_WATCH_MS)
             except TimeballError as error:
                 log.debug("could not wait for cancellations: %s", error)
-                await asyncio.sleep((_MAX_SLEEP_MS if lacks_route(error) else 1_000) / 1_000)
+                pause_ms = _OLD_NODE_RETRY_MS if lacks_route(error) else _WATCH_RETRY_MS
+                await asyncio.sleep(pause_ms / 1_000)
                 continue
             after = cancelled.applied_index
             unknown = self._beat_now(cancelled.tokens)
@@ -210,6 +260,7 @@ class LeaseKeeper:
             self._beat_now(unknown)  # the response to their claim may have been slower
 
     async def _wait_for_long_lease(self) -> None:
+        """Return when the oldest lease has been kept for `WATCH_AFTER_MS`."""
         while True:
             arrivals = [lease.arrived_ms for lease in list(self.leases.values())]
             if not arrivals:
@@ -222,37 +273,50 @@ class LeaseKeeper:
 
     def _beat_now(self, tokens: list[int]) -> list[int]:
         """Send the heartbeats of the leases with these tokens. Return the other tokens."""
-        for lease in filter(None, map(self.leases.get, tokens)):
-            self.beat_by(lease, self.now_ms())
+        for token in tokens:
+            lease = self.leases.get(token)
+            if lease is not None:
+                self.beat_by(lease, self.now_ms())
         return [token for token in tokens if token not in self.leases]
 
     def enforce_deadlines(self) -> None:
-        """Give up the leases whose local deadline has passed."""
+        """Interrupt the handlers whose local deadline has passed."""
         now_ms = self.now_ms()
         frozen = []
         for lease in list(self.leases.values()):
             if self._was_frozen(lease, now_ms):
-                lease.outlast_freeze(now_ms)
-            if lease.deadline_ms <= now_ms:
-                if self.holds_timeouts is False or not lease.outlast_timeout(now_ms):
-                    self.drop(lease)
-                if lease.in_doubt:
-                    frozen.append(lease)
-                lease.expire()
-                self._interrupt(lease)
-        self._checked_ms = now_ms  # last, because the watchdog's thread may be checking too
+                lease.outlast_freeze(now_ms)  # it is in doubt, and gets the time for one heartbeat
+            if lease.deadline_ms > now_ms:
+                continue
+            # After a mere timeout the heartbeats go on, until the handler has stopped.
+            is_kept = self.holds_timeouts is not False and lease.outlast_timeout(now_ms)
+            if not is_kept:
+                self.drop(lease)
+            if lease.in_doubt:
+                frozen.append(lease)
+            lease.expire()
+            self._interrupt(lease)
+        # This comes last, or the watchdog, if it is checking too, would miss the freeze.
+        self._checked_ms = now_ms
         if frozen:
             post(self._loop, self._frozen, frozen)
 
     def _was_frozen(self, lease: Lease, now_ms: int) -> bool:
-        """Whether a freeze has kept a started lease from its heartbeat."""
+        """Whether a freeze has kept a started lease from its heartbeat.
+
+        One that has not started needs no saving: it is released, which uses no attempt.
+        """
         if not lease.started or lease.beat_due_ms == NEVER_MS:  # or the key has been rejected
             return False
         unchecked_ms = now_ms - max(self._checked_ms, lease.arrived_ms)
         return has_missed_heartbeat(unchecked_ms, lease.delivery.lease_ms)
 
     def announce_stop(self) -> None:
-        """Say in the heartbeats that this worker cannot outwait a restart of the cluster."""
+        """Say in the heartbeats that this worker cannot outwait a restart of the cluster.
+
+        At a reboot, a single node and its workers are stopped together. The node then waits for
+        these leases, so that a job that ends a little later does not run again.
+        """
         self._is_stopping = True
         for lease in list(self.leases.values()):
             if lease.beat_due_ms != NEVER_MS:  # or the key has been rejected
@@ -277,7 +341,10 @@ class LeaseKeeper:
         ]
 
     def unanswered(self) -> list[Lease]:
-        """List the leases whose heartbeat has been due for a while, and has had no response."""
+        """List the leases whose heartbeat has been due for a while, and has had no response.
+
+        The watchdog repeats these on its own connection, in case the loop's are all in use.
+        """
         now_ms = self.now_ms()
         found = []
         for lease in list(self.leases.values()):
@@ -291,17 +358,20 @@ class LeaseKeeper:
     async def beat(self, due: list[Lease], client: Client) -> None:
         """Send one request with the heartbeats of these leases, and apply the response."""
         sent_ms = self.now_ms()
+        # A request that hangs must leave time for another before the shortest lease ends.
         timeout_ms = min(lease.delivery.lease_ms for lease in due) // BEATS_PER_LEASE
         try:
             beats, responses = await self._send(client, due, sent_ms, timeout_ms=timeout_ms)
         except ACCESS_ERRORS as error:
+            # No retry helps. The worker stops, and the leases last until their deadlines.
             for lease in due:
                 lease.beat_due_ms = NEVER_MS
             post(self._loop, self._denied, error)
             return
         except TimeballError as error:
             log.warning("%d heartbeats failed: %s", len(due), error)
-            pause_ms = Backoff(50, max(50, timeout_ms // 2)).draw_ms(self._failures, client.rng)
+            backoff = Backoff(_MIN_RETRY_MS, max(_MIN_RETRY_MS, timeout_ms // 2))
+            pause_ms = backoff.draw_ms(self._failures, client.rng)
             self._failures += 1
             for lease in due:
                 lease.beat_due_ms = self.now_ms() + pause_ms
@@ -310,7 +380,7 @@ class LeaseKeeper:
         frozen = []
         for lease, beat, response in zip(due, beats, responses, strict=True):
             if not (isinstance(beat, Beat) and beat.buffered):
-                lease.reserved = False
+                lease.reserved = False  # any other heartbeat starts the attempt in the cluster
             if lease.in_doubt and response.verdict in _NOT_HELD:
                 frozen.append(lease)
             self._apply(lease, response, sent_ms)
@@ -320,7 +390,11 @@ class LeaseKeeper:
             post(self._loop, self._instructed, instruction)
 
     async def confirm(self, late: list[Lease]) -> list[Lease]:
-        """Return those leases that are still held, of some that arrived after their deadline."""
+        """Return those leases that are still held, of some that arrived after their deadline.
+
+        A long poll can use up a lease or a timeout that is counted from the claim's start, although
+        the cluster has only just granted it. Without a response, none of them is safe to run.
+        """
         sent_ms = self.now_ms()
         try:
             _, responses = await self._send(self._client, late, sent_ms)
@@ -337,19 +411,21 @@ class LeaseKeeper:
     async def _send(
         self, client: Client, leases: list[Lease], now_ms: int, **options: int
     ) -> tuple[list[Hold | Beat], list[Heartbeat]]:
-        asks = self._hold_timeouts and not self._reports_timeout.is_omitted(now_ms)
+        """Send heartbeats, and again without a field that the node is too old for."""
+        takes_timeouts = self._wants_timeouts and not self._reports_timeout.is_omitted(now_ms)
         stopping = self._is_stopping and not self._stopping_field.is_omitted(now_ms)
-        beats = [lease.next_beat(now_ms, asks, stopping) for lease in leases]
+        beats = [lease.next_beat(now_ms, takes_timeouts, stopping) for lease in leases]
         try:
             responses = await client.heartbeat(beats, **options)
         except InvalidRequest as error:
-            if asks and self._reports_timeout.rejected_by(error, now_ms):
+            if takes_timeouts and self._reports_timeout.rejected_by(error, now_ms):
                 self.timeouts_refused()
             elif not (stopping and self._stopping_field.rejected_by(error, now_ms)):
                 raise
             return await self._send(client, leases, now_ms, **options)
         for lease, response in zip(leases, responses, strict=True):
-            if asks and lease.delivery.timeout_ms and response.lease_remaining_ms:
+            # Only a lease with a timeout has asked, and only one that is extended gets an answer.
+            if takes_timeouts and lease.delivery.timeout_ms and response.lease_remaining_ms:
                 self.holds_timeouts = response.reports_timeout
         return beats, responses
 
@@ -359,8 +435,9 @@ class LeaseKeeper:
 
     def _apply(self, lease: Lease, response: Heartbeat, sent_ms: int) -> None:
         if lease.delivery.token not in self.leases:
-            return
-        if response.verdict == "lost" and lease.in_doubt:  # its outcome may still be accepted
+            return  # it has ended meanwhile; if by its own report, "finished" is no loss
+        if response.verdict == "lost" and lease.in_doubt:
+            # It may only have expired in the freeze. So it lapses, and its outcome is still sent.
             self.drop(lease)
             lease.expire()
             self._interrupt(lease)
@@ -371,7 +448,8 @@ class LeaseKeeper:
         lease.extend(sent_ms, response.lease_remaining_ms)
         if response.paused:
             lease.paused_ms = self.now_ms()
-        elif lease.paused_ms is not None and sent_ms > lease.paused_ms:  # or it may be outdated
+        elif lease.paused_ms is not None and sent_ms > lease.paused_ms:
+            # A heartbeat that was sent before the pause became known cannot show that it is over.
             lease.paused_ms = None
         if response.verdict == "cancel_requested" or response.cleans_up:
             self.cancel_token(lease.delivery.token, response.cleans_up, response.overdue)
@@ -384,18 +462,22 @@ class LeaseKeeper:
             post(self._loop, self._wake.set)
 
     async def _sleep(self) -> None:
+        """Wait for the next deadline or heartbeat, or until `_wake` is set."""
         self._wake.clear()
         self._wake_ms = NEVER_MS  # so that a thread that changes a lease meanwhile wakes this task
         leases = list(self.leases.values())
         now_ms = self.now_ms()
         times = [lease.deadline_ms for lease in leases]
-        if self._beating:  # a longer sleep would look like a freeze
+        if self._beating:
+            # No heartbeat can go before the response, but a longer sleep would look like a freeze.
             times += [now_ms + lease.delivery.lease_ms // BEATS_PER_LEASE for lease in leases]
         else:
             times += [min(lease.beat_due_ms, lease.progress_due_ms) for lease in leases]
-        self._wake_ms = wake_ms = min(times, default=NEVER_MS)
+        wake_ms = min(times, default=NEVER_MS)
+        self._wake_ms = wake_ms
+        sleep_s = max(1, wake_ms - now_ms) / 1_000 if leases else None
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(1, wake_ms - now_ms) / 1_000 if times else None):
+            async with asyncio.timeout(sleep_s):
                 await self._wake.wait()
 
     async def _beat_in_background(self, due: list[Lease]) -> None:

@@ -1,10 +1,14 @@
-"""Sends a worker's reports in batches, and repeats them until they are acknowledged.
+"""Reports the starts and outcomes of a worker's attempts, and acts on the cluster's responses.
 
-The token makes a report safe to repeat, so a worker gives up on one only if its API key is
-rejected. Leases are kept alive until their report is acknowledged. A worker stops claiming while
-`MAX_UNACKNOWLEDGED` reports or `MAX_LARGE_RESULTS` large results are outstanding, which bounds its
-memory and the work that a crash repeats. Nor does it claim while an outcome is *overdue*, because
-its lease has lapsed: the claim could get the same job, which would make the report stale.
+A job leaves the worker here. A plain success goes from `complete` into a `ReportQueue`, which sends
+it in a batch and repeats it until a node responds. `_settle` then ends its heartbeats. Until then
+the lease is kept alive, so that a slow report does not make the job run again. Each kind of report
+has its own endpoint, and therefore its own queue.
+
+An outcome has *lapsed* if its lease has run out on this worker's clock. It is still sent, because
+the cluster accepts it until it leases the job again.
+
+A *large* value goes to the *object store*, if there is one, and the report carries a reference.
 """
 
 from __future__ import annotations
@@ -13,11 +17,10 @@ import asyncio
 import gc
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
-from random import Random
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -39,32 +42,27 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
-from timeball.client.transport.encoding import Parts
-from timeball.client.transport.failover import Backoff
 from timeball.client.worker.failures import FailureNotifier
-from timeball.client.worker.gathering import HOLD_S, may_wait_for_others
+from timeball.client.worker.gathering import may_wait_for_others
 from timeball.client.worker.lease import Lease
+from timeball.client.worker.report_queue import ReportQueue, Responses
 from timeball.client.worker.shared import Shared
 from timeball.client.worker.transfers import Transfers
 
 log = logging.getLogger("timeball.worker")
+# With these, `map` searches a batch without a Python call for each job.
 _refusal = attrgetter("refusal")
 _warnings = attrgetter("warnings")
 _stored_bytes = attrgetter("stored_bytes")
 
 MAX_UNACKNOWLEDGED = 6 * MAX_BATCH
+"""Claims stop at this many waiting outcomes. That bounds the work that a crash would repeat."""
 MAX_LARGE_RESULTS = 32
+"""Claims also stop at this many large results, which bounds the worker's memory."""
 _MAX_GARBAGE_BYTES = 32 * 1024 * 1024
-_REJECTED = (400, 413, 422)
-"""Statuses that blame the content of a request. Any other error may pass."""
-_BUSY_S = 0.05
-"""After this long without a report, a worker is idle."""
+"""The garbage collector is run each time that jobs with this much stored data have ended."""
 _NO_ROOM_S = 1.0
 """The pause before a suspension for which the cluster had no room is sent again."""
-
-Item = TypeVar("Item")
-Responses = Sequence[Report] | TimeballError
-"""One response per lease, the rejection of a single lease's report, or that of the API key."""
 
 
 class FollowUpsRefused(NonRetryable):
@@ -76,137 +74,6 @@ class FollowUpsRefused(NonRetryable):
 
 class CompletionRefused(Exception):
     """The cluster has failed an attempt, because it refused its follow-ups or its result."""
-
-
-class ReportQueue(Generic[Item]):
-    """One kind of report. `sending` gets each batch first, and `settled` once it is acknowledged.
-
-    One request is in flight, so batches grow with the round trip. Only a full batch goes beside it.
-    A report waits `gather_ms` for others only if the previous batch was sent just before it, and
-    the worker holds other leases. `held` counts the worker's leases. A report that is passed to
-    `put_delayed` leaves with the next other report, or after `HOLD_S`.
-    """
-
-    def __init__(
-        self,
-        send: Callable[[Sequence[Item]], Awaitable[list[Report]]],
-        settled: Callable[[list[Lease], Responses], None],
-        gather_ms: int,
-        rng: Random,
-        held: Callable[[], int] = lambda: 0,
-        sending: Callable[[list[Lease]], None] = lambda _: None,
-    ) -> None:
-        self.latency_s = 0.0
-        """Moving average of the time until a batch is acknowledged."""
-        self._send = send
-        self._settled = settled
-        self._gather_ms = gather_ms
-        self._held = held
-        self._sending = sending
-        self._busy_until_s = 0.0
-        self._rng = rng
-        self._leases: list[Lease] = []
-        self._items: list[Item] = []
-        self._in_flight = 0
-        self._batches: dict[int, tuple[list[Lease], list[Item]]] = {}
-        """The batches of reports in flight."""
-        self._sendable = asyncio.Event()
-        self._delay_timer: asyncio.TimerHandle | None = None
-        """Set while all of `_items` are held."""
-
-    def put(self, lease: Lease, item: Item) -> None:
-        self._leases.append(lease)
-        self._items.append(item)
-        if self._delay_timer is not None:
-            self._end_delay()
-        elif len(self._items) == (MAX_BATCH if self._in_flight else 1):
-            self._sendable.set()
-
-    def put_delayed(self, lease: Lease, item: Item) -> None:
-        """Like `put`, for a report that may wait for those of the worker's other leases."""
-        is_urgent = bool(self._items) and self._delay_timer is None
-        is_last = len(self._items) + 1 >= min(self._held() - self._in_flight, MAX_BATCH)
-        if is_urgent or is_last or not self._gather_ms:
-            self.put(lease, item)
-            return
-        self._leases.append(lease)
-        self._items.append(item)
-        if self._delay_timer is None:
-            self._delay_timer = asyncio.get_running_loop().call_later(HOLD_S, self._end_delay)
-
-    def _end_delay(self) -> None:
-        assert self._delay_timer is not None
-        self._delay_timer.cancel()
-        self._delay_timer = None
-        self._busy_until_s = 0.0  # they have gathered already
-        self._sendable.set()
-
-    def __len__(self) -> int:
-        return len(self._items) + self._in_flight
-
-    def pending(self) -> list[tuple[Lease, Item]]:
-        """List the reports that are not acknowledged; from any thread."""
-        batches = [*self._batches.values(), (self._leases, self._items)]
-        return [pair for leases, items in batches for pair in zip(leases, items, strict=False)]
-
-    async def run(self) -> None:
-        """Send reports until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            while True:
-                await self._sendable.wait()
-                if self._items and len(self._items) < MAX_BATCH and not self._in_flight:
-                    await asyncio.sleep(self._gather_ms / 1_000 if self._expects_more() else 0)
-                while len(self._items) >= (MAX_BATCH if self._in_flight else 1):
-                    leases = self._leases[:MAX_BATCH]
-                    items = self._items[:MAX_BATCH]
-                    del self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
-                    self._in_flight += len(items)
-                    self._batches[id(leases)] = leases, items
-                    group.create_task(self._deliver_and_measure(leases, items))
-                    del items  # a report holds its stored values
-                self._sendable.clear()
-
-    def _expects_more(self) -> bool:
-        delivery = self._leases[0].delivery
-        if delivery.step is not None or delivery.durable is not None:
-            return False  # the next steps, or a parent, may wait for it
-        is_busy = asyncio.get_running_loop().time() < self._busy_until_s
-        return is_busy and self._held() > len(self._items)
-
-    async def _deliver_and_measure(self, leases: list[Lease], items: list[Item]) -> None:
-        clock = asyncio.get_running_loop().time
-        sent_s = clock()
-        self._busy_until_s = sent_s + _BUSY_S
-        self._sending(leases)
-        await self._deliver(leases, items)
-        del self._batches[id(leases)]
-        took_s = clock() - sent_s
-        self.latency_s += (took_s - self.latency_s) / 4 if self.latency_s else took_s
-        if self._items and self._delay_timer is None:
-            self._sendable.set()
-
-    async def _deliver(self, leases: list[Lease], items: list[Item]) -> None:
-        """Settle a batch. Halve a rejected one to find the bad item."""
-        for places in (parts := Parts(range(len(items)))):
-            part = slice(places[0], places[-1] + 1)
-            responses = await self._responses(items[part])
-            is_bad = isinstance(responses, TimeballError) and responses.http_status in _REJECTED
-            if not (is_bad and parts.halve(places)):
-                self._in_flight -= len(places)
-                self._settled(leases[part], responses)
-
-    async def _responses(self, items: list[Item]) -> Responses:
-        """Send reports until they are acknowledged or rejected."""
-        failures = 0
-        while True:
-            try:
-                return await self._send(items)
-            except TimeballError as error:
-                if error.http_status in _REJECTED or isinstance(error, ACCESS_ERRORS):
-                    return error
-                log.warning("%d reports are not acknowledged yet: %s", len(items), error)
-                await asyncio.sleep(Backoff().draw_ms(failures, self._rng) / 1_000)
-                failures += 1
 
 
 class Reporter:
@@ -226,6 +93,7 @@ class Reporter:
         self.notifier = notifier
         self.cancel_claims: Callable[[], None] = lambda: None
         self._may_have_lapsed = False
+        """While this is False, no claim has to search the reports for a lapsed outcome."""
         self._shared = shared
         self._keeper = shared.keeper
         self._counts = shared.counts
@@ -234,45 +102,44 @@ class Reporter:
         self._keep_logs = shared.options.keep_logs
         self._waiters: dict[Callable[[], None], None] = {}
         client = shared.client
-        gather_ms = shared.options.gather_ms
-        settle = self._settle
         rng = client.rng
-        held = shared.keeper.leases.__len__
+        # A report may make another job due, so the fetchers stop delaying their claims before it.
         sending = shared.gathering.before_reports
-        self._starts = ReportQueue[Hold](self._send_starts, self._settle_starts, 0, rng)
+        # Only successes and failures wait for others. A job waits for each of the other reports.
+        # `ReportFallback` repeats a request without the fields that an older node rejects.
         self._successes = ReportQueue[Success](
-            ReportFallback[Success](client.complete),
-            self._settle_successes,
-            gather_ms,
-            rng,
-            held=held,
+            send=ReportFallback[Success](client.complete),
+            settled=self._settle_successes,
+            rng=rng,
+            gather_ms=shared.options.gather_ms,
+            count_leases=shared.keeper.leases.__len__,
             sending=sending,
         )
         self._failures = ReportQueue[Failure](
-            ReportFallback[Failure](client.fail),
-            partial(settle, "failed"),
-            gather_ms,
-            rng,
-            held=held,
+            send=ReportFallback[Failure](client.fail),
+            settled=partial(self._settle, "failed"),
+            rng=rng,
+            gather_ms=shared.options.gather_ms,
+            count_leases=shared.keeper.leases.__len__,
             sending=sending,
         )
+        self._starts = ReportQueue[Hold](self._send_starts, self._settle_starts, rng)
         self._releases = ReportQueue[Hold](
-            ReportFallback[Hold](client.release), partial(settle, "released"), 0, rng
+            ReportFallback[Hold](client.release), partial(self._settle, "released"), rng
         )
         self._suspensions = ReportQueue[Suspension](
-            ReportFallback[Suspension](self._send_suspensions),
-            self._settle_suspensions,
-            0,
-            rng,
+            send=ReportFallback[Suspension](self._send_suspensions),
+            settled=self._settle_suspensions,
+            rng=rng,
             sending=sending,
         )
-        self._declines = ReportQueue[Decline](self._send_declines, self._settle_declines, 0, rng)
+        self._declines = ReportQueue[Decline](self._send_declines, self._settle_declines, rng)
         self._if_refused: dict[Lease, Callable[[], None]] = {}
         self._large_results: set[Lease] = set()
         self._garbage_bytes = 0
         self.uploads: dict[asyncio.Task[None], Lease] = {}
         self._waiting_for_room = 0
-        """Refused suspensions that will be sent again."""
+        """Refused suspensions that will be sent again. A stopping worker must wait for them too."""
         self.queues: Sequence[ReportQueue[Any]] = (
             self._starts,
             self._successes,
@@ -296,13 +163,14 @@ class Reporter:
         return self._successes.pending()
 
     def on_lapsed_outcome(self) -> None:
-        """Stop claiming, because the lease of an outcome has lapsed."""
+        """Stop claiming: a claim could get the same job, which would make its report stale."""
         self._may_have_lapsed = True
         self.cancel_claims()
 
     def has_lapsed_outcome(self) -> bool:
         """Whether an outcome whose lease has lapsed waits for a node."""
         if self._may_have_lapsed:
+            # An upload waits for the store, whose outage must not stop the other jobs.
             waiting = set(self.unreported()).difference(self.uploads.values())
             self._may_have_lapsed = any(lease.context.has_lapsed() for lease in waiting)
         return self._may_have_lapsed
@@ -312,18 +180,24 @@ class Reporter:
         """False while too much is unacknowledged, or a claim could overtake a report."""
         if self._may_have_lapsed and self.has_lapsed_outcome():
             return False
+        # During an outage of the store, `postpone_for_store` bounds the large results instead.
         if len(self._large_results) >= MAX_LARGE_RESULTS and not self._transfers.are_waiting:
             return False
         outcomes = len(self._successes) + len(self._failures) + len(self._suspensions)
         outcomes += len(self._declines)
+        # Released jobs must be back in their queue first, or later ones would start before them.
         return outcomes < MAX_UNACKNOWLEDGED and not self._releases
 
     @property
     def commit_latency_s(self) -> float:
+        """The round trip of a completion. A claim's would include its wait for jobs."""
         return self._successes.latency_s
 
     def postpone_for_store(self, leases: list[Lease]) -> None:
-        """While too many values wait for the store, let it delay the jobs of their tasks only."""
+        """While too many values wait for the store, postpone the new jobs of the same tasks.
+
+        They would add to those values. The jobs of other tasks go on.
+        """
         results = self._large_results
         runs = self._transfers.paused_runs
         if len(results) + len(runs) >= MAX_LARGE_RESULTS and self._transfers.are_waiting:
@@ -337,7 +211,7 @@ class Reporter:
         self._waiters[callback] = None
 
     def start(self, lease: Lease) -> None:
-        """Report that an attempt starts."""
+        """Report the start of a reserved attempt. A last one runs only once this is accepted."""
         self._starts.put(lease, lease.id_and_token)
 
     def complete(self, lease: Lease, result: msgspec.Raw | None) -> None:
@@ -346,6 +220,7 @@ class Reporter:
         context = lease.context
         is_bare = context.follow_ups is None and context.output is None
         if is_bare and context.packed_progress is None and context.warnings is None:
+            # Most successes have nothing more, and `success_of` is too slow for every job.
             success = Success(delivery.execution_id, delivery.token, result, lease.started_wall_ms)
         else:
             success = self.success_of(lease, result)
@@ -365,8 +240,14 @@ class Reporter:
         fields = context.annotations()
         if context.follow_ups is not None:
             fields |= context.follow_ups.fields()
-        head = delivery.execution_id, delivery.token, result, lease.started_wall_ms
-        return Success(*head, output=self.output(lease), **fields)
+        return Success(
+            execution_id=delivery.execution_id,
+            token=delivery.token,
+            result=result,
+            started_ms=lease.started_wall_ms,
+            output=self.output(lease),
+            **fields,
+        )
 
     def _upload(
         self,
@@ -383,11 +264,12 @@ class Reporter:
             except TimeballError as error:
                 settled([lease], error)
 
-        self.uploads[task := asyncio.Task(upload())] = lease
+        task = asyncio.Task(upload())
+        self.uploads[task] = lease
         task.add_done_callback(self.uploads.pop)
 
     def release_uploads(self) -> None:
-        """Give up the outcomes that are not in the store yet, so that they use no attempt."""
+        """At a stop, release the jobs whose values are not stored. That uses no attempt."""
         for task, lease in self.uploads.items():
             if task.cancel():
                 log.warning("%s will run again: its value is not stored", self._describe(lease))
@@ -396,36 +278,48 @@ class Reporter:
     def output(self, lease: Lease, has_failed: bool = False) -> str:
         """Return what is stored of an attempt's output."""
         output = lease.context.output
+        if output is None:
+            return ""
         with_logs = self._keep_logs == "all" or (has_failed and self._keep_logs == "failed")
-        return output.text() if output is not None and (with_logs or output.of_command) else ""
+        # `keep_logs` is about log records. What a command has printed is always stored.
+        return output.text() if with_logs or output.of_command else ""
 
     def fail(self, lease: Lease, error: BaseException) -> None:
         """Log and report a failed attempt."""
         failure = self.failure_of(lease, error)
-        summary = f"{failure.error_type}: {failure.message}"
-        planned = failure.retry_after_ms is not None  # `RetryLater` is not an error
-        # Log handlers would render the exception itself, with any sensitive value in it.
-        remote = isinstance(error, RemoteError) or masker_of(lease.context) is not None
+        self._log_failure(lease, failure, error)
+        self.notifier.notify(lease, error)
+        # The output is read again, for the line that was just logged and what hooks have added.
+        output = self.output(lease, has_failed=True)
+        self._failures.put(lease, replace(failure, output=output, **lease.context.annotations()))
+
+    def _log_failure(self, lease: Lease, failure: Failure, error: BaseException) -> None:
+        text = f"{failure.error_type}: {failure.message}"
+        exc_info = None
+        # Log handlers would render the exception itself, with any sensitive value in it, whereas
+        # the report's backtrace is masked. An error from a process has only that text.
+        if isinstance(error, RemoteError) or masker_of(lease.context) is not None:
+            if failure.backtrace:
+                text = f"{text}\n{failure.backtrace.rstrip()}"
+        elif error.__traceback__ is not None:
+            exc_info = error
         has_attempts = not is_last_attempt(lease.context)
+        is_planned = failure.retry_after_ms is not None  # `RetryLater` is not an error
         log.log(
-            logging.INFO if planned and has_attempts else logging.ERROR,
+            logging.INFO if is_planned and has_attempts else logging.ERROR,
             "%s failed%s: %s",
             self._describe(lease),
             " and is not retried" if failure.non_retryable and has_attempts else "",
-            f"{summary}\n{failure.backtrace.rstrip()}" if remote and failure.backtrace else summary,
-            exc_info=None if remote or error.__traceback__ is None else error,
+            text,
+            exc_info=exc_info,
             extra=STORED,
         )
-        self.notifier.notify(lease, error)
-        # With the line that was just logged, and what the notifier has added.
-        output = self.output(lease, has_failed=True)
-        self._failures.put(lease, replace(failure, output=output, **lease.context.annotations()))
 
     def failure_of(self, lease: Lease, error: BaseException) -> Failure:
         """Return the report of a failure, with all that its handler has added."""
         return Failure(
-            lease.delivery.execution_id,
-            lease.delivery.token,
+            execution_id=lease.delivery.execution_id,
+            token=lease.delivery.token,
             started_ms=lease.started_wall_ms,
             output=self.output(lease, has_failed=True),
             **failed(error, lease.context)._asdict(),
@@ -439,7 +333,11 @@ class Reporter:
         self.notifier.notify_interrupted(lease)
 
     def decline(self, lease: Lease, report: Decline, if_refused: Callable[[], None]) -> None:
-        """Leave an execution to workers with other code, unless it has waited for long enough."""
+        """Leave an execution to workers with other code.
+
+        The cluster refuses once the job has waited for long enough. The lease then continues, and
+        `if_refused` is called.
+        """
         lease.finished = True
         self._if_refused[lease] = if_refused
         self._declines.put(lease, report)
@@ -453,7 +351,7 @@ class Reporter:
             durable.suspension, output=self.output(lease), **lease.context.annotations()
         )
         if not lease.has_called_handler:
-            report = replace(report, unstarted=True)
+            report = replace(report, unstarted=True)  # so it gives its share of rate limits back
         if report.value is not None and holds_values(report):
             self._upload(lease, report, self._suspensions, self._settle_suspensions)
         else:
@@ -470,13 +368,16 @@ class Reporter:
 
     def _acknowledged(self) -> None:
         waiters = self._waiters
-        self._waiters = {}
+        self._waiters = {}  # first, because a callback may register again
         for callback in waiters:
             callback()
 
     async def _send_starts(self, holds: Sequence[Hold]) -> list[Report]:
-        """Take over the timeouts first. The cluster would count them from the start's commit, and
-        a slow response or a blocked event loop could then end a last attempt that never ran."""
+        """Send starts, after a heartbeat by which the worker takes over their timeouts.
+
+        The cluster would count those from the start's commit. A slow response or a blocked event
+        loop could then end a last attempt that never ran.
+        """
         keeper = self._keeper
         leases = (keeper.leases.get(hold.token) for hold in holds)
         timed = [lease for lease in leases if lease is not None and lease.delivery.timeout_ms]
@@ -490,6 +391,7 @@ class Reporter:
         except TimeballError as error:
             if not (isinstance(error, Conflict) or lacks_route(error)):
                 raise
+        # The cluster is too old for declines. Treat that as a refusal, so that the jobs run.
         return [Report(x.execution_id, "stale", 409, refusal="too old") for x in declines]
 
     def _settle_declines(self, leases: list[Lease], responses: Responses) -> None:
@@ -514,16 +416,21 @@ class Reporter:
             return
         for place, lease in enumerate(leases):
             if isinstance(responses, TimeballError):
-                why = str(responses)
-            elif not (why := responses[place].refusal):
-                self._settle("suspended", [lease], [responses[place]])
+                self._fail_suspension(lease, str(responses))
                 continue
-            elif responses[place].status == 429:
-                log.warning("%s is not suspended yet: %s", self._describe(lease), why)
+            response = responses[place]
+            if not response.refusal:
+                self._settle("suspended", [lease], [response])
+            elif response.status == 429:
+                # The cluster's memory is full. That passes, and the lease continues meanwhile.
+                log.warning("%s is not suspended yet: %s", self._describe(lease), response.refusal)
                 self._waiting_for_room += 1
                 asyncio.get_running_loop().call_later(_NO_ROOM_S, self._suspend_again, lease)
-                continue
-            self.fail(lease, CheckpointError(f"the cluster has refused to suspend it: {why}"))
+            else:
+                self._fail_suspension(lease, response.refusal)
+
+    def _fail_suspension(self, lease: Lease, why: str) -> None:
+        self.fail(lease, CheckpointError(f"the cluster has refused to suspend it: {why}"))
 
     def _suspend_again(self, lease: Lease) -> None:
         self._waiting_for_room -= 1
@@ -539,22 +446,29 @@ class Reporter:
         if self._large_results:
             self._large_results.difference_update(leases)
         if isinstance(responses, TimeballError) and not isinstance(responses, ACCESS_ERRORS):
+            # This one report is invalid. A failure stores the reason, which an expiry would not.
             kind = ResultNotStored if leases[0].context.follow_ups is None else FollowUpsRefused
             self.fail(leases[0], kind(f"the cluster rejected it ({responses})"))
         elif isinstance(responses, TimeballError) or not any(map(_refusal, responses)):
             self._settle("completed", leases, responses)
         else:
             for lease, response in zip(leases, responses, strict=True):
-                if response.refusal:  # the cluster has failed the attempt
-                    name = self._describe(lease)
-                    what = "Result" if lease.context.follow_ups is None else "FollowUps"
-                    why = response.refusal
-                    log.error("%s failed: %sRefused: %s", name, what, why, extra=OBSERVED)
-                    self.notifier.notify_refusal(lease, CompletionRefused(why))
+                if response.refusal:
+                    self._note_refusal(lease, response.refusal)
                 self._settle("failed" if response.refusal else "completed", [lease], [response])
 
+    def _note_refusal(self, lease: Lease, why: str) -> None:
+        """Log a refused completion. The cluster has failed the attempt, so no report follows."""
+        what = "Result" if lease.context.follow_ups is None else "FollowUps"
+        log.error("%s failed: %sRefused: %s", self._describe(lease), what, why, extra=OBSERVED)
+        self.notifier.notify_refusal(lease, CompletionRefused(why))
+
     def _settle(self, outcome: str, leases: list[Lease], responses: Responses) -> None:
-        """Count acknowledgements. "finished" and "unknown" mean that it ended before: no error."""
+        """End the leases of reports that have had their response, and count them.
+
+        The verdicts "finished" and "unknown" are no errors: the execution has ended before, and may
+        have been deleted since, as when this report is a repeat.
+        """
         self._keeper.drop_all(leases)
         if isinstance(responses, ACCESS_ERRORS):
             self._shared.fail(responses)
@@ -581,12 +495,16 @@ class Reporter:
         self._acknowledged()
 
     def free_values(self, leases: list[Lease]) -> None:
-        """A context outlives its run, and the collector of reference cycles counts no bytes."""
+        """Free the values that these leases have loaded from the store, once no hook needs them.
+
+        A timer or a thread may keep a context long after its run. And the garbage collector counts
+        objects rather than bytes, so large values in reference cycles would pile up.
+        """
         for lease in filter(_stored_bytes, leases):
             self.notifier.after_hooks(lease, partial(self._free_values_of, lease))
 
     def _free_values_of(self, lease: Lease) -> None:
-        lease.context.delivery = lease.delivery
+        lease.context.delivery = lease.delivery  # which has references in place of the values
         lease.context.task_call = None
         if lease.context.durable is not None:
             lease.context.durable.free_checkpoints()

@@ -1,14 +1,25 @@
 """Calls the handlers of one queue in tasks, threads and processes, as its `Slots` allow.
 
-An async handler, or any handler under middleware, runs in a task of its own. Otherwise a
-thread takes the slot and runs buffered executions one after another, without waiting for the event
-loop in between.
+`Slots` calls `_launch` for a lease that has a slot, and gets its outcome back. There are two ways:
+
+    `_run_in_thread`   a plain handler. The thread then takes the next buffered lease, its
+                       *successor*, without waiting for the event loop in between.
+    `_run_in_task`     an async handler, and any that needs the loop, as for middleware or to load
+                       values from the object store. For a plain one, the task waits for a thread.
+
+A handler in a process takes the same ways: a thread sends it the job, and waits.
 
 A task for each handler keeps task-scoped state from reaching another job. Sharing one would save
 about 5 % of the system's CPU time at 10,000 jobs a second, which does not pay for detecting what a
 handler leaves behind. From Python 3.12 the tasks start eagerly, which saves about a tenth of a
 worker's CPU time for empty jobs. A process is sent one job at a time, so that a crash blames
 exactly one attempt.
+
+A *clean-up* is the lease that a durable task gets after its job was cancelled. The task is replayed
+up to where it was, and is cancelled there, so that its `finally` blocks can undo its work.
+
+For the stack of a handler that has timed out, `handlers/timeouts.py` searches this module's frames
+for a local variable named `context`.
 """
 
 from __future__ import annotations
@@ -44,7 +55,7 @@ from timeball.client.worker.transfers import Transfers
 _FREE_WAIT_S = 1.0
 """The limit of `_wait_until_freed`, in case the event loop has stopped."""
 _HAS_EAGER_TASKS = sys.version_info >= (3, 12)
-_TURN_S = 0.001
+_TIME_SLICE_S = 0.001
 """How long slots are refilled with handlers that never wait, before the loop does other work."""
 _REPLAY_SHARE = 0.75
 """How much of the time for a clean-up its replay may take to get to the cancellation."""
@@ -53,7 +64,8 @@ _REPLAY_SHARE = 0.75
 class HandlerRunner:
     """Runs the leases of `slots`.
 
-    `outside_loop` is entered around work in threads and processes; see `Environment`.
+    `outside_loop` is entered around work in threads and processes. A test's virtual cluster passes
+    one, because its clock must know of work that the event loop cannot see.
     """
 
     def __init__(
@@ -66,6 +78,7 @@ class HandlerRunner:
         environment: SlotEnvironment,
         transfers: Transfers,
     ) -> None:
+        # Under middleware a lease is routed inside the chain, which then sees routing errors too.
         self.slots = Slots(concurrency, None if middleware else route, self._launch, environment)
         self._calls = BatchCalls(self.slots, environment, transfers)
         self.before_replay: Callable[[ExecutionContext], Awaitable[None]] | None = None
@@ -75,8 +88,10 @@ class HandlerRunner:
         self._outside_loop = outside_loop
         self._loop = asyncio.get_running_loop()
         self._variables = contextvars.copy_context()
+        """Each handler gets a copy, so that none inherits the variables of an earlier one."""
         self._middleware = tuple(middleware)
         self._threads_pull = outside_loop is nullcontext
+        """Whether threads take leases themselves. A test's `outside_loop` needs a task instead."""
         self._threads = ThreadPool(f"{queue}-handler")
         self._processes = ProcessPool(f"{queue}-handler", self._loop, environment.access, run_over)
         self._mailbox = Mailbox(self._loop)
@@ -98,7 +113,10 @@ class HandlerRunner:
         self._processes.close()
 
     def ended_in_threads(self) -> list[tuple[Lease, Outcome]]:
-        """List the outcomes that the event loop has not taken yet; from any thread."""
+        """List the outcomes that the event loop has not taken yet; from any thread.
+
+        While the loop is blocked, the watchdog's thread reports them, or the jobs would run again.
+        """
         takers = (self.slots.leave, self._return_slot)
         return [(args[0], args[1]) for call, args in self._mailbox.pending() if call in takers]
 
@@ -107,6 +125,8 @@ class HandlerRunner:
             try:
                 self._threads.submit(partial(self._run_in_thread, lease))
             except RuntimeError as error:
+                # No thread could be started, which fails the attempt. At once, `finish` would
+                # launch the next buffered lease from here, and so on recursively.
                 self._loop.call_soon(self.slots.finish, lease, error)
         elif _HAS_EAGER_TASKS:
             self._unstarted.append(lease)
@@ -123,9 +143,13 @@ class HandlerRunner:
             self._loop.call_soon(self._start_tasks, context=self._variables)
 
     def _start_tasks(self) -> None:
-        """Start eager tasks. In `_launch`, each would run inside the one whose slot it takes."""
+        """Start eager tasks. In `_launch`, each would run inside the one whose slot it takes.
+
+        A handler that never waits ends at once, and its slot's next lease joins `_unstarted`.
+        Without the time slice, a long buffer would keep the loop from heartbeats and reports.
+        """
         unstarted = self._unstarted
-        until_s = self._clock() + _TURN_S
+        until_s = self._clock() + _TIME_SLICE_S
         try:
             while unstarted:
                 for _ in range(len(unstarted)):
@@ -150,45 +174,56 @@ class HandlerRunner:
         context = lease.context
         chosen = lease.handler
         outcome: Outcome
-        alarm = None
+        replay_timer = None
         try:
             lease.task = asyncio.current_task()
             slots.begin(lease)
-            if table := lease.delivery.durable:
-                if is_empty_cleanup(lease.delivery):
-                    context.start_durable().skip_replay()
-                if table.cancelled and table.cleanup_ms:
-                    by_s = (lease.arrived_ms + _REPLAY_SHARE * table.cleanup_ms) / 1_000
-                    alarm = self._loop.call_later(by_s - lease.began_s, _stop_replay, lease)
+            table = lease.delivery.durable
+            if table and table.cancelled:
+                replay_timer = self._begin_cleanup(lease, table.cleanup_ms)
             lease.cancellable = True
             CURRENT.set(context)
             if lease.needs_store:
                 await self._transfers.load_values(lease)
             if table and self.before_replay is not None:
-                await self.before_replay(context)
+                await self.before_replay(context)  # computes the digest of the task's code
             if chosen is not None and chosen.run_in == "loop":
+                # It was routed with its slot, so there is no middleware to call it through.
                 context.handler = chosen.function
                 result = await chosen.function(context)
             else:
                 result = await self._call_through_middleware(lease)
             if context.durable is not None:
-                context.durable.check()
+                context.durable.check()  # raises if it must not succeed, although it has returned
             if context.follow_ups is not None:
                 await context.follow_ups.finish()
             outcome = None if result is None else encode_result(result)
         except BaseException as error:  # noqa: BLE001 (even SystemExit fails only this attempt)
             outcome = _caught(error, context)
-        if alarm is not None:
-            alarm.cancel()
+        if replay_timer is not None:
+            replay_timer.cancel()
+        # Checkpoints in flight are stored before the report ends the lease. After `GeneratorExit`
+        # this coroutine is being closed, and must not await.
         if context.durable is not None and not isinstance(outcome, GeneratorExit):
             with suppress(asyncio.CancelledError):  # the lease was interrupted
                 await context.durable.drain(outcome)
             outcome = context.durable.end(outcome)
-        if not (self._closed or self._loop.is_closed()):
+        if not (self._closed or self._loop.is_closed()):  # else nothing sends reports any more
             slots.end(lease)
             slots.finish(lease, outcome)
 
+    def _begin_cleanup(self, lease: Lease, cleanup_ms: int) -> asyncio.TimerHandle | None:
+        """Return the timer that cuts a slow replay short, so that time is left to clean up."""
+        if is_empty_cleanup(lease.delivery):
+            # Raises the cancellation. With nothing to replay, the handler would do all its work.
+            lease.context.start_durable().skip_replay()
+        if not cleanup_ms:
+            return None
+        by_s = (lease.arrived_ms + _REPLAY_SHARE * cleanup_ms) / 1_000
+        return self._loop.call_later(by_s - lease.began_s, _stop_replay, lease)
+
     async def _run_call(self, call: BatchCall) -> None:
+        """Like `_run_in_task`, for the one call that the jobs of a batch share."""
         ended: object
         try:
             call.task = asyncio.current_task()
@@ -215,17 +250,18 @@ class HandlerRunner:
         """Route and run a handler: the innermost step of the middleware chain."""
         chosen = self._route(context)
         if chosen.run_in == "loop":
-            mark_as_root()
+            mark_as_root()  # middleware may have started this task, which is no branch of the run
             context.handler = chosen.function
             try:
                 return await chosen.function(context)
             except asyncio.CancelledError:
-                context.raise_if_lost()
+                context.raise_if_lost()  # so that middleware sees why, as `LeaseLost`
                 raise
         ended: asyncio.Future[object] = self._loop.create_future()
         variables = contextvars.copy_context()
         self._threads.submit(partial(variables.run, self._call_for_task, chosen, context, ended))
-        lease.cancellable = False  # the slot is occupied for as long as the thread is
+        # Cancelling this task would free the slot while the thread runs on.
+        lease.cancellable = False
         try:
             with self._outside_loop():
                 return await ended
@@ -238,12 +274,11 @@ class HandlerRunner:
         try:
             settle = partial(ended.set_result, self._call_blocking(chosen, context))
         except BaseException as error:  # noqa: BLE001 (the task that waits gets it)
-            ordinary = isinstance(
-                error, Exception | Suspended | BaseExceptionGroup
-            ) and not isinstance(error, StopIteration)
-            settle = partial(ended.set_exception, error if ordinary else HandlerExited(error))
+            settle = partial(ended.set_exception, _safe_for_future(error))
         self._mailbox.put(self._resume_task, ended, settle)
-        del ended, settle  # an error refers to this frame, which may outlast `free_frames`
+        # An error refers to this frame, which these would close to a reference cycle with the job's
+        # values. The loop clears an error's frames, but not one that is still running.
+        del ended, settle
 
     def _resume_task(self, ended: asyncio.Future[object], settle: Callable[[], None]) -> None:
         self._threads.finished()
@@ -275,12 +310,14 @@ class HandlerRunner:
             if lease.context.durable is not None:
                 outcome = lease.context.durable.end(outcome)
             now_s = slots.end(lease)
+            # After an error the thread takes none; see `_wait_until_freed`.
             successor = None if has_raised else slots.take_successor(now_s, lease)
             if successor is None or needs_committed_start(successor) or successor.runs_in_loop():
-                break
+                break  # only the loop can report a last attempt's start, or start a task
             self._mailbox.put(slots.leave, lease, outcome)
             lease = successor
         if lease.context.must_stop and chosen.run_in == "thread":
+            # The worker may have stopped, and its loop may never take this outcome.
             note_late_report(lease, outcome, self._reporter)
         self._mailbox.put(self._return_slot, lease, outcome, successor)
         if has_raised:
@@ -290,10 +327,12 @@ class HandlerRunner:
     def _wait_until_freed(self) -> None:
         """Keep this thread from its next job while an error still has the last job's values.
 
-        The allocator keeps memory for each thread, so any overlap would double that for good.
+        The error's traceback has them until the loop has reported it and cleared its frames. The
+        allocator keeps memory for each thread, so any overlap would double that for good.
         """
         freed = threading.Event()
-        self._mailbox.put(self._loop.call_soon, freed.set)  # after the call of `free_frames`
+        # The report schedules the clearing with `call_soon`, so this is queued behind that.
+        self._mailbox.put(self._loop.call_soon, freed.set)
         freed.wait(0 if self._closed else _FREE_WAIT_S)
 
     def _return_slot(self, lease: Lease, outcome: Outcome, successor: Lease | None) -> None:
@@ -307,14 +346,29 @@ class HandlerRunner:
             self.slots.dispatch(successor)
 
 
+def _safe_for_future(error: BaseException) -> BaseException:
+    """Wrap an error from a thread if the task that awaits it could not simply raise it.
+
+    A future refuses `StopIteration`, `CancelledError` would look like the task's own cancellation,
+    and `SystemExit` could end the worker.
+    """
+    is_ordinary = isinstance(error, Exception | Suspended | BaseExceptionGroup)
+    if is_ordinary and not isinstance(error, StopIteration):
+        return error
+    return HandlerExited(error)
+
+
 def _stop_replay(lease: Lease) -> None:
     if lease.cancellable and lease.task is not None and lease.has_called_handler:
         lease.context.start_durable().stop_replay(lease.task)
 
 
 def _caught(error: BaseException, context: ExecutionContext) -> BaseException:
+    """Return the outcome of a handler that has raised `error`."""
     free_later(context, error)
-    error = unwrap_snooze(error)
-    if isinstance(error, Snooze):  # it may have been created outside the handler
+    error = unwrap_snooze(error)  # a task group may have wrapped it
+    if isinstance(error, Snooze):
+        # The durable state turns it into a suspension. There is none yet if the `Snooze` was
+        # created outside the handler.
         context.start_durable()
     return error

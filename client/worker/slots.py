@@ -5,9 +5,17 @@
                                                                ├ raised        fail
                                                                ├ suspended     suspend
                                                                ├ interrupted   release
-                                                               └ void: see `stopping_handlers`
+                                                               └ void          no outcome
 
-`runner` calls the handlers. That part is not compiled, so that their stacks can be read.
+The fetcher calls `add`. `runner` calls the handlers, between `begin` and `end`, and then `finish`.
+That part is not compiled, so that the handlers' stacks can be read. A slot is free as soon as its
+handler has ended, and does not wait for the report's commit.
+
+A lease has *lapsed* if it has only run out on this worker's clock. The cluster accepts its outcome
+until it leases the job again, so that is still reported. An outcome is *void* after a timeout, or
+if the cluster has refused the lease, or if the handler may have ended early because of the loss.
+
+A `BatchCall` stands for the jobs of a batch, which share one call and one slot.
 """
 
 # Compiled with mypyc.
@@ -37,7 +45,8 @@ from timeball.client.worker.signals import is_caused_by_closed_pool, is_caused_b
 
 _ANNOUNCE_MS: Final = 25
 """The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are
-short, that heartbeat waits for the next multiple of this time, so that most need none."""
+short, that heartbeat waits for the next multiple of this time, so that most need none, and the
+others share a request."""
 _CAUGHT_STOP: Final = (
     "the task caught the ExecutionCancelled of a stopping worker and returned, so the job has "
     "succeeded although its work may be incomplete. To have it run again, put "
@@ -76,8 +85,20 @@ class SlotEnvironment:
 class Slots:
     """Passes buffered leases to `launch` as slots become free.
 
-    `route` is None if middleware must see a lease, or its routing error, first. Threads take leases
-    from `buffer` too. The thread that removes a lease owns it.
+    `route` is None if middleware must see a lease, or its routing error, first.
+
+    A thread whose handler has ended takes the next lease, its *successor*, without waiting for the
+    event loop. So threads change `buffer` and `running` too, and the thread that removes a lease
+    from the buffer owns it. Only the event loop changes `busy`.
+
+    A handler that only waits, as an idle durable run does, may give up its slot and regain one
+    later. Once the loop has caught up with the threads, these hold:
+
+    - `busy` counts the leases of `running` that are not `_slotless`.
+    - That includes `_regaining`, so `busy` may exceed `concurrency`, and those precede the buffer.
+
+    Example, with one slot: A gives it up (`busy` is 0), and B takes it (1). A wants it back (2),
+    and waits. When B ends (1), A goes on, although C is buffered.
     """
 
     def __init__(
@@ -104,10 +125,11 @@ class Slots:
         self._loop: Final = asyncio.get_running_loop()
         self._clock: Final = clock_of(self._loop)
         self._awaiting_start: Final[set[Lease]] = set()
+        """Last attempts that have a slot, and wait for the commit of their start."""
         self._slotless: Final[set[Lease]] = set()
         """Running leases that have given up their slots."""
         self._regaining: Final[dict[Lease, asyncio.Future[None]]] = {}
-        """Those that wait for one again. They count as `busy`, so that no other gets it first."""
+        """Those that wait for a slot again, in order."""
 
     # --- called by the fetcher and the worker ------------------------------------------------
 
@@ -128,6 +150,7 @@ class Slots:
         if lease.finished:
             return
         if lease.task is not None and lease.cancellable:
+            # A handler that swallows the cancellation and returns has not done all of its work.
             lease.context.forfeit()
             lease.task.cancel("the execution was interrupted")
         elif lease in self._awaiting_start:
@@ -141,12 +164,14 @@ class Slots:
                 return  # a thread has just taken it, and sees the interrupt
             self.report(lease, ExecutionCancelled())
             self.on_capacity()
+        # Any other handler cannot be cancelled. It keeps its slot until it notices the interrupt.
 
     def start_settled(self, lease: Lease, committed: bool) -> None:
         """Run the handler of a last attempt if the cluster has committed its start."""
         if lease in self._awaiting_start:
             self._awaiting_start.remove(lease)
             if not committed:
+                # It is launched all the same: `begin` raises, which frees the slot as usual.
                 lease.context.lose("the cluster did not accept its start")
             self._launch(lease)
 
@@ -166,6 +191,7 @@ class Slots:
                 self._regaining[lease] = regained
         if lease not in self._regaining:
             regained.set_result(None)
+        # A repeated call gets the same place in line, so a caller's cancellation must not end it.
         return asyncio.shield(regained)
 
     # --- called by the runner ----------------------------------------------------------------
@@ -174,9 +200,9 @@ class Slots:
         """Mark the handler as started; from any thread. Raises if it must not start."""
         lease.began_s = self._clock()
         now_ms = int(lease.began_s * 1_000)
-        if lease.deadline_ms <= now_ms:
+        if lease.deadline_ms <= now_ms:  # the keeper's timer may be late, as after a freeze
             lease.expire()
-        if lease.expires_ms <= now_ms and not lease.started:
+        if lease.expires_ms <= now_ms and not lease.started:  # the job has expired in the buffer
             lease.context.stop()  # so it is released, and the cluster skips it
         if lease.context.must_stop:
             raise ExecutionCancelled
@@ -184,6 +210,7 @@ class Slots:
         lease.context.worker_access = self._env.access
         lease.started_wall_ms = self._env.wall_clock_ms()
         if lease.reserved and lease.delivery.timeout_ms:
+            # Its time in the buffer does not count. A heartbeat tells the cluster of the start.
             lease.start_timeout(now_ms)
             if self.estimator.handlers_are_short:
                 now_ms += _ANNOUNCE_MS - now_ms % _ANNOUNCE_MS
@@ -193,15 +220,19 @@ class Slots:
         """Record that the handler has ended, and return the time; from any thread."""
         now_s = self._clock()
         self.estimator.record(now_s - lease.slot_taken_s)
-        lease.check_timeout(int(now_s * 1_000))
+        lease.check_timeout(int(now_s * 1_000))  # it may have blocked the timer of its timeout
         return now_s
 
     def take_successor(self, now_s: float, ended: Lease | None = None) -> Lease | None:
         """Put the next lease into the slot of a handler that has ended; from any thread."""
-        if self._regaining or (self._slotless and ended in self._slotless):
-            return None
+        if self._regaining:
+            return None  # the slot is owed to one of those
+        if self._slotless and ended in self._slotless:
+            return None  # it has no slot to pass on
         lease = self._pop()
-        while lease is not None and 0.0 < lease.start_by_s < now_s:  # the fetcher's timer is late
+        while lease is not None and 0.0 < lease.start_by_s < now_s:
+            # A limit has counted this job for an earlier time, so a start now could exceed a rate.
+            # The fetcher's timer should have released it, but is late.
             self._loop.call_soon_threadsafe(self._release, lease)
             lease = self._pop()
         if lease is not None:
@@ -223,9 +254,11 @@ class Slots:
             self._launch(lease)
 
     def leave(self, lease: Lease, outcome: Outcome) -> None:
-        """Report a lease whose slot has a successor."""
+        """Report a lease whose slot has a successor, and so stays busy."""
         self.running.pop(lease, None)
-        if self._slotless and lease in self._slotless:  # since its thread has taken the successor
+        if self._slotless and lease in self._slotless:
+            # It gave up the slot after its thread had taken the successor. So the slot was passed
+            # on twice, and without this the worker would exceed its concurrency for good.
             self._slotless.remove(lease)
             self.busy += 1
         self.report(lease, outcome)
@@ -239,7 +272,7 @@ class Slots:
     def hand_over(self, ended: BatchCall, following: BatchCall) -> None:
         """Start the next call for the jobs of a batch in its slot."""
         del self.running[ended]
-        self.report(ended, None)
+        self.report(ended, None)  # this only ends the call, which has no jobs left
         following.slot_taken_s = self._clock()
         self.running[following] = None
         self._launch(following)
@@ -250,6 +283,7 @@ class Slots:
         self.on_capacity()
 
     def _pop(self) -> Lease | None:
+        """Take the oldest lease in one step: another thread could empty the buffer after a test."""
         try:
             return self.buffer.popleft()
         except IndexError:
@@ -257,7 +291,8 @@ class Slots:
 
     def _fill(self) -> None:
         while self.busy < self.concurrency and self.buffer:
-            if (lease := self.take_successor(self._clock())) is not None:
+            lease = self.take_successor(self._clock())
+            if lease is not None:
                 self.busy += 1
                 self.dispatch(lease)
 
@@ -271,7 +306,8 @@ class Slots:
 
     def _pass_slot_on(self, lease: Lease) -> None:
         self.busy -= 1
-        if self._regaining:  # if this lease is among them, it has no slot to pass on
+        if self._regaining:
+            # The first in line gets the slot. If this lease is in line, it has none to pass on.
             first = lease if lease in self._regaining else next(iter(self._regaining))
             self._regaining.pop(first).set_result(None)
         self._fill()
@@ -281,7 +317,8 @@ class Slots:
         """Report the outcome of a lease, or of each one that a call still stands for."""
         context = lease.context
         if context.must_stop or context.durable is not None or ERRORS_NOTE in context.notes:
-            # Later, when the runner's frame has ended too.
+            # An error's traceback keeps the job's values in a reference cycle. Its frames are
+            # cleared later, when the runner's frame has ended too.
             self._loop.call_soon(self._env.reporter.notifier.free_frames, lease)
         if isinstance(lease, BatchCall):
             lease.finished = True
@@ -289,6 +326,7 @@ class Slots:
             for job in lease.leases():
                 self.report(job, outcome)
             return
+        # This comes first, because `_is_void` can turn a lapse into a void outcome.
         has_lapsed_unstarted = not lease.started and context.has_lapsed()
         env = self._env
         is_void = context.loss is not None and self._is_void(lease, outcome)
@@ -298,17 +336,20 @@ class Slots:
         lease.task = None
         lease.call = None
         self.finished += 1
-        if has_lapsed_unstarted:  # as in a freeze, which the cluster may have shared
+        if has_lapsed_unstarted:
+            # If this process was frozen, the cluster may have been too, and still has the lease.
+            # A release then saves the attempt.
             env.reporter.release(lease)
         elif is_void:
             env.lost(lease)
         elif not isinstance(outcome, BaseException):
             if context.must_stop and STOP_RAISED_NOTE in context.notes:
-                context.warn(_CAUGHT_STOP)
+                context.warn(_CAUGHT_STOP)  # only a warning: it may have ended early on purpose
             env.reporter.complete(lease, outcome)
         elif context.suspending:
             env.reporter.suspend(lease)
         elif is_released(outcome, context) and not has_called_failure_hooks(context):
+            # It was only interrupted. But once hooks have seen a failure, the attempt has to fail.
             env.reporter.release(lease)
             if env.needs_pool is not None and is_caused_by_closed_pool(outcome):
                 env.needs_pool(lease)
@@ -316,13 +357,15 @@ class Slots:
             env.reporter.fail(lease, outcome)
 
     def _is_void(self, lease: Lease, outcome: Outcome) -> bool:
-        """Decide whether a lost lease has nothing to report. Otherwise its report is overdue."""
+        """Decide whether a lease that is lost or has lapsed has nothing to report."""
         context = lease.context
         if isinstance(outcome, BaseException) and is_released(outcome, context):
-            context.forfeit()
-        if not (is_void := context.is_void()):
-            self._env.reporter.on_lapsed_outcome()
-        return is_void
+            context.forfeit()  # the handler has only obeyed the interrupt
+        if context.is_void():
+            return True
+        # Claims wait for this report: one could get the same job, and so make the report stale.
+        self._env.reporter.on_lapsed_outcome()
+        return False
 
 
 def is_released(error: BaseException, context: ExecutionContext) -> bool:
@@ -331,6 +374,10 @@ def is_released(error: BaseException, context: ExecutionContext) -> bool:
 
 
 def needs_committed_start(lease: Lease) -> bool:
-    """Whether this is a reserved last attempt. The cluster does not count one that it never saw
-    start, so running it before that could exceed `max_attempts`."""
+    """Whether this is a reserved last attempt, which must wait for the commit of its start.
+
+    The cluster does not count one that it never saw start, so that no job dies in a dead worker's
+    buffer. Running it before that could therefore exceed `max_attempts`. Earlier attempts are
+    counted at the claim, and need not wait.
+    """
     return lease.reserved and lease.delivery.attempt >= lease.delivery.max_attempts

@@ -44,7 +44,7 @@ from timeball.client.runtime import django_project
 from timeball.client.tasks import App, Task, TaskRoute
 from timeball.client.tasks.app_middleware import handler_middleware
 from timeball.client.tasks.other_queues import with_rest_of_apps
-from timeball.client.tasks.routing import tasks_in
+from timeball.client.tasks.served import tasks_in
 from timeball.client.tasks.stops import TICKS
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.lease import Route

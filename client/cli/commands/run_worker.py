@@ -39,8 +39,8 @@ from timeball.client.runtime.logs import LogFormat, LogLevel, log_to_stderr
 from timeball.client.worker import WorkerStartError, run_worker
 from timeball.client.worker.hosting.discovery import Source
 from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 from timeball.client.worker.hosting.plan import NO_SCHEDULES_VARIABLE, start_directory_node
-from timeball.client.worker.hosting.process import HostedWorker
 
 _log = logging.getLogger("timeball.cli")
 

@@ -30,7 +30,7 @@ from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
 from timeball.client.tasks.other_queues import copies_in
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
-from timeball.client.tasks.routing import check_second_copies, warn_of_plain_tasks
+from timeball.client.tasks.served import check_second_copies, warn_of_plain_tasks
 from timeball.client.tasks.time_zones import warn_of_machine_zone
 from timeball.client.transport.scopes import ContextValue
 from timeball.client.worker.hosting.dev_worker import dev_connection

@@ -40,10 +40,11 @@ from timeball.client.worker.hosting import program_end
 from timeball.client.worker.hosting.console import configure_logging, settle_logging
 from timeball.client.worker.hosting.embedded_sessions import Sessions
 from timeball.client.worker.hosting.hooks import SETTING_UP, Hook
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
+from timeball.client.worker.hosting.lifespan import shut_down, start_up
 from timeball.client.worker.hosting.newer_workers import ChildWorkers
 from timeball.client.worker.hosting.old_code import OldCodeCheck
 from timeball.client.worker.hosting.plan import WorkerPlan, WorkerSettings
-from timeball.client.worker.hosting.process import HostedWorker, shut_down, start_up
 from timeball.client.worker.hosting.run import run_in_program
 from timeball.client.worker.hosting.start_mistakes import (
     BacklogCheck,

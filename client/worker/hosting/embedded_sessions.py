@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 from timeball.client.runtime.directory_layout import is_directory
 from timeball.client.worker.hosting.abandoned_handlers import report_when_ended
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 from timeball.client.worker.hosting.newer_workers import ChildWorkers
 from timeball.client.worker.hosting.plan import WorkerPlan
-from timeball.client.worker.hosting.process import HostedWorker
 from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S
 from timeball.client.worker.session import UNLIMITED_MS, Session
 

@@ -34,8 +34,8 @@ from timeball.client.worker.hosting.discovery import (
     periodic_tasks,
 )
 from timeball.client.worker.hosting.hooks import Hook
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 from timeball.client.worker.hosting.newer_workers import WorkerKey, announcing
-from timeball.client.worker.hosting.process import HostedWorker
 from timeball.client.worker.worker import CONCURRENCY
 
 NO_SCHEDULES_VARIABLE = "TIMEBALL_NO_SCHEDULES"

@@ -29,7 +29,8 @@ from timeball.client.worker.hosting.hooks import Hook
 from timeball.client.worker.hosting.link import Status, SupervisorLink
 from timeball.client.worker.hosting.locations import source_directories
 from timeball.client.worker.hosting.plan import WorkerPlan, WorkerSettings
-from timeball.client.worker.hosting.process import Recycler, StopTimeouts, WorkerProcess
+from timeball.client.worker.hosting.process import StopTimeouts, WorkerProcess
+from timeball.client.worker.hosting.recycler import Recycler
 from timeball.client.worker.hosting.start_mistakes import refuse_handler_process
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.stopping_handlers import KILL_GRACE_MS
@@ -37,8 +38,10 @@ from timeball.client.worker.worker import CONCURRENCY
 
 log = logging.getLogger("timeball.worker")
 
-RECYCLE_DRAINS, MIN_RECYCLE_DRAIN_MS = 20, 10_000
-"""The default of `recycle_drain_ms`, in multiples of `drain_ms`, and its least value."""
+RECYCLE_DRAINS = 20
+"""The default of `recycle_drain_ms`, in multiples of `drain_ms`."""
+MIN_RECYCLE_DRAIN_MS = 10_000
+"""The least value of that default."""
 
 
 def run_worker(

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 WATCHDOG = "client/worker/watchdog.py::Watchdog"
-CLAIM = "client/api/leases.py::LeaseCalls.claim"
+CLAIM = "client/api/leases.py::LeaseCalls._claim_or_withdraw"
 
 RULES = (
     Mutant(

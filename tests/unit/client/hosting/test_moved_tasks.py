@@ -8,7 +8,7 @@ from timeball import App
 from timeball.client import Worker
 from timeball.client.api import queues as queue_calls
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker.hosting.process import HostedWorker
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 
 
 @pytest.fixture

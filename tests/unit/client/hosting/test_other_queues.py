@@ -21,7 +21,7 @@ from timeball.client import (
 from timeball.client.api import queues as queue_calls
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.discovery import discover
-from timeball.client.worker.hosting.process import HostedWorker
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 
 app = App("shop")
 

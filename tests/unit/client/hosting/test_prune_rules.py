@@ -10,7 +10,7 @@ from timeball.client import App, Cron, task, use_client
 from timeball.client.cli.declarations import Deploy, changes_of
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.discovery import Discovered
-from timeball.client.worker.hosting.process import HostedWorker
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 
 PAGE = Path(__file__).parents[4] / "docs/reference/edge-cases/schedules.md"
 YEARLY = Cron("@yearly")

@@ -8,14 +8,14 @@ import pytest
 from timeball import App, Every, Retry
 from timeball.client import NotFound, current_execution
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker.hosting import process
+from timeball.client.worker.hosting import hosted_worker
 
 EVERY_5_S = Every(timedelta(seconds=5))
 
 
 @pytest.fixture
 def cluster(timeball_cluster, monkeypatch):
-    monkeypatch.setattr(process, "is_directory", lambda _: True, raising=False)
+    monkeypatch.setattr(hosted_worker, "is_directory", lambda _: True, raising=False)
     return timeball_cluster
 
 
@@ -67,7 +67,7 @@ async def test_hanging_run_is_logged_once_unlike_a_slow_poll(
 
 
 async def run_until_empty(cluster, app):
-    worker = process.HostedWorker(cluster.client(), tasks=app)
+    worker = hosted_worker.HostedWorker(cluster.client(), tasks=app)
     worker.until_empty = True
     await worker.begin(1_000).task
 

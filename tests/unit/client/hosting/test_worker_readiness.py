@@ -9,7 +9,7 @@ import pytest
 from timeball.client import App, Every, errors
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.health.probe import Probe
-from timeball.client.worker.hosting.process import HostedWorker
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 
 app = App("shop")
 app.queue("default", max_concurrency=5)

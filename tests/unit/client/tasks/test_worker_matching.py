@@ -20,7 +20,7 @@ from timeball.client import (
     messages,
 )
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker.hosting.process import HostedWorker
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 from timeball.cluster.state.schema.feature_levels import JOB_APPS
 
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)

@@ -13,7 +13,7 @@ from support.raft_harness import virtual
 from timeball.client import After, App, InvalidRequest, NewJob, RateLimit, Worker, current_execution
 from timeball.client.messages import LimitUse
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker.hosting.process import HostedWorker
+from timeball.client.worker.hosting.hosted_worker import HostedWorker
 from timeball.cluster.dispatch import usable_slots
 
 
