@@ -91,7 +91,8 @@ def checkpointed(function: F) -> F:
         async def call_async(*_: object) -> Any:
             return await function(*args, **kwargs)
 
-        given = [*args[is_method:], *sorted(kwargs.items())]
+        without_self = args[1:] if is_method else args
+        given = [*without_self, *sorted(kwargs.items())]
         compared = [each for each in given if not _has_framework_object(each)]
         return [run.next_name(label(name)), call_async if is_async else call, *compared]
 

@@ -50,7 +50,8 @@ def question_of(given: dict[str, Any], model: str, source: object) -> Question:
 
 def _texts_of(items: list[dict[str, Any]], *roles: str) -> Iterator[str]:
     for content in (item.get("content") or "" for item in items if item.get("role") in roles):
-        for part in [{"text": content}] if isinstance(content, str) else content:
+        parts = [{"text": content}] if isinstance(content, str) else content
+        for part in parts:
             file = part.get("image_url") or part.get("file_url") or part.get("file_data")
             yield part.get("text") or str(file or part.get("file_id"))
 

@@ -33,7 +33,9 @@ def finish_at_done(response: Any) -> None:
     is_chat = is_stream and response.request.url.path.endswith("/chat/completions")
     if not is_chat or current_execution(required=False) is None:
         return
-    read, read_async, body = response.iter_bytes, response.aiter_bytes, _Body()
+    read = response.iter_bytes
+    read_async = response.aiter_bytes
+    body = _Body()
 
     def iter_bytes(*args: Any) -> Iterator[bytes]:
         yield from map(body.add, read(*args))

@@ -95,7 +95,8 @@ def events_of(response: ModelResponse) -> Iterator[TResponseStreamEvent]:
         if item.type == "function_call":
             kind = responses.ResponseFunctionCallArgumentsDeltaEvent
             yield event(kind, "function_call_arguments.delta", delta=item.arguments, **piece)
-        for number, part in enumerate(item.content if item.type == "message" else ()):
+        parts = item.content if item.type == "message" else ()
+        for number, part in enumerate(parts):
             if part.type == "output_text":
                 text = {"delta": part.text, "content_index": number, "logprobs": []}
                 yield event(responses.ResponseTextDeltaEvent, "output_text.delta", **text, **piece)

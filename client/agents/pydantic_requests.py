@@ -71,7 +71,8 @@ def tools_called_in(answer: dict[str, Any]) -> list[object]:
 
 
 def _texts_of(part: messages.UserPromptPart) -> Iterator[str]:
-    for each in [part.content] if isinstance(part.content, str) else part.content:
+    contents = [part.content] if isinstance(part.content, str) else part.content
+    for each in contents:
         match each:
             case str(text) | messages.TextContent(content=text):
                 yield text

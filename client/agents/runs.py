@@ -54,7 +54,8 @@ class ScopeRecord:
     def __init__(self, run: ExecutionContext) -> None:
         self.run = run
         self.name = str(run.scope_name)
-        self._durable, self._prefix = run.start_durable(), f"{self.name}/"
+        self._durable = run.start_durable()
+        self._prefix = f"{self.name}/"
         self._earlier = self._inside(self._durable.stored)
 
     def _inside(self, names: Collection[str]) -> list[str]:
@@ -213,7 +214,8 @@ class AgentRun(ScopeRecord):
 
 def tool_of(name: str) -> str:
     """Return the label of the tool in whose scope a call's name starts; "" if there is none."""
-    return scope["tool"] if (scope := _TOOL_SCOPE.match(name)) else ""
+    scope = _TOOL_SCOPE.match(name)
+    return scope["tool"] if scope else ""
 
 
 def _is_run_or_receive(stored: Checkpoint) -> bool:

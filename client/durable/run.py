@@ -85,16 +85,29 @@ class DurableRun:
         self._table = CheckpointTable(writer, context, decision)
         self.execution_id = context.execution_id
         self._interruptions = Interruptions(context, self._table, writer.clock)
-        self._waits = Waits(writer, context, decision, self._table, self._interruptions)
+        self._waits = Waits(
+            writer=writer,
+            context=context,
+            decision=decision,
+            table=self._table,
+            interruptions=self._interruptions,
+        )
         self.scopes = self._waits.scopes
         self._interruptions.on_expiry = self._waits.sequencer.note_expiry
-        decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
+        decision.on_change = self._waits.wake_parked
+        decision.stored = self._table.stored
         decision.user_line = lambda: user_line(context, writer.task_of(context))
         delivered = context.delivery.durable
         self._pinned_to = "" if delivered is None else delivered.pinned_to
         self._unawaited: dict[str, None] = {}
         self._call_runner = CallRunner(
-            self, writer, context, decision, self._table, self._interruptions, self._waits
+            run=self,
+            writer=writer,
+            context=context,
+            decision=decision,
+            table=self._table,
+            interruptions=self._interruptions,
+            waits=self._waits,
         )
 
     # --- called by the handler ---------------------------------------------------------------
@@ -131,7 +144,9 @@ class DurableRun:
             )
         self._check_form("first", blocking)
         names = [call.name for call in calls]
-        for name in names[not blocking :]:  # one stays, in case `first` is never awaited
+        # An async `first` may itself never be awaited. One name stays, so that this is noticed.
+        awaited = names if blocking else names[1:]
+        for name in awaited:
             self._unawaited.pop(name, None)
         if blocking:
             return run_sync(self._call_runner.first(calls, blocking))
@@ -326,8 +341,9 @@ class DurableRun:
 
     def check(self) -> None:
         """Raise if a handler that has returned must not succeed."""
-        for name in list(self._unawaited)[:1]:
-            self._forgotten(name)
+        unawaited = list(self._unawaited)
+        if unawaited:
+            self._forgotten(unawaited[0])
         self._end_cleanup()
         self._decision.raise_if_made()
         if self.made and STOP_RAISED_NOTE in self._context.notes:  # it may have skipped steps

@@ -125,7 +125,8 @@ def _check(value: Any, depth: int) -> None:
             raise ValueError(f"progress is nested more than {_MAX_DEPTH} deep")
         if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
             raise TypeError("dict keys in progress must be strings")
-        for inner in value.values() if isinstance(value, dict) else value:
+        members = value.values() if isinstance(value, dict) else value
+        for inner in members:
             _check(inner, depth - 1)
     elif not isinstance(value, _PLAIN):
         raise TypeError(f"progress contains a {type(value).__name__}, which is not a JSON type")

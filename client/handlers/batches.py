@@ -215,7 +215,13 @@ def _ended(job: ExecutionContext, outcome: msgspec.Raw | BaseException | None) -
     else:
         sent = failed(outcome, job) if isinstance(outcome, BaseException) else bytes(outcome)
     follow_ups = job.follow_ups.encoded if job.follow_ups else None
-    return _Ended(sent, job.notes, job.packed_progress, job.warnings, follow_ups)
+    return _Ended(
+        outcome=sent,
+        notes=job.notes,
+        progress=job.packed_progress,
+        warnings=job.warnings,
+        follow_ups=follow_ups,
+    )
 
 
 def _adopt(job: ExecutionContext, ended: _Ended) -> msgspec.Raw | BaseException | None:

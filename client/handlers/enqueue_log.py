@@ -57,8 +57,11 @@ MAX_ENQUEUES = 10_000
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
 _MAX_RESULT_BYTES = 512 * 1024
 _ITEMS_PER_VALUE = 200
-_EXACT, _CANONICAL, _OTHER = "$exact", "$canonical", "$result"
-"""The keys that a stored result has for its other hashes, and for itself if it is no struct."""
+_EXACT = "$exact"
+_CANONICAL = "$canonical"
+"""These two are the keys that a stored result has for its other hashes."""
+_OTHER = "$result"
+"""The key that a stored result has for itself, if it is no struct."""
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
 _UNHASHED = ("request_id", "of_task", "caller", "whole_name")
 _FIND = "$find"
@@ -304,7 +307,7 @@ class Enqueues:
                 stored = each
                 break
             stored = stored or each
-        else:
+        else:  # no stored request is exactly this one
             if stored is None:
                 return None
             if not UNCHECKED.get():

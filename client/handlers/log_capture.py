@@ -192,7 +192,8 @@ def mask_record(masker: Masker, record: logging.LogRecord) -> None:
         with suppress(Exception):  # what a user's exception does when it is rendered
             parts = traceback.format_exception(*record.exc_info)
             if (hidden := mask_traceback(masker, parts)) != parts:
-                record.exc_info, record.exc_text = None, "".join(hidden).rstrip("\n")
+                record.exc_info = None
+                record.exc_text = "".join(hidden).rstrip("\n")
     if record.exc_text:
         record.exc_text = masker.mask(record.exc_text, short=False)
     for name in vars(record).keys() - STANDARD_FIELDS:

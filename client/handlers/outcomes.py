@@ -192,7 +192,8 @@ def failed(error: BaseException, context: ExecutionContext | None = None) -> Fai
     """Render an exception for its report, masked, clipped and as valid UTF-8. Never raises."""
     if isinstance(error, RemoteError):
         return error.failure
-    error, error_type = _unwrapped(error), error_type_of(error)
+    error_type = error_type_of(error)
+    error = _unwrapped(error)
     after_ms = requested_delay_ms(error)
     masker = masker_of(context)
     return Failed(

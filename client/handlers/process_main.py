@@ -321,7 +321,10 @@ class _Child:
             return
         if message.lost:
             self._send(Update(context.token, _set_stack, (stack_of(context),)))
-            (context.lapse if message.has_lapsed else context.lose)(message.lost)
+            if message.has_lapsed:
+                context.lapse(message.lost)
+            else:
+                context.lose(message.lost)
         elif message.cancelled:
             context.cancel(message.may_finish, message.overdue)
         else:

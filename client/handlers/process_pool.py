@@ -331,7 +331,14 @@ class _Process:
         cancelled = bool(context.cancelled)
         overdue = OVERDUE_NOTE in context.notes
         lapsed = context.has_lapsed()
-        message = Interrupt(context.token, lost, cancelled, context.may_finish, overdue, lapsed)
+        message = Interrupt(
+            token=context.token,
+            lost=lost,
+            cancelled=cancelled,
+            may_finish=context.may_finish,
+            overdue=overdue,
+            has_lapsed=lapsed,
+        )
         with self._lock, contextlib.suppress(OSError):
             self._pipe.send(message)
             if lost and not (lapsed or self._killed):  # the next attempt may begin within the grace

@@ -408,7 +408,8 @@ def _split(answers: Mapping[str, StoredAnswer]) -> Iterator[dict[str, StoredAnsw
             yield record
             record = {}
             size = 0
-        record[key], size = each, size + _size({key: each})
+        record[key] = each
+        size += _size({key: each})
     yield record
 
 
@@ -432,6 +433,9 @@ class _Items:
     def extend(self, items: Sequence[object]) -> None:
         """Copy items, which their reader may change."""
         self.count += len(items)
-        for item in items if self.size <= MAX_ANSWER_BYTES else ():
-            self.encoded.append(raw := msgspec.Raw(encode(item)))
+        if self.size > MAX_ANSWER_BYTES:
+            return
+        for item in items:
+            raw = msgspec.Raw(encode(item))
+            self.encoded.append(raw)
             self.size += len(raw)

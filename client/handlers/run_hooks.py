@@ -143,7 +143,8 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
             enter_blocking(stack, around, run)
             return run_sync(_succeeded(run, handler(context), blocking=True))
     except BaseException as error:
-        run.result, run.error = None, unwrap_snooze(error)
+        run.result = None
+        run.error = unwrap_snooze(error)
         raise
     finally:
         if os.getpid() == pid:  # else a child that the task forked is exiting
@@ -168,7 +169,8 @@ async def run_async(hooks: Hooks, handler: Handler, context: ExecutionContext) -
             await enter_async(stack, around, run)
             return await _succeeded(run, await handler(context), blocking=False)
     except BaseException as error:
-        run.result, run.error = None, unwrap_snooze(error)
+        run.result = None
+        run.error = unwrap_snooze(error)
         raise
     finally:
         if not isinstance(run.error, GeneratorExit):  # the event loop has been closed

@@ -54,8 +54,9 @@ def mark_provider_error(error: BaseException) -> None:
 
 def mark_retry_after(error: BaseException) -> None:
     """Mark any error with its response's `Retry-After`, unless the task has chosen a delay."""
-    for member in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
-        mark_retry_after(member)
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            mark_retry_after(member)
     status, headers = _http_response_of(error)
     if status and not is_permanent(status, headers) and RETRY_AFTER_MARK not in vars(error):
         mark_wait(error, _retry_after_s(headers))

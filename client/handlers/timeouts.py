@@ -40,7 +40,8 @@ def time_out(context: ExecutionContext, task: asyncio.Task[None] | None, why: st
     context.forfeit()  # also if its lease has lapsed before
     if context.loss is None:
         error = AttemptTimedOut(f"{context.execution_id}, token {context.token}: {why}")
-        error.why, error.stack = why, stack_of(context, task)
+        error.why = why
+        error.stack = stack_of(context, task)
         error.threads = tuple(future for _, future in _threads_of(context) if future is not None)
         context.lose(error)
 

@@ -45,7 +45,8 @@ def _frames(
         yield from _running(task.get_coro())
     while task is not None:
         yield from reversed(list(_awaiting(task.get_coro())))
-        task = origin.parent() if (origin := ORIGINS.get(task)) else None
+        origin = ORIGINS.get(task)
+        task = origin.parent() if origin else None
     thread = HANDLER_THREADS.get(context) or (IN_POOL.work and threading.current_thread())
     if thread and (innermost := sys._current_frames().get(thread.ident or 0)):
         yield from (frame for frame, _ in walk_stack(innermost))

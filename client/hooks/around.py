@@ -131,9 +131,8 @@ class _InEventLoop:
     def _wait(self, in_worker_loop: bool) -> None:
         try:
             if EXECUTION.get().worker_access.target is None:  # no worker runs in this process
-                asyncio.run_coroutine_threadsafe(
-                    self._keep_open(self._block), _process_loop()
-                ).result()
+                keeping_open = self._keep_open(self._block)
+                asyncio.run_coroutine_threadsafe(keeping_open, _process_loop()).result()
             else:
                 with closing_connections():
                     call_blocking(self._keep_open, self._block, in_worker_loop)

@@ -19,8 +19,11 @@ from timeball.client.handlers.context import CURRENT
 from timeball.client.testing.virtual_time import querying
 from timeball.client.transport.scopes import current_loop
 
-_LOOP, _OF_JOB, _FREEZE = "timeball loop", "timeball opened by a job", "timeball freeze"
-"""Keys in the `info` of a pooled connection."""
+# Keys in the `info` of a pooled connection.
+_LOOP = "timeball loop"
+_OF_JOB = "timeball opened by a job"
+_FREEZE = "timeball freeze"
+
 _open_clusters: list[None] = []
 
 
@@ -75,7 +78,10 @@ def _replace_if_foreign(_connection: Any, record: Any, proxy: Any) -> None:
     terminate = record.driver_connection.terminate
     record.dbapi_connection = proxy.dbapi_connection = None  # or the pool closes it in this loop
     with suppress(RuntimeError):  # its loop is closed
-        terminate() if loop is None else loop.call_soon_threadsafe(terminate)
+        if loop is None:
+            terminate()
+        else:
+            loop.call_soon_threadsafe(terminate)
     raise DisconnectionError("this connection belongs to another event loop")
 
 

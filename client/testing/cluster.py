@@ -148,12 +148,12 @@ class VirtualCluster:
             guards = stack.enter_context(contextlib.ExitStack())  # they outlast the node
             seed = self._rng.getrandbits(64)
             self._node = node = EmbeddedNode(
-                lambda: time.now_ms,
-                self._on_change,
-                self._queues,
-                seed,
-                self._IN_ORDER,
-                self._has_store,
+                wall_clock_ms=lambda: time.now_ms,
+                changed=self._on_change,
+                queues=self._queues,
+                seed=seed,
+                in_order=self._IN_ORDER,
+                has_store=self._has_store,
             )
             self._dormancy = Dormancy(node, time)
             self._network = VirtualNetwork(self._handle, self._dormancy)
@@ -170,7 +170,9 @@ class VirtualCluster:
                 self._environment,
                 spares_named=True,
             )
-            redirect.stage = self._stage = Stage(run, arun, self.client, tasks_for_worker, _adapted)
+            redirect.stage = self._stage = Stage(
+                run=run, arun=arun, client=self.client, adapt=tasks_for_worker, aadapt=_adapted
+            )
             guards.enter_context(redirect.applied())
             if self._lifespan.has_hooks:
                 with time.elsewhere():  # hooks open real connections
@@ -295,7 +297,11 @@ class VirtualCluster:
         """What makes a client's workers run in virtual time."""
         time = self._parts()[0]
         return Environment(
-            lambda: self.now_ms, 0, time.elsewhere, self._wrap_handler, start_from_thread
+            wall_clock_ms=lambda: self.now_ms,
+            gather_ms=0,
+            elsewhere=time.elsewhere,
+            wrap_handler=self._wrap_handler,
+            start_from_thread=start_from_thread,
         )
 
     def _wrap_handler(self, handler: HandlerSpec, context: ExecutionContext) -> HandlerSpec:

@@ -87,7 +87,8 @@ class Dormancy:
             self._alarm.cancel()
             self._node.liveness.release()
             self._woken.set()
-            self._alarm, self._woken = None, asyncio.Event()
+            self._alarm = None
+            self._woken = asyncio.Event()
 
     @contextlib.contextmanager
     def advancing(self, until_ms: int) -> Iterator[None]:

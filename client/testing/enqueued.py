@@ -63,7 +63,14 @@ def decode(recorded: InlineJob, task: Task[..., Any] | None) -> Enqueued:
         headers = {name: text for name, text in envelope.headers.items() if not is_reserved(name)}
         if task is not None:
             args = _arguments(task, task._arguments_in(job.payload), due)
-    return Enqueued(job.task, args, headers, job, due, timedelta(milliseconds=recorded.delay_ms))
+    return Enqueued(
+        task=job.task,
+        args=args,
+        headers=headers,
+        job=job,
+        due=due,
+        delay=timedelta(milliseconds=recorded.delay_ms),
+    )
 
 
 def _arguments(task: Task[..., Any], decoded: dict[str, Any], due: datetime) -> dict[str, Any]:

@@ -79,7 +79,8 @@ class FrozenTime:
             return 0
         if old is None:
             return new.frozen_ms - now_ms
-        return new.frozen_ms - old.frozen_ms - (new.real_ms - old.real_ms) * new.is_ticking
+        ticked_ms = new.real_ms - old.real_ms if new.is_ticking else 0
+        return new.frozen_ms - old.frozen_ms - ticked_ms
 
     def _target_ms(self, new: _Reading | None, now_ms: int) -> int:
         old = self._followed

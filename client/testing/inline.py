@@ -130,7 +130,8 @@ class RecordingCluster:
                 with worker.holding_jobs():
                     worker.task_loop.run(self._lifespan.start())
                     stack.callback(lambda: worker.task_loop.run(self._lifespan.stop()))
-            self._started, self._stack = (node, worker), stack.pop_all()
+            self._started = (node, worker)
+            self._stack = stack.pop_all()
         return self
 
     def __exit__(
@@ -284,7 +285,9 @@ class RecordingCluster:
     def _warn_of_declared(self, tasks: Iterable[Task[..., Any]]) -> None:
         """Warn if workers would have run a schedule that one of these tasks declares."""
         node = self._parts()[0]
-        for task in tasks if node.cluster.now_ms > node.started_ms else ():
+        if node.cluster.now_ms <= node.started_ms:
+            return
+        for task in tasks:
             for options in (task.declared_options, *(x.options for x in task.declared_schedules)):
                 if isinstance(schedule := options.get("schedule"), Timetable) and node.step(
                     node.has_come_due(schedule)

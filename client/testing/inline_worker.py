@@ -179,7 +179,10 @@ class InlineWorker:
             if delivery := node.step(node.claim()):
                 await self._run_from(delivery, blocking)
             elif len(self._running) > _depth.get() and time.monotonic() < threads_until_s:
-                time.sleep(0.001) if blocking else await asyncio.sleep(0.001)  # noqa: ASYNC251
+                if blocking:
+                    time.sleep(0.001)  # noqa: ASYNC251
+                else:
+                    await asyncio.sleep(0.001)
             else:
                 due_ms = node.step(node.next_due_ms())
                 now_ms = node.cluster.now_ms

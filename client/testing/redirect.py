@@ -61,7 +61,13 @@ class Redirect(Guard):
         *,
         spares_named: bool,
     ) -> None:
-        policy = Policy(Nodes([URL]), Backoff(), Random(0), environment.wall_clock_ms, SeenIndex())
+        policy = Policy(
+            nodes=Nodes([URL]),
+            backoff=Backoff(),
+            rng=Random(0),
+            now_ms=environment.wall_clock_ms,
+            seen=SeenIndex(),
+        )
         self._blocking = Route(blocking, policy, environment)
         self._awaited = Route(awaited, policy, environment)
         self._spares_named = spares_named

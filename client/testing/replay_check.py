@@ -83,7 +83,8 @@ async def _checked_async(function: Handler, context: ExecutionContext) -> object
     result = await function(context)
     if (again := check.prepare(result)) is not None:
         handler = HandlerSpec(function, "loop")
-        check.task = task = asyncio.Task(dry_replay(handler, (), again, asyncio.to_thread, check))
+        replaying = dry_replay(handler, (), context=again, plain=asyncio.to_thread, replay=check)
+        check.task = task = asyncio.Task(replaying)
         try:
             await asyncio.wait([task], timeout=clock() - began_s + _SPARE_S)
             if not task.done():

@@ -229,7 +229,8 @@ class VirtualTime:
         callers = [work for work in self._outside if work.thread == thread]
         if not callers and (execution := EXECUTION.get(None)) is not None:
             callers = [work for work in self._outside if work.execution is execution]
-        for work in callers[:1]:
+        if callers:
+            work = callers[0]
             work.calls = [each for each in (*work.calls, call) if not each.done()]
 
     def _run_in_executor(

@@ -217,7 +217,12 @@ class Lease:
             return self.id_and_token
         progress = None if packed is None else msgspec.Raw(packed)
         return Beat(
-            delivery.execution_id, delivery.token, progress, buffered, reports_timeout, stopping
+            execution_id=delivery.execution_id,
+            token=delivery.token,
+            progress=progress,
+            buffered=buffered,
+            reports_timeout=reports_timeout,
+            stopping=stopping,
         )
 
     def expire(self) -> None:
@@ -251,7 +256,13 @@ class BatchCall(Lease):
     def __init__(self, jobs: list[Lease], search: BatchSearch[Lease] | None = None) -> None:
         first = jobs[0]
         delivery = call_delivery(first.delivery)
-        super().__init__(delivery, first.queue, first.arrived_ms, first.arrived_ms, False)
+        super().__init__(
+            delivery=delivery,
+            queue=first.queue,
+            sent_ms=first.arrived_ms,
+            now_ms=first.arrived_ms,
+            reserved=False,
+        )
         self.limit_ms = self.deadline_ms = NEVER_MS
         self.jobs = jobs
         self.search: BatchSearch[Lease] = search or BatchSearch(delivery.token)
@@ -308,7 +319,10 @@ def has_references(delivery: Delivery) -> bool:
 def leases_of(claimed: Claimed, queue: str, sent_ms: int, now_ms: int) -> list[Lease]:
     """Return the leases of the response to a claim that was sent at `sent_ms`."""
     reserved = claimed.reserved
-    leases = [Lease(one, queue, sent_ms, now_ms, reserved) for one in claimed.executions]
+    leases = [
+        Lease(delivery=one, queue=queue, sent_ms=sent_ms, now_ms=now_ms, reserved=reserved)
+        for one in claimed.executions
+    ]
     for place, left_ms in enumerate(claimed.expires_in_ms):
         if left_ms is not None:
             leases[place].expires_ms = now_ms + left_ms

@@ -91,7 +91,9 @@ class Redeliveries:
             suspect = count > 0 and self._isolate_crashes
             is_at_risk = count > 1 or delivery.attempt >= delivery.max_attempts
             apart = suspect and is_at_risk and delivery.batch is None
-            one = _Redelivery(lease, source.slots, suspect, apart, is_limited)
+            one = _Redelivery(
+                lease=lease, slots=source.slots, suspect=suspect, apart=apart, is_limited=is_limited
+            )
             is_behind = suspect and bool(self._waiting) and not is_limited
             if apart and not lease.reserved and source.reserve_leases():
                 self._reporter.release(lease)  # it comes back reserved

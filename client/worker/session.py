@@ -100,14 +100,21 @@ class Session:
             denied=self._fail,
             hold_timeouts=options.hold_timeouts,
         )
-        self._shared = shared = Shared(client, options, queues, counts, keeper, self._fail)
+        self._shared = shared = Shared(
+            client=client,
+            options=options,
+            queues=queues,
+            counts=counts,
+            keeper=keeper,
+            fail=self._fail,
+        )
         self._checkpoints = CheckpointWriter(
-            client,
-            self._fail,
-            keeper.is_held,
-            keeper.lose_token,
-            keeper.cancel_token,
-            keeper.leases,
+            client=client,
+            denied=self._fail,
+            is_held=keeper.is_held,
+            lose=keeper.lose_token,
+            cancel=keeper.cancel_token,
+            tokens=keeper.leases,
         )
         self._checkpoints.on_overdue_settled = self._changed.set
         self._store = StoreWatch(client, _store_users(queues, declarer), self._fail)
@@ -131,13 +138,13 @@ class Session:
         )
         durable = partial(DurableRun, writer)
         access = WorkerAccess(
-            options.name,
-            client_proxy(target.perform),
-            target,
-            is_caused_by_exit,
-            durable,
-            keeper.on_progress,
-            keeper.importing,
+            name=options.name,
+            sync_client=client_proxy(target.perform),
+            target=target,
+            is_caused_by_exit=is_caused_by_exit,
+            durable=durable,
+            on_progress=keeper.on_progress,
+            importing=keeper.importing,
         )
         routes = {queue: served.route for queue, served in queues.items()}
         self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)
@@ -150,13 +157,13 @@ class Session:
         if options.keep_logs != "none":
             capture_log_records()
         running = SlotEnvironment(
-            keeper,
-            reporter,
-            options.wall_clock_ms,
-            access,
-            stopping_handlers.ended,
-            options.on_outcome,
-            self._leave_job,
+            keeper=keeper,
+            reporter=reporter,
+            wall_clock_ms=options.wall_clock_ms,
+            access=access,
+            lost=stopping_handlers.ended,
+            on_outcome=options.on_outcome,
+            needs_pool=self._leave_job,
         )
         self.fetchers: dict[str, Fetcher] = {}
         self._runners: list[HandlerRunner] = []
@@ -165,14 +172,25 @@ class Session:
             route = observed(_wrapped(route, client.surroundings.wrap_handler))
             outside = client.surroundings.elsewhere
             runner = HandlerRunner(
-                queue, route, served.concurrency, options.middleware, outside, running, transfers
+                queue=queue,
+                route=route,
+                concurrency=served.concurrency,
+                middleware=options.middleware,
+                outside_loop=outside,
+                environment=running,
+                transfers=transfers,
             )
             if writer.is_real_time:
                 runner.before_replay = partial(_compute_digest, served.route)
             transfers.slots[queue] = runner.slots
             self._runners.append(runner)
             self.fetchers[queue] = fetcher = Fetcher(
-                queue, runner.slots, shared, reporter, self._redeliveries, self._instructed
+                queue=queue,
+                slots=runner.slots,
+                shared=shared,
+                reporter=reporter,
+                redeliveries=self._redeliveries,
+                instructed=self._instructed,
             )
             fetcher.slots.on_capacity = fetcher.wake
         described = [_described(queue, served) for queue, served in queues.items()]
@@ -360,7 +378,11 @@ class Session:
         for service in services:
             service.add_done_callback(self._service_ended)
         watchdog = Watchdog(
-            self._shared, self._reporter, self.stopping_handlers, fetchers, self._runners
+            shared=self._shared,
+            reporter=self._reporter,
+            stopping_handlers=self.stopping_handlers,
+            fetchers=fetchers,
+            runners=self._runners,
         )
         try:
             watchdog.start()

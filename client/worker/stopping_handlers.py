@@ -209,8 +209,10 @@ class StoppingHandlers:
         if not timed_out:  # without `on_stuck`, an overdue handler may yet succeed
             error = None if self.on_stuck is None else deadline_error(lease.context)
         if first and error is not None:
-            notifier = self._reporter.notifier
-            (notifier.notify_while_blocked if blocks_loop else notifier.notify)(lease, error)
+            if blocks_loop:
+                self._reporter.notifier.notify_while_blocked(lease, error)
+            else:
+                self._reporter.notifier.notify(lease, error)
         if self.on_stuck is not None and (first or blocks_loop):
             self.on_stuck(blocks_loop)
 

@@ -128,8 +128,9 @@ class StoreWatch:
             self._ids = await copies.ids_of(access) or [await copies.add_id(access)]
             others = [use for use in await self._recorded() if use.id not in self._ids]
             ids = await copies.ids_of(access) if others else []  # one may have just been added
-            for use in [use for use in others if use.id not in ids][:1]:
-                self._fail(InvalidRequest(_mismatch(store, use.store, use.queue)))
+            foreign = [use for use in others if use.id not in ids]
+            if foreign:
+                self._fail(InvalidRequest(_mismatch(store, foreign[0].store, foreign[0].queue)))
                 raise Unavailable(f"nothing is uploaded to {store.name}")
         self._asked_ms = now_ms
         self._is_verified.set()

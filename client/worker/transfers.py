@@ -47,8 +47,9 @@ from timeball.client.workflows.steps import INPUTS
 T = TypeVar("T")
 Item = TypeVar("Item", bound=Request)
 
-_MIN_DELAY_MS, _MAX_DELAY_MS = 2_000, 60_000
-"""A job is postponed by a quarter of the outage so far, within these bounds."""
+# A job is postponed by a quarter of the outage so far, within these bounds.
+_MIN_DELAY_MS = 2_000
+_MAX_DELAY_MS = 60_000
 _POSTPONED_NOTE = "postponed for the store"
 
 
@@ -80,7 +81,8 @@ class Transfers:
 
     def postpone(self, lease: Lease) -> None:
         """Have a lease that has not started postponed, because it would add to those that wait."""
-        lease.needs_store = lease.context.notes[_POSTPONED_NOTE] = True
+        lease.needs_store = True  # so that it passes `load_values`, which reads the note
+        lease.context.notes[_POSTPONED_NOTE] = True
 
     async def load_values(self, lease: Lease) -> None:
         """Replace the references in a lease's delivery with their values, or postpone it."""

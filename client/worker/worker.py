@@ -158,18 +158,21 @@ class Worker:
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{client.new_request_id()[:8]}"
         defaults = client.surroundings
         lease_ms = duration_ms(lease_ms, "lease_ms")
+        # A lease is counted from its claim's start, so a long poll must leave enough of it.
+        wait_ms = min(duration_ms(wait_ms, "wait_ms"), lease_ms // 2)
+        gather_ms = defaults.gather_ms if gather_ms is None else duration_ms(gather_ms, "gather_ms")
         self._options = WorkerOptions(
-            self.name,
-            lease_ms,
-            min(duration_ms(wait_ms, "wait_ms"), lease_ms // 2),
-            defaults.gather_ms if gather_ms is None else duration_ms(gather_ms, "gather_ms"),
-            as_tags("tags", tags),
-            middleware,
-            wall_clock_ms or defaults.wall_clock_ms,
-            owns_client,
-            keep_logs,
-            hold_timeouts,
-            isolate_crashes,
+            name=self.name,
+            lease_ms=lease_ms,
+            wait_ms=wait_ms,
+            gather_ms=gather_ms,
+            tags=as_tags("tags", tags),
+            middleware=middleware,
+            wall_clock_ms=wall_clock_ms or defaults.wall_clock_ms,
+            owns_client=owns_client,
+            keep_logs=keep_logs,
+            hold_timeouts=hold_timeouts,
+            isolate_crashes=isolate_crashes,
         )
         self._queues: dict[str, QueueOptions] = {}
         self._declarer = Declarer(client)
@@ -198,7 +201,13 @@ class Worker:
         chosen = check_importable(handling(handler, run_in))
         LoadedCode(handler)  # reads its source before a deploy can replace that
         name = f"handler {getattr(handler, '__name__', type(handler).__name__)!r}"
-        self._add(queue, lambda _: chosen, lambda _: name, concurrency, prefetch)
+        self._add(
+            queue=queue,
+            route=lambda _: chosen,
+            handler_name=lambda _: name,
+            concurrency=concurrency,
+            prefetch=prefetch,
+        )
         return self
 
     def serve_tasks(
@@ -218,7 +227,14 @@ class Worker:
             runnable = django_requests.as_requests(runnable, self._shares_django_thread)
             middleware = django_requests.with_connections(middleware, self._shares_django_thread)
         for queue, route in TaskRoute.by_queue(runnable).items():
-            self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
+            self._add(
+                queue=queue,
+                route=route,
+                handler_name=_task_name,
+                concurrency=concurrency,
+                prefetch=prefetch,
+                tasks=route.claimable,
+            )
         unpinned = [x.name for x in served if x.options.get("pin") and x.app and not x.app.version]
         if unpinned:
             log.warning("task %r is pinned, but its app has no version to pin it to", unpinned[0])
@@ -245,7 +261,14 @@ class Worker:
         if prefetch is not None and not 0 <= prefetch <= 100_000:
             raise ValueError(f"prefetch must be 0 to 100000, or None to adapt, got {prefetch}")
         tags = self._options.tags + (route.tags if isinstance(route, TaskRoute) else ())
-        self._queues[queue] = QueueOptions(route, handler_name, slots, prefetch, tasks, tags)
+        self._queues[queue] = QueueOptions(
+            route=route,
+            handler_name=handler_name,
+            concurrency=slots,
+            prefetch=prefetch,
+            tasks=tasks,
+            tags=tags,
+        )
         expect_worker(queue, (*tasks, *tags))
 
     @property

@@ -183,7 +183,8 @@ def flatten(items: Iterable[Steps]) -> Iterator[Step[Any]]:
     """Yield steps, and those in lists. Raises TypeError for anything else."""
     for item in items:
         many = isinstance(item, Iterable) and not isinstance(item, str | Output)
-        for step in cast("Iterable[object]", item) if many else (item,):
+        steps = cast("Iterable[object]", item) if many else (item,)
+        for step in steps:
             if not isinstance(step, Step):
                 raise TypeError(f"expected a step, as made by task.step(...), got {step!r}")
             yield step
@@ -248,12 +249,14 @@ def _is_single_output(value: object) -> bool:
 
 def calls_of(steps: Mapping[str, NewStep], known: Mapping[str, OutgoingCall]) -> list[OutgoingCall]:
     """Return rendered steps with the tasks that made them, to be prepared for sending."""
-    return [
-        OutgoingCall(call.task, job, call.arguments)
-        if (call := known.get(name))
-        else OutgoingCall(None, job)
-        for name, job in steps.items()
-    ]
+    calls = []
+    for name, job in steps.items():
+        call = known.get(name)
+        if call:
+            calls.append(OutgoingCall(call.task, job, call.arguments))
+        else:
+            calls.append(OutgoingCall(None, job))
+    return calls
 
 
 class Graph:

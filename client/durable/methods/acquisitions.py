@@ -163,9 +163,8 @@ class Acquisitions:
                 f"timedelta(seconds=retry_after); got {type(until).__name__}"
             )
         (use,) = uses_of(self._context, [limit])
-        return self._send_hold_limit(
-            use.name, until, use.key if _has_key(limit) else UNSET, blocking
-        )
+        key = use.key if _has_key(limit) else UNSET
+        return self._send_hold_limit(use.name, until, key, blocking)
 
     async def _send_hold_limit(
         self, name: str, until: timedelta | datetime, key: object, blocking: bool

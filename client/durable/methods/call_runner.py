@@ -503,7 +503,10 @@ class CallRunner:
         except (asyncio.CancelledError, ExecutionCancelled):
             if self._context.may_finish and isinstance(call, ValueCall):
                 storing = self.cleanup.store_interrupted(call, fields, blocking)
-                await storing if blocking else self._waits.record(storing)
+                if blocking:
+                    await storing
+                else:
+                    self._waits.record(storing)
             raise
         except NoRoom as refusal:
             stored = None

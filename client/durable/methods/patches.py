@@ -1,6 +1,14 @@
 """`run.patched`: whether a run takes the code that a deploy has added.
 
+A run that old code has already taken past the patch must stay with the old code (False). Any other
+takes the new code (True). Old code has stored nothing at the patch, so that is inferred: if the
+table has a later call that this replay has yet to make, an earlier run has *passed* here. Each
+answer is stored as a *fact*, one of Timeball's own checkpoints, so every replay gets the same:
+
     $patch-…   [name, pass, answer, reason]
+
+A *branch* is an asyncio task or a thread of the handler. A checkpoint's *place* is its index in the
+table as it was delivered, so places are in the order of storing.
 
 A *pass* counts how often the run has come to the patch, as in a loop. Each True is stored, but a
 series of False needs only its last: an earlier pass without a fact is False too. The reason of a
@@ -10,12 +18,14 @@ Example: a deploy adds the patch "tax" to a loop of which a run has finished thr
 replay stores ["tax", 3, False, "charge-3"], which also answers passes 1 and 2. The fourth round
 is new, and stores ["tax", 4, True, ""].
 
-An answer is queued at once, so it is stored before any call that begins later. If the table has a
-call that the replay has yet to make, and no answer, then code without the patch has passed here.
-Outcomes are replayed in order (see `recorded_order`), so this holds across async branches,
-unless one waits outside a durable call and lags behind. That does not matter to a branch that has
-got further than in any earlier run. Any other is warned about if no stored call of its own follows.
-An answer never waits and bypasses the sequencer, so adding or removing a patch changes no race.
+An answer is queued at once, so it is stored before any call that begins later. A later call without
+an answer therefore comes from code without the patch. Outcomes are replayed in order (see
+`recorded_order`), so this holds across async branches, unless one waits outside a durable call and
+lags behind: its unmade calls then make another branch's patch False. Such an answer is *doubted*,
+and the run gets a warning unless a stored call of the patch's own branch follows.
+
+An async branch never waits for its answer. A wait would let another branch overtake it, so adding
+or removing a patch would change the result of a race.
 
 Entering a time limit has no recorded order. The `call_hash` of its deadline is its *position*
 instead, which identifies the previous call or limit of its branch. 0 means that it is unknown.
@@ -43,7 +53,10 @@ from timeball.client.transport.scopes import current_loop
 
 _CHECK_S = 0.005
 _CATCH_UP_S = 5.0
+"""How long a thread waits for other threads to replay their calls, before it answers False."""
 
+# Each branch has its own values of these, and inherits them from the branch that has started it.
+# "The call of the handler" is its `Patches`, so that a value from another call does not count.
 _REACHED: ContextVar[tuple[object, int]] = ContextVar("timeball_reached", default=(None, -1))
 """The call of the handler, and the highest place in the table that this branch has replayed."""
 _AHEAD: ContextVar[object] = ContextVar("timeball_ahead", default=None)
@@ -71,11 +84,12 @@ class Patches:
         self._places = table.positions
         self._by_place = list(table.delivered)
         self._reached = -1
+        """The highest place that any branch has replayed."""
         self._unmade: list[tuple[int, str]] | None = None
         """The calls of earlier runs with their places. Those that are made leave from the end."""
-        self._new: set[tuple[str, int]] = set()
-        self._old: dict[str, int] = {}
-        """The passes that are stored as True, and for each name the last that is False."""
+        self._true_passes: set[tuple[str, int]] = set()
+        self._last_false: dict[str, int] = {}
+        """By name, the last pass that is False."""
         self._reasons: dict[str, str] = {}
         """By a stored call that was still to be made, a patch that was False because of it."""
         self._stored_reasons: dict[tuple[str, int], str] = {}
@@ -100,6 +114,7 @@ class Patches:
             self._reached = max(self._reached, place)
             _REACHED.set((self, max(self._reached_in_branch(), place)))
             if self._doubted:
+                # A stored call of this branch follows its patches, so their False was right.
                 self._doubted -= set(self._doubted if _is_only_branch() else _DOUBTED.get())
                 _DOUBTED.set(())
 
@@ -131,22 +146,22 @@ class Patches:
         first_line, number, latest = self._passes.get(name, (line, 0, False))
         if line != first_line:
             return latest
-        place = self._places.get(_fact_of(name, number + 1), math.inf)
-        if any(
-            x.is_overdue() and self._places[x.expiry] < place for x in self._time_limits.around()
-        ):
-            return False  # an earlier run expired before it got here, so this is no pass
-        is_thread = current_loop() is None
-        with self._lock:
-            self._names.number(DurableCall(name), current_branch(), lambda _: True)
         number += 1
-        is_new = (name, number) in self._new
+        if self._has_expired_before(_fact_of(name, number)):
+            return False  # an earlier run never got here, so this is no pass, and is not stored
+        with self._lock:
+            # Raises if concurrent branches use the name, since a replay could swap their passes.
+            self._names.number(DurableCall(name), current_branch(), lambda _: True)
+        is_new = (name, number) in self._true_passes
         reason = self._stored_reasons.get((name, number), "")
-        if not is_new and number > self._old.get(name, 0):
-            is_new = not (self._has_thread_passed() if is_thread else self._has_passed())
-            if not is_new:  # one fact serves all the passes that a replay finds
+        if not is_new and number > self._last_false.get(name, 0):  # no run has answered this pass
+            is_thread = current_loop() is None
+            has_passed = self._has_thread_passed() if is_thread else self._has_passed()
+            is_new = not has_passed
+            if has_passed:
                 reason = self._unmade[-1][1] if self._unmade else ""
-                self._table.unqueue(_fact_of(name, self._old.get(name, 0)))
+                # Only the last False is needed, so one fact serves all the passes of a replay.
+                self._table.unqueue(_fact_of(name, self._last_false.get(name, 0)))
                 if not (is_thread or _is_only_branch()):
                     self._doubted.add(name)
                     _DOUBTED.set((*_DOUBTED.get(), name))
@@ -157,11 +172,23 @@ class Patches:
         self._passes[name] = line, number, is_new
         return is_new
 
+    def _has_expired_before(self, fact: str) -> bool:
+        """Whether a time limit around the caller expired in an earlier run, before this answer.
+
+        The replay may get here before it has fired that limit again.
+        """
+        place = self._places.get(fact, math.inf)
+        limits = self._time_limits.around()
+        return any(x.is_overdue() and self._places[x.expiry] < place for x in limits)
+
     def warn_of_unreached(self) -> None:
-        """Call this when the run has replayed all that it is going to."""
-        lost = (x for _, x in reversed(self._unmade or ()) if x not in self._table.made)
-        if self._doubted and (call := next(lost, "")):  # another branch's call was given as reason
-            self._reasons.setdefault(call, min(self._doubted))
+        """Warn of each False that nothing has confirmed, once the run has replayed all it will."""
+        if self._doubted:
+            # The stored reason may be another branch's call, so name one that is really lost.
+            lost = (x for _, x in reversed(self._unmade or ()) if x not in self._table.made)
+            call = next(lost, "")
+            if call:
+                self._reasons.setdefault(call, min(self._doubted))
         for call, name in list(self._reasons.items()):
             if call not in self._table.made:
                 self._context.warn(
@@ -179,40 +206,50 @@ class Patches:
 
     def _note(self, name: str, number: int, is_new: bool) -> None:
         if is_new:
-            self._new.add((name, number))
+            self._true_passes.add((name, number))
         else:
-            self._old[name] = max(self._old.get(name, 0), number)
+            self._last_false[name] = max(self._last_false.get(name, 0), number)
 
     def _reached_in_branch(self) -> int:
         owner, place = _REACHED.get()
         return place if owner is self else -1
 
     def _has_passed(self) -> bool:
-        """A call that precedes what this branch has replayed is one that a deploy has removed."""
+        """Whether an earlier run has got further than the current branch is now.
+
+        An unmade call counts only if it follows what the branch has replayed. One that precedes it
+        is a call that a deploy has removed, which must not make every later patch False.
+        """
         reached = self._reached if _is_only_branch() else self._reached_in_branch()
         delivered = self._table.delivered.values()
         enqueues = self._context.started_work
         with self._lock:
-            if (unmade := self._unmade) is None:
-                unmade = self._unmade = [
+            if self._unmade is None:
+                self._unmade = [
                     (place, name) for place, x in enumerate(delivered) for name in _calls_of(x)
                 ]
+            unmade = self._unmade
             while unmade and unmade[-1][1] in self._table.made:
                 unmade.pop()
+            # A branch that has seen a new outcome is further than in any earlier run.
             is_behind = unmade and unmade[-1][0] > reached and _AHEAD.get() is not self
             if is_behind and not self._are_limits_of_others(unmade, reached):
                 return True
+        # An enqueue is no durable call, but a stored one that is still to come shows the same.
         has_changes = enqueues is None or enqueues.has_unmatched  # None until the first change
         return has_changes and any(x.startswith(ENQUEUED) for x in self._by_place[reached + 1 :])
 
     def _are_limits_of_others(self, unmade: list[tuple[int, str]], reached: int) -> bool:
-        """Whether this branch has just entered a limit, and only those of other branches follow."""
+        """Whether this branch has just entered a limit, and only those of other branches follow.
+
+        Their deadlines are stored in no recorded order, so they do not show how far this one got.
+        """
         previous = _PREVIOUS.get()
         made = self._table.made
         if not previous.startswith(DEADLINE) or self._places.get(previous) != reached:
             return False
         later = (self._at(at) for at, x in unmade if at > reached and x not in made)
-        maybe_own = 0, _position()
+        maybe_own = 0, _position()  # an unknown position, or that of this branch's next limit
         return all(x.name.startswith(DEADLINE) and x.call_hash not in maybe_own for x in later)
 
     def _at(self, place: int) -> Checkpoint:

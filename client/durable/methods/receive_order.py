@@ -135,15 +135,18 @@ class ReceiveOrder:
         changes = self._context.started_work
         earlier = self._latest.get(name)
         line = self._decision.user_line()
+        is_in_one_branch = earlier is None or (
+            earlier.branch is branch and earlier.place.is_in_one_branch
+        )
         place = Place(
-            mark_of(self._previous()),
-            self._is_alone(),
-            earlier is None or (earlier.branch is branch and earlier.place.is_in_one_branch),
-            self._first_names.setdefault(branch, name) != name,
-            changes is None or changes.is_whole,
-            changes is not None and changes.is_used,
-            earlier is not None and earlier.line != line,
-            self._first_names.setdefault(line, name) != name,
+            previous=mark_of(self._previous()),
+            is_alone=self._is_alone(),
+            is_in_one_branch=is_in_one_branch,
+            follows_other_name=self._first_names.setdefault(branch, name) != name,
+            is_logged=changes is None or changes.is_whole,
+            has_changes=changes is not None and changes.is_used,
+            is_on_other_line=earlier is not None and earlier.line != line,
+            shares_line=self._first_names.setdefault(line, name) != name,
         )
         call.call_hash = place.packed()
         self._latest[name] = _Receive(call.name, branch, line, place)

@@ -238,7 +238,12 @@ def is_working(
         return any(timer.is_live for timer in TIMERS.get(task, ()))
 
     return introspection.is_working(
-        tasks, parked, passive, family_of(tasks), has_timer, waiting_threads
+        tasks=tasks,
+        parked=parked,
+        passive=passive,
+        family=family_of(tasks),
+        has_timer=has_timer,
+        waiting_threads=waiting_threads,
     )
 
 

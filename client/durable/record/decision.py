@@ -175,4 +175,7 @@ class Decision:
                 self._context.execution_id,
                 self.error or "its suspension",
             )
-        time.sleep(0.01) if blocking else await asyncio.sleep(0.01)  # noqa: ASYNC251
+        if blocking:
+            time.sleep(0.01)  # noqa: ASYNC251
+        else:
+            await asyncio.sleep(0.01)

@@ -1,5 +1,10 @@
 """Decides whether a replay that differs from the stored calls is refused, or goes on.
 
+A replay matches some calls to their stored values by position only, such as the receives of a loop
+or the model calls of an agent. A call's *question* is what it asks, such as its arguments or its
+prompt, and its *answer* is the stored value. Other modules find the differences, and call `refuse`,
+`doubt` or `tolerate`. A refusal fails the attempt, so that no stored answer is used wrongly.
+
     the difference                                       result
     an answer would go to another question               refused
     any other, and the task has `strict_replay`          refused
@@ -11,11 +16,14 @@ With the same code, the cause is live data such as the date, and no rollback wou
 A run without a digest, as from an earlier release, goes on for the same reason. So does a run whose
 task has gained or lost its `revision`, which cannot be compared with a digest of source.
 
-    $code-…    the digest of the task's code; the latest counts
+    $code-…    a *record*: the digest of the task's code, or "DIGEST CALL"; the latest counts
 
 New code stores its digest only once it has replayed the stored calls. Otherwise the retry of a
 refused attempt would take that code for the run's own. Until then, it repeats the old digest with
 the name of the old code's last call, because reaching one of its own calls proves nothing.
+
+Example: code A has stored "draft" and "approve". Code B adds "check" between them. It stores
+"A approve" before that new call, and "B" only with its first new call after it has made "approve".
 
 A wrong digest only exchanges a refusal and a warning. Only runs that receive, run agents or number
 their calls store one.
@@ -79,10 +87,15 @@ class Differences:
         self._ahead = list(table.delivered_calls)
         """The stored calls. Those that are made leave from the end."""
         self._latest = latest or (self._ahead[-1] if self._ahead else "")
+        """The last call of the code that `_stored_digest` stands for."""
         self._numbers = itertools.count(len(digests))
-        self._has_recorded = self._has_logged = False
+        self._has_recorded = False
+        """Whether this replay has made the task's current code the run's own."""
+        self._has_logged = False
         self._questions: dict[object, set[Hashable]] = {}
+        """All stored questions, for each function that reads one from a checkpoint."""
         self._in_place: set[Hashable] = set()
+        """The questions that the replay has asked where they are stored."""
         self._displaced: dict[Hashable, str] = {}
         """The stored questions in whose place the replay has asked others, with that difference."""
         self._moved: dict[Hashable, str] = {}
@@ -108,7 +121,9 @@ class Differences:
 
         `lost_step` is the stored step that has asked for a message, if the replay lacks it.
         """
-        if self._has_recorded and self.has_other_code:  # another branch has made the last call
+        if self._has_recorded and self.has_other_code:
+            # Another branch has made the last stored call, so the new code is recorded already.
+            # Undo that, or the retry would take this difference for live data and go on.
             self._keep_old_code(REFUSED_CODE)
         advice = _READ_IN_CHECKPOINT if self.has_same_code else _ROLL_BACK
         sentences = (what, advice, remedy, self._rescue(lost_step))
@@ -144,8 +159,13 @@ class Differences:
     @property
     def has_other_code(self) -> bool:
         """Whether the task's code is known to differ from that which has stored the calls."""
-        if not (stored := self._stored_digest) or (own := self._code().digest) in ("", stored):
+        stored = self._stored_digest
+        if not stored:
             return False
+        own = self._code().digest
+        if not own or own == stored:
+            return False
+        # A revision cannot be compared with a digest of source.
         return own.startswith(REVISION) == stored.startswith(REVISION)
 
     @property
@@ -173,17 +193,23 @@ class Differences:
         return STRICT_NOTE in self._context.notes or self._code().is_strict
 
     def _code(self) -> LoadedCode:
-        call = self._context.task_call
-        return (call and call[0].code) or LoadedCode(self._context.handler)
+        """Return the code of the task, or else that of a handler that is no task."""
+        if self._context.task_call:
+            parameters, _ = self._context.task_call
+            code: LoadedCode | None = parameters.code
+            if code:
+                return code
+        return LoadedCode(self._context.handler)
+
+    # --- whose code the run has --------------------------------------------------------------
 
     def note_new(self, calls: Sequence[DurableCall], is_only: Callable[[], bool]) -> None:
         """Call this before calls that are not stored. `is_only` says that no other branch runs."""
         self.check_moved()
         if self._has_recorded:
             return
-        self.needs_digest |= any(
-            x.series or (x.kind == "receive" and not is_internal(x.name)) for x in calls
-        )
+        if any(x.series or (x.kind == "receive" and not is_internal(x.name)) for x in calls):
+            self.needs_digest = True
         if self._stored_digest and self._has_caught_up(is_only):
             self._store_own_code()
         elif self.has_other_code:
@@ -192,12 +218,13 @@ class Differences:
     async def queue_first_digest(self, in_thread: bool) -> None:
         """Call this after `note_new`. A worker has computed the digest if the run has one."""
         if self.needs_digest and not self._record:
-            if in_thread:
+            if in_thread:  # parsing a large application would block the event loop for seconds
                 await self._code().compute_in_thread()
             self._store_own_code()
 
     def _store_own_code(self) -> None:
-        self._has_recorded = bool(digest := self._code().digest)
+        digest = self._code().digest
+        self._has_recorded = bool(digest)
         self._store(CODE, digest)
 
     def _keep_old_code(self, prefix: str) -> None:
@@ -205,15 +232,18 @@ class Differences:
 
     def _store(self, prefix: str, record: str) -> None:
         if record not in ("", self._record):
-            self._record, name = record, f"{prefix}{self._context.token}-{next(self._numbers)}"
+            name = f"{prefix}{self._context.token}-{next(self._numbers)}"
+            self._record = record
             self._table.add_value_fact(name, record)
 
     def _has_caught_up(self, is_only: Callable[[], bool]) -> bool:
-        """A call that the only branch has passed over will not be made any more."""
+        """Whether the replay has made all the stored calls that it is going to make."""
         while self._ahead and self._ahead[-1] in self._made:
             self._ahead.pop()
         if self._ahead:
+            # A call that the only branch has passed over will not be made any more.
             return self._latest in self._made and is_only()
+        # Another branch may have made a stored step, but not have gone on from it yet.
         in_flight = filter(None, map(self._table.stored.get, list(self._unfinished)))
         return not any(each.kind == "value" for each in in_flight)
 
@@ -235,18 +265,24 @@ class Differences:
             self._in_place.add(asked)
             self._moved.pop(asked, None)
         elif asked in self._displaced and asked not in self._in_place:
+            # An earlier call has already got the answer to this question.
             self._refuse_swap(self._displaced[asked])
         elif stored is not None:
             self._displaced[stored] = what
             if question_of not in self._questions:
                 self._questions[question_of] = set(map(question_of, [*self._table.stored.values()]))
             if asked in self._questions[question_of] and asked not in self._in_place:
+                # `check_moved` refuses it, unless it is asked in its own place too.
                 self._moved[asked] = ": ".join(filter(None, (self._decision.user_line(), what)))
 
     def check_moved(self) -> None:
-        """Call this before a new effect, by which a replay has made its stored calls."""
-        for what in list(self._moved.values()):
-            self._refuse_swap(what)
+        """Refuse a question that was asked only in another's place. Call it before a new effect.
+
+        By then a replay has made its stored calls, so the question's own place will not come.
+        """
+        moved = list(self._moved.values())
+        if moved:
+            self._refuse_swap(moved[0])
 
     def _refuse_swap(self, what: str) -> NoReturn:
         remedy = "Get a loop's items, and their order, from a checkpoint"

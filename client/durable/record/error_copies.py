@@ -73,12 +73,14 @@ class Copier:
         return self._part(value, depth)
 
     def _attributes(self, state: Mapping[str, Any], depth: int) -> dict[str, Any]:
-        return {
-            name: self._headers(value)
-            if name in ("headers", "hdrs") and hasattr(value, "items") and type(value) is not dict
-            else self._part(value, depth, name.lstrip("_").startswith("request"))
-            for name, value in state.items()
-        }
+        attributes = {}
+        for name, value in state.items():
+            if name in ("headers", "hdrs") and hasattr(value, "items") and type(value) is not dict:
+                attributes[name] = self._headers(value)
+            else:
+                is_request = name.lstrip("_").startswith("request")
+                attributes[name] = self._part(value, depth, is_request)
+        return attributes
 
     def _headers(self, headers: Any) -> list[Any]:
         found = {str(name).lower(): self._masked(str(text)) for name, text in headers.items()}

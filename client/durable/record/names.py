@@ -107,7 +107,8 @@ class UsedNames:
             use.unfinished = None
         elif use.unfinished_count == use.count:
             call.follows_failed = use.unfinished
-        use.branch, use.tick = branch, next(TICKS)
+        use.branch = branch
+        use.tick = next(TICKS)
         use.count += 1
         # A name that looks numbered always gets a number, so that it cannot equal another's repeat.
         return name if use.count == 1 and not _NUMBERED.search(name) else f"{name}#{use.count}"
@@ -115,7 +116,8 @@ class UsedNames:
     def note_unfinished(self, call: DurableCall) -> None:
         """Record that a call has raised, or was cancelled, before it had an outcome."""
         if (use := self._uses.get(call.scoped_name)) is not None:
-            use.unfinished, use.unfinished_count = call, use.count
+            use.unfinished = call
+            use.unfinished_count = use.count
 
 
 def _repeated(call: DurableCall) -> Exception:

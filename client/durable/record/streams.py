@@ -332,7 +332,10 @@ class StreamWriter:
         with self._lock:
             self._waiters.append((self._queued, waiter))
             self._wake()
-        waiter.result() if blocking else await asyncio.wrap_future(waiter)
+        if blocking:
+            waiter.result()
+        else:
+            await asyncio.wrap_future(waiter)
         if self._error is not None:
             raise self._error
 

@@ -226,7 +226,10 @@ class CheckpointTable:
         self.streams.discard_failed()
         if self.streams.is_flushed:  # else a replay would lack the step's items
             with suppress(Exception):  # the caller raises the loss
-                self._writer.blocking(item) if blocking else await self._writer.awaited(item)
+                if blocking:
+                    self._writer.blocking(item)
+                else:
+                    await self._writer.awaited(item)
 
     def note_refusal(self, what: str, refusal: Exception) -> None:
         """Record that the cluster has had no room for something."""

@@ -121,7 +121,8 @@ class AgentRuns:
     def finish(self, name: str) -> None:
         """Record that a run has its result. It then stands for the runs inside it."""
         if run := self._recent.get(name):
-            run.waiting, run.end_tick = _waiting_for(run.branch), next(TICKS)
+            run.waiting = _waiting_for(run.branch)
+            run.end_tick = next(TICKS)
         for other in list(self._recent):
             if other.startswith(f"{name}/"):
                 self._recent.pop(other, None)
@@ -156,14 +157,23 @@ class AgentRuns:
                 self._table.add_value_fact(fact, [name, *found])
         elif self._differences.is_checked:
             earlier_own, earlier_every, _ = self._facts.get(name, ([], None, False))
-            for key in earlier_own if every is None else earlier_every or earlier_own:
+            expected: list[str] = earlier_own
+            if every is not None and earlier_every:
+                expected = earlier_every
+            for key in expected:
                 if key not in self._begun:
                     self._doubt(name, f"after the agent {key!r}, which this code has not run")
             if place_of(self._table.stored[name]).is_alone or earlier_every is not None:
                 self._last_alone = name, next(TICKS)
             for key, run in self._recent.copy().items():
                 if run.is_checked and key not in earlier_own and self._is_newer(key, name):
-                    self._check_run(key, run, name, branch, self._was_alone(name, run))
+                    self._check_run(
+                        name=key,
+                        run=run,
+                        receive=name,
+                        branch=branch,
+                        was_alone=self._was_alone(name, run),
+                    )
 
     def _was_alone(self, receive: str, run: _Run) -> bool:
         """Whether a receive was stored without any branch like that of this run beside it."""

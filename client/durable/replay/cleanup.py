@@ -28,9 +28,11 @@ from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.messages import CLEANUP_CHECKPOINT, Delivery, digest_of
 from timeball.client.messages.internal_records import AGAIN, CUT_SHORT, has_progress, is_internal
 
-_SETTLE_S, _CATCH_UP_S = 1.0, 30.0
-"""How long after its latest call a clean-up's replay is cancelled although it may be working:
-once it has made the stored calls, and before that."""
+_SETTLE_S = 1.0
+"""A clean-up's replay that has made the stored calls is cancelled this long after its latest call,
+although it may be working."""
+_CATCH_UP_S = 30.0
+"""The same for a replay that has yet to make some of them."""
 WHY = "the job was cancelled"
 
 

@@ -14,8 +14,10 @@ from timeball.client.durable.record.writers import RunWriter
 from timeball.client.messages import digest_of
 from timeball.client.messages.internal_records import DEADLINE_MESSAGE, RESUME
 
-_MIN_S, _MAX_S = 2, 300
-"""A faster replay gets no head start, and none gets more."""
+_MIN_S = 2
+"""A faster replay gets no head start."""
+_MAX_S = 300
+"""No replay gets a longer head start."""
 _MARGIN_S = 5
 
 

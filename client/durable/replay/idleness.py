@@ -25,8 +25,9 @@ from timeball.client.handlers.soft_timeout.delivery import IDLE_UNTIL_NOTE
 from timeball.client.messages import MAX_WATCHED, WATCH_CHECKPOINT, ActivityName, CheckpointWrite
 from timeball.client.transport.scopes import current_loop
 
-_FIRST_S, _MAX_S = 0.1, 1.0
-"""The intervals between requests. They double."""
+_FIRST_S = 0.1
+"""The first interval between requests. It doubles up to `_MAX_S`."""
+_MAX_S = 1.0
 _RETURN_S = 0.25
 """How often a run asks to return while its queue is at a limit."""
 
@@ -78,7 +79,8 @@ class Idleness:
         if not blocking and self._writer.can_watch:
             loop = asyncio.get_running_loop()
             if self._timer is None or loop is not self._loop:
-                self._loop, self._timer = loop, loop.call_later(_FIRST_S, self._check_soon, loop)
+                self._loop = loop
+                self._timer = loop.call_later(_FIRST_S, self._check_soon, loop)
         try:
             yield
         finally:
@@ -137,7 +139,10 @@ class Idleness:
                     await self._until_request_ends(pause_s)
                     continue
                 if self.is_idle:
-                    time.sleep(pause_s) if blocking else await asyncio.sleep(pause_s)  # noqa: ASYNC251
+                    if blocking:
+                        time.sleep(pause_s)  # noqa: ASYNC251
+                    else:
+                        await asyncio.sleep(pause_s)
         finally:
             self._returning.pop()
 
@@ -174,7 +179,8 @@ class Idleness:
             self._on_ended()
 
     def _start_over(self) -> None:
-        self._interval_s, self._due_s = _FIRST_S, time.monotonic() + _FIRST_S
+        self._interval_s = _FIRST_S
+        self._due_s = time.monotonic() + _FIRST_S
         self.has_worked = False
 
     def _check_soon(self, loop: asyncio.AbstractEventLoop) -> None:

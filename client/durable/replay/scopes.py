@@ -80,7 +80,8 @@ class Scopes:
 
     def qualify(self, name: str) -> str:
         """Return "scope/name", or a valid name that stands for it if that is none."""
-        path = str.__str__(name) if (scope := self.current) is None else f"{scope.path}/{name}"
+        scope = self.current
+        path = str.__str__(name) if scope is None else f"{scope.path}/{name}"
         valid = path.encode(errors="replace").decode()
         if valid == path and len(path) <= MAX_NAME and not is_internal(path):
             return path

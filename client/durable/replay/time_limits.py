@@ -196,7 +196,9 @@ class TimeLimits:
         if not _AROUND.get():
             return
         over = [x for x in self.around() if x.update(calls) and x.applies_by_raising(task)]
-        for call in calls if over else ():
+        if not over:
+            return
+        for call in calls:
             if (stored := self.table.stored.get(call.name)) and stored.status == "pending":
                 await self.waits.poll(call, task is None)  # it may have ended since the delivery
         if late := [limit for limit in over if limit.stops(calls, task)]:
@@ -396,7 +398,8 @@ class TimeLimit:
         left_s = self._ends_s - self.owner.clock()
         latest_s = loop.time() + max(left_s, _CATCH_UP_S)
         self._timer = timer = HandlerTimer(task, latest_s, self._cancel, (task,))
-        timer.name, timer.handle = self._key, asyncio.Handle(timer, (), loop)  # `_check` fires it
+        timer.name = self._key
+        timer.handle = asyncio.Handle(timer, (), loop)  # `_check` fires it
         self._interruptions.declared[timer] = None
         is_over = self.update(())
         self._alarm = loop.call_later(_CHECK_S if is_over else left_s, self._check, timer)
@@ -461,7 +464,8 @@ class TimeLimit:
         return not branches.is_working(tasks, (), set(self._interruptions.unfinished.values()))
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
-        self._has_expired, self._cancelling = True, task.cancelling()
+        self._has_expired = True
+        self._cancelling = task.cancelling()
         task.cancel(f"the time limit {self.name!r} has expired")
         if others := {each: name for each, name in self.waiting.items() if each is not task}:
             self.owner.waits.record(self._cancel_waits_soon(others))

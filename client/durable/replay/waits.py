@@ -101,7 +101,11 @@ class Waits:
         """Called when the run suspends for its waits, so it has replayed all that it can."""
         self.scopes = Scopes()
         self.sequencer = Sequencer(
-            context, table, interruptions, self._is_timer_due, self._watch_soon
+            context=context,
+            table=table,
+            interruptions=interruptions,
+            is_timer_due=self._is_timer_due,
+            on_stop=self._watch_soon,
         )
         self._interruptions = interruptions
         self._writer = writer
@@ -115,7 +119,13 @@ class Waits:
         """Those of the calls in flight that only ask for the state of a wait."""
         self._threads = Threads(context)
         self._head_start = HeadStart(writer, table)
-        self._idleness = Idleness(writer, context, decision, self._is_busy, self._wake_ended)
+        self._idleness = Idleness(
+            writer=writer,
+            context=context,
+            decision=decision,
+            is_busy=self._is_busy,
+            on_ended=self._wake_ended,
+        )
         self._parked: dict[asyncio.Future[None], Parked] = {}
         self.activity = BranchActivity(self._parked, self._threads, self.scopes)
         self._held = self._quiet = 0
@@ -148,7 +158,8 @@ class Waits:
         with self._lock:
             self._in_flight += change
             self._head_start.add_call(change)
-            self._polls += change * is_poll
+            if is_poll:
+                self._polls += change
             if self._in_flight:
                 return
             self._lock.notify_all()
@@ -237,7 +248,9 @@ class Waits:
         self._branches.add(task)
         self._held += 1
         max_wait_s = self.sequencer.max_wait_s(interruptions.timers_around(names[0], task))
-        alarm = interruptions.watch_held(names, task, max_wait_s, self._give_up, self.expire)
+        alarm = interruptions.watch_held(
+            names, task, max_wait_s=max_wait_s, give_up=self._give_up, expire=self.expire
+        )
         try:
             while interruptions.is_held(calls, interruptions.timers_around(names[0], task)):
                 await self._park(names, _MAX_POLL_MS, is_held=True)
@@ -303,7 +316,11 @@ class Waits:
         woken = woken or loop.create_future()
         timer = None if wait_ms == math.inf else loop.call_later(wait_ms / 1_000, wake, woken)
         self._parked[woken] = Parked(
-            names, task, self.scopes.current, threading.current_thread(), is_held
+            names=names,
+            task=task,
+            scope=self.scopes.current,
+            thread=threading.current_thread(),
+            is_held=is_held,
         )
         self._watch_soon(loop)
         try:

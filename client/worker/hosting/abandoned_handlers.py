@@ -48,10 +48,9 @@ class _Keeper:
             while held := self._jobs.copy():
                 if time.monotonic() >= beat_s:
                     beat_s = time.monotonic() + self._beat_ms / 1_000
+                    beats = [job.id_and_token for jobs in held.values() for job in jobs]
                     with suppress(TimeballError):  # the next one may get through
-                        client.heartbeat(
-                            [job.id_and_token for jobs in held.values() for job in jobs]
-                        )
+                        client.heartbeat(beats)
                 ended = [handler for handler in held if not _is_running(handler)]
                 time.sleep(_CHECK_S)  # meanwhile their threads encode the outcomes
                 self.report(ended)

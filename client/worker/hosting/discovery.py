@@ -181,15 +181,15 @@ def discover(
             close_all()  # the connections that the checks or the imports have opened
             found.tasks = as_requests(found.tasks)
     if not (found.tasks or allow_empty):
-        hint = ", and make timeball.client.django.TimeballBackend a backend in TASKS"
-        for app in found.apps:
+        if found.apps:
+            app = next(iter(found.apps))
             raise WorkerStartError(
                 f"app {app.name!r} has no tasks: list their modules in App(..., include=[...])"
             )
-        raise WorkerStartError(
-            "there are no tasks to run: decorate a function with @task"
-            + hint * bool(found.django_tasks)
-        )
+        text = "there are no tasks to run: decorate a function with @task"
+        if found.django_tasks:
+            text += ", and make timeball.client.django.TimeballBackend a backend in TASKS"
+        raise WorkerStartError(text)
     return found
 
 

@@ -195,7 +195,9 @@ def _declares_schedules(given: bool | None) -> bool:
 def _slots_by_queue(concurrency: int | Mapping[str, int], queues: set[str]) -> dict[str, int]:
     if isinstance(concurrency, int):
         return dict.fromkeys(queues, concurrency)
-    for queue in concurrency.keys() - queues - {"*"}:
+    unserved = concurrency.keys() - queues - {"*"}
+    if unserved:
+        queue = next(iter(unserved))
         raise WorkerStartError(
             f"a concurrency is given for queue {queue!r}, but this worker serves only: "
             + ", ".join(sorted(queues))

@@ -142,7 +142,15 @@ def run_worker(
     )
     timeouts = _stop_timeouts(drain_ms, recycle_drain_ms, kill_grace_ms)
     health = os.environ.get(HEALTH_VARIABLE, "") if health is None else health
-    hosting = _Hosting(processes, max_jobs, max_memory_bytes, reload, timeouts, health, tracebacks)
+    hosting = _Hosting(
+        processes=processes,
+        max_jobs=max_jobs,
+        max_memory_bytes=max_memory_bytes,
+        reload=reload,
+        timeouts=timeouts,
+        health=health,
+        tracebacks=tracebacks,
+    )
     connection = resolve(urls, api_key, api_key_file, ca_file, urls_later=True)
     configure_logging(log_format, log_level, tracebacks)
     reap_orphans()

@@ -25,7 +25,9 @@ def explaining_delay(activity: str, remedy: str, hint: str = "") -> Iterator[Non
 
     The wait is not refused, because another worker may run that job.
     """
-    thread, ended, has_waited = threading.current_thread(), threading.Event(), False
+    thread = threading.current_thread()
+    ended = threading.Event()
+    has_waited = False
     callers = len(stack_of(thread)) - 3  # all but `__enter__`, this generator and `stack_of`
 
     def line() -> str:

@@ -217,7 +217,8 @@ class Supervisor:
 
     def take_over(self) -> None:
         """Prepare to replace this process, whose code has worked."""
-        self._code_works, self._generation = True, max(self._generation, 1)
+        self._code_works = True
+        self._generation = max(self._generation, 1)
 
     def hand_over(self, abandoned: Abandoned) -> NoReturn:
         """Run the program again in this process, as this supervisor; from any thread."""

@@ -38,7 +38,7 @@ async def stop_when_empty(session: Session, client: Client, worker: str) -> None
         finished = sum(one.slots.finished for one in session.fetchers.values())
         has_worked = finished != before or _is_working(session)
         empty_checks = 0 if left is None or has_worked else empty_checks + 1
-    else:
+    else:  # the queues are empty, and no error has ended the checks
         if left:
             log.warning("worker %s stops, because it can start no job: %s", worker, "; ".join(left))
         else:

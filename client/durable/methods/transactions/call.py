@@ -175,7 +175,10 @@ class TransactionCall(ValueCall):
                 if sqlstate_of(error) not in _CONFLICTS:
                     raise
             pause_s = Random().uniform(0, max_pause_s)
-            await asyncio.sleep(pause_s) if self._is_async else time.sleep(pause_s)  # noqa: ASYNC251
+            if self._is_async:
+                await asyncio.sleep(pause_s)
+            else:
+                time.sleep(pause_s)  # noqa: ASYNC251
         return await self._commit(work)
 
     async def _commit(self, work: Callable[[Transaction], Awaitable[T]]) -> T:

@@ -90,7 +90,10 @@ async def _begin(connect: Callable[[], Any], is_async: bool, stack: AsyncExitSta
         await enter(_sqlite_transaction(connection))
     else:
         # After a statement such as SET, psycopg's block would only be a savepoint.
-        await connection.commit() if is_async else connection.commit()
+        if is_async:
+            await connection.commit()
+        else:
+            connection.commit()
         await enter(connection.transaction())
     return Transaction(connection, borrowed.execute)
 
@@ -101,7 +104,10 @@ async def _begin_scoped(scoped: Any, is_async: bool, stack: AsyncExitStack) -> T
         raise CheckpointTypeError(MIXED)
 
     async def call(method: Callable[[], Any]) -> None:
-        await method() if is_async else method()
+        if is_async:
+            await method()
+        else:
+            method()
 
     # In Flask, the threads of a task's concurrent calls have the same scope.
     with _creating_session:
@@ -120,8 +126,12 @@ async def _begin_scoped(scoped: Any, is_async: bool, stack: AsyncExitStack) -> T
             await call(session.rollback)
             raise
     block = session.begin()
-    await stack.enter_async_context(block) if is_async else stack.enter_context(block)
-    await _prepare_sqlalchemy(borrowed := borrow(session))
+    if is_async:
+        await stack.enter_async_context(block)
+    else:
+        stack.enter_context(block)
+    borrowed = borrow(session)
+    await _prepare_sqlalchemy(borrowed)
     return Transaction(session, borrowed.execute)
 
 

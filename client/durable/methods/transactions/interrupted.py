@@ -55,7 +55,10 @@ class InterruptedTransactions:
                 resolved.set_running_or_notify_cancel()
                 self._in_doubt.add(resolved)
                 resolving = self._resolve(call, resolved, blocking)
-                await resolving if blocking else self._waits.record(resolving)
+                if blocking:
+                    await resolving
+                else:
+                    self._waits.record(resolving)
                 await self.until_resolved(blocking)
             raise
         finally:
@@ -63,8 +66,9 @@ class InterruptedTransactions:
 
     async def until_resolved(self, blocking: bool) -> None:
         """Hold back a branch that may be reacting to the same interruption."""
-        for _ in range(0 if blocking else SPREAD_STEPS):
-            await asyncio.sleep(0)
+        if not blocking:
+            for _ in range(SPREAD_STEPS):
+                await asyncio.sleep(0)
         for resolved in list(self._in_doubt):
             if not blocking:
                 await asyncio.wrap_future(resolved)
