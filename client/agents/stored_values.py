@@ -37,6 +37,7 @@ def dump_value(value: Any) -> Any:
     if kind is tuple:
         return {"@tuple": dump_value(list(value))}
     if kind is dict:
+        # A key with one of these prefixes could be taken for a marker, such as "@class".
         if all(type(key) is str and not key.startswith(("@", "$")) for key in value):
             return {key: dump_value(each) for key, each in value.items()}
         return {"@items": [dump_value(list(pair)) for pair in value.items()]}
@@ -47,6 +48,7 @@ def dump_value(value: Any) -> Any:
         stored = {"@class": name, "value": data, **script_field(kind.__module__)}
         if zones := _dump_zones(value):
             stored["zones"] = zones
+        # A replay builds prompts from the value's text, so it must come back looking the same.
         if repr(load_value(stored)) == repr(value):
             return stored
     return {"@text": str(value), "repr": repr(value)}
@@ -111,6 +113,7 @@ def _with_zones(value: Any, zones: dict[str, dict[str, str]]) -> Any:
             stored = zones[f"{moment:%z}"]
             zone = ZoneInfo(stored["key"]) if "key" in stored else timezone(offset, **stored)
             replacements[id(moment)] = moment.astimezone(zone)
+    # `deepcopy` takes what its memo has for an id as the copy, at any depth.
     return copy.deepcopy(value, memo=replacements)
 
 

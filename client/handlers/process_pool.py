@@ -179,9 +179,11 @@ class ProcessPool:
             outcome, left_children, follow_ups, progress, warnings = process.handle(
                 run, context, self._loop, self._target
             )
+            # An interrupted process has a kill pending, and the programs that a handler has left
+            # end only with their process.
             reusable = not (left_children or context.must_stop or self._closed)
         except ProcessDied:
-            context.raise_if_cancelled()
+            context.raise_if_cancelled()  # a kill after an interrupt is no crash
             raise
         finally:
             if reusable:
@@ -218,8 +220,9 @@ class ProcessPool:
             if process.is_alive():
                 return process
             self._discard(process)
-        self._all.add(process := _Process(self._name, self._importing))
-        if self._closed:
+        process = _Process(self._name, self._importing)
+        self._all.add(process)
+        if self._closed:  # `close` may have run in another thread, and missed this process
             process.kill()
         return process
 
@@ -270,6 +273,7 @@ class _Process:
         calls = ProxiedCalls(target, self._reply)
         importing = contextlib.ExitStack()
         delivery = context.delivery
+        # A slow first import must not use up the job's timeout, so it gets a limit of its own.
         if delivery.timeout_ms and delivery.task not in self._imported:
             run = run._replace(reports_import=True)
             for job in context.batch:
@@ -346,6 +350,7 @@ class _Process:
         post(loop, self._kill_later, context, loop)
 
     def _kill_later(self, context: ExecutionContext, loop: asyncio.AbstractEventLoop) -> None:
+        # A cancelled durable task may first store its running checkpoints.
         if context.may_finish and not self._killed:
             loop.call_later(_FINISH_POLL_S, self._kill_later, context, loop)
         else:

@@ -2,6 +2,10 @@
 
 The confirmations keep an older worker from undoing a change (decision 0033). They write nothing to
 the cluster's log.
+
+A kind of declaration is *settled* once the cluster has applied or refused it. The worker counts as
+ready only then, so that a call by name right after its start finds its task. A declaration is
+*superseded* if newer code has replaced it.
 """
 
 from __future__ import annotations
@@ -97,6 +101,7 @@ class Declarer:
         takes_over = self.prunes or self._has_current_code()
         if not (request.jobs or (self.prunes and request.modules)):
             self._settled["schedules"].set()
+        # A worker without schedules declares too, so that those its modules have lost are noticed.
         while request.jobs or request.modules:
             try:
                 if not resolved:
@@ -107,6 +112,7 @@ class Declarer:
             except TimeballError as error:
                 if request.jobs:
                     self._log_error(periodic, error)
+                # A refusal must not keep the worker from becoming ready.
                 if not isinstance(error, Unavailable | OutcomeUnknown):
                     self._settled["schedules"].set()
                 await asyncio.sleep(delay_s if request.jobs or takes_over else INTERVAL_S)
@@ -155,6 +161,7 @@ class Declarer:
         request = replace(queue_declarations(self.tasks, self.modules), force=force)
         logged: list[DeclarationResult] = []
         has_limits = request.queues or request.limits
+        # With limits, claims wait, or the first jobs would run without them.
         if not has_limits:
             self._settled["queues"].set()
             start_claiming()
@@ -246,9 +253,10 @@ class Declarer:
         self._logged = {}
         for result in results:
             in_effect = result.status in ("created", "changed", "unchanged", "submitted")
-            state = (
-                (result.job_id, result.description) if in_effect else (result.status, result.detail)
-            )
+            if in_effect:
+                state = (result.job_id, result.description)
+            else:
+                state = (result.status, result.detail)
             self._logged[result.name] = state
             if before.get(result.name) == state:
                 continue

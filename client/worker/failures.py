@@ -3,6 +3,8 @@
 Most failures reach their hooks inside the task; see `handlers.run_hooks`. These do not: a handler
 that is stuck or whose process has ended, an error in middleware, and a completion that the cluster
 refuses. Their hooks run here, in a thread of the worker, while the failure is reported.
+
+An *observer* is an error tracker, such as Sentry. It gets only the failures that are not retried.
 """
 
 from __future__ import annotations
@@ -158,10 +160,13 @@ class FailureNotifier:
         hooks = self._hooks_of(lease)
         if not (hooks or OBSERVERS):
             return None
+        # An error after a cancellation is no failure of the job, so trackers do not get it.
         if context.must_stop and context.cancelled:
             return self._hook_calls(lease, None, error, in_worker_loop)
         if final is None:
             final = is_final(error, context)
+        # `claim` is True only the first time, so a failure that the task's own process or an
+        # earlier call has passed on is not passed on again.
         if final and claim(context, "observed"):
             for observer in OBSERVERS:
                 observer.failed(context, error)
@@ -174,10 +179,13 @@ class FailureNotifier:
             return None
         context = lease.context
         task = hooks.task
+        # A job that its deadline has cancelled has failed for good, unlike one that a user has
+        # cancelled.
         if failure is None and (overdue := deadline_error(context)):
             failure = claim_failure(context, final=True)
             error = overdue
         kinds = [failure]
+        # `after_run` runs in the task's process, which may have been killed before it got there.
         if task.handling.run_in == "process" and lease.started and claim(context, "after_run"):
             kinds.append("after_run")
         due = [kind for kind in kinds if kind is not None and kind in hooks.of_run]
@@ -201,6 +209,7 @@ class FailureNotifier:
         except TimeballError as error:
             log.warning("cannot tell whether %s is retried: %s", delivery.execution_id, error)
             return False
+        # With another token, a later attempt has ended the job, and its worker calls the hooks.
         return view.state == "dead" and view.attempts[-1].token == delivery.token
 
     def _start(self, lease: Lease, work: Coroutine[Any, Any, None]) -> None:
@@ -232,6 +241,7 @@ class FailureNotifier:
 
     def _start_thread(self, work: Callable[[], None]) -> threading.Thread:
         run = partial(self._variables.copy().run, work)
+        # A daemon thread, so that a hook that hangs does not keep the process from exiting.
         thread = threading.Thread(target=run, name="timeball-hooks", daemon=True)
         thread.start()
         return thread

@@ -114,4 +114,5 @@ class IdleLeases:
                 return await self._write(item)
             except InvalidRequest:
                 self._watch.omit(self._keeper.now_ms())
+        # The cluster is too old for `watch`. The run goes on as if it had been told.
         return CheckpointResult(item.execution_id, "accepted", 200)

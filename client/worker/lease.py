@@ -113,6 +113,8 @@ class Lease:
         self.timed_out = False
         """Whether `deadline_ms` is the attempt's timeout rather than the end of the lease."""
         length_ms = delivery.lease_ms
+        # The cluster counts this timeout from the grant. That of a reserved lease begins only with
+        # its handler.
         if delivery.timeout_ms and not reserved:
             self.limit_ms = now_ms + delivery.timeout_ms
             self.timed_out = delivery.timeout_ms < length_ms
@@ -302,6 +304,7 @@ def has_references(delivery: Delivery) -> bool:
         return True
     if step is not None and any(is_reference(each.result) for each in step.parents or ()):
         return True
+    # The parents were too many to be delivered, and their results may be in the store.
     if step is not None and step.parents is None and configured_store() is not None:
         return True
     if not isinstance(payload, dict):

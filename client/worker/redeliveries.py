@@ -90,10 +90,12 @@ class Redeliveries:
                 log.warning("%s: attempt %d lost its worker", self._describe(lease), lost)
             suspect = count > 0 and self._isolate_crashes
             is_at_risk = count > 1 or delivery.attempt >= delivery.max_attempts
+            # The cluster isolates a batch's jobs itself: it makes their next batch smaller.
             apart = suspect and is_at_risk and delivery.batch is None
             one = _Redelivery(
                 lease=lease, slots=source.slots, suspect=suspect, apart=apart, is_limited=is_limited
             )
+            # A new suspect must not overtake those that wait, or one that runs apart could starve.
             is_behind = suspect and bool(self._waiting) and not is_limited
             if apart and not lease.reserved and source.reserve_leases():
                 self._reporter.release(lease)  # it comes back reserved
@@ -141,6 +143,7 @@ class Redeliveries:
         if self._poll is not None:
             self._poll.cancel()
         quiet_ms = self._keeper.now_ms() - self._changed_ms
+        # The longer nothing has changed, the less often it polls.
         delay_ms = min(max(quiet_ms // 8, _MIN_POLL_MS), _MAX_POLL_MS)
         self._poll = asyncio.get_running_loop().call_later(delay_ms / 1_000, self._advance)
 

@@ -77,7 +77,8 @@ class Registration:
             self._changed.clear()
             options = limit.copy()
             now_ms = self._client._policy.now_ms()
-            if (problem := self._store_problem()) and not self._store_field.is_omitted(now_ms):
+            problem = self._store_problem()
+            if problem and not self._store_field.is_omitted(now_ms):
                 options["store_problem"] = problem
             fields = self._queue_fields
             empty = {x: _QUEUE_DETAILS[x] for x in fields if fields[x].is_omitted(now_ms)}
@@ -88,12 +89,13 @@ class Registration:
                 )
                 self._listed = True
                 self.problem = ""
+                # Each response repeats the warning, which is logged only when it appears.
                 if listed.warning and not self._has_warned:
                     log.warning("%s", listed.warning)
                 self._has_warned = bool(listed.warning)
             except TimeballError as error:
                 if any(x.rejected_by(error, now_ms) for x in (self._store_field, *fields.values())):
-                    continue
+                    continue  # at once, without the field that an older server does not know
                 self.problem = _problem(error)
                 log.debug("could not describe worker %s: %s", self._name, error)
             if not self.problem:
@@ -114,6 +116,7 @@ class Registration:
 def _problem(error: TimeballError) -> str:
     if isinstance(error, ACCESS_ERRORS):
         return f"the cluster refuses the API key: {error}"
+    # A server that is too old for the request has still been reached, so the worker is healthy.
     too_old = isinstance(error, NotFound | MethodNotAllowed | InvalidRequest)
     return "" if too_old else f"cannot reach the cluster: {error}"
 

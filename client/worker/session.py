@@ -1,4 +1,16 @@
-"""One run of a worker in an event loop: connects its parts, and shuts them down in order."""
+"""One run of a worker in an event loop: connects its parts, and shuts them down in order.
+
+A stop has a *grace period*, and these steps:
+
+1. Claims end, and the leases that have not started are released.
+2. Running handlers may finish within the grace period. Durable runs are *handed over*: they suspend
+   before their next checkpoint, and another worker resumes them.
+3. The remaining handlers are interrupted, which releases their jobs. One that does not stop is
+   *abandoned*. Its lease is not released here, or the job would run twice at a time.
+4. The last reports are sent. Heartbeats go on until then, so that no finished job runs again.
+
+A lease has *lapsed* if it has run out only on this worker's clock. Its outcome is still reported.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +100,8 @@ class Session:
         self._name = options.name
         self.declarer = declarer
         self.instruction: Instruction | None = None
-        self._stop_by_ms = self._hand_over_ms = NEVER_MS
+        self._stop_by_ms = NEVER_MS
+        self._hand_over_ms = NEVER_MS
         self.error: BaseException | None = None
         self._changed = asyncio.Event()
         self._keeper = keeper = LeaseKeeper(
@@ -212,6 +225,8 @@ class Session:
         now_ms = self._keeper.now_ms()
         self._stop_by_ms = min(self._stop_by_ms, now_ms + grace_ms)
         self._hand_over_ms = min(self._hand_over_ms, now_ms + hand_over_after_ms)
+        # The only node of a cluster may be stopping too, and then waits for these leases. A process
+        # that is merely replaced can outwait its restart.
         if grace_ms < UNLIMITED_MS:
             self._keeper.announce_stop()
         self._changed.set()
@@ -257,6 +272,8 @@ class Session:
         if self.stopping or asyncio.get_running_loop() is not self.loop:
             return False
         delivery = context.delivery
+        # A sleep in the worker would count toward the timeout, and a crash during it would use an
+        # attempt. A suspension does neither.
         if delivery.timeout_ms or delivery.attempt >= delivery.max_attempts:
             return False
         return self.fetchers[delivery.queue].has_spare_slots
@@ -296,11 +313,13 @@ class Session:
                 self._keeper.beat_by(lease, now_ms)
 
     def _interrupted(self, lease: Lease) -> None:
+        # Its report is still on its way. A claim could get the same job, and make the report stale.
         if lease.finished and lease.context.has_lapsed():
             self._reporter.on_lapsed_outcome()
         if lease.delivery.token not in self._keeper.leases:
             self._checkpoints.take_over(lease.delivery.token)
         if lease.call is not None:
+            # The jobs of a batch share one call, which goes on while any of them still needs it.
             if not lease.call.context.must_stop:
                 return
             lease = lease.call
@@ -408,6 +427,8 @@ class Session:
             raise self.error
 
     async def _begin_claims(self) -> None:
+        # A wrong object store must cost no job a run, and a queue's declared limits must apply to
+        # its first job.
         await self._store.started()
         await self.declarer.run_queues(self._start_claiming)
 
@@ -463,6 +484,7 @@ class Session:
         def by_ms() -> int:
             if reporter.uploads:
                 return max(report_by_ms - RELEASE_GRACE_MS, self._stop_by_ms)
+            # A lost outcome makes its job run again, so it gets the rest of the grace period too.
             return max(report_by_ms, self._stop_by_ms) if unreported() or steps else report_by_ms
 
         def is_done() -> bool:
@@ -513,14 +535,13 @@ def _wrapped(route: Route, wrap: Callable[..., HandlerSpec] | None) -> Route:
 
 def _described(queue: str, served: QueueOptions) -> ServedQueue:
     route = served.route
-    apps, code = (route.apps, route.code) if isinstance(route, TaskRoute) else ((), "")
     return ServedQueue(
         queue=queue,
         tasks=served.tasks,
         concurrency=served.concurrency,
         tags=served.tags,
-        apps=apps,
-        code=code,
+        apps=route.apps if isinstance(route, TaskRoute) else (),
+        code=route.code if isinstance(route, TaskRoute) else "",
         own_queues=route.own_queues if isinstance(route, TaskRoute) else {},
     )
 

@@ -110,6 +110,7 @@ class StoppingHandlers:
         error = lease.context.loss
         if not isinstance(error, AttemptTimedOut):
             self._reporter.lose(lease)
+        # Its calls of `asyncio.to_thread` still run, and the retry must not start beside them.
         elif pending := [future for future in error.threads if not future.done()]:
             pending[0].add_done_callback(lambda _: post(self._loop, self.ended, lease))
         else:

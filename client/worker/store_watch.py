@@ -185,6 +185,7 @@ class StoreWatch:
             self.on_change()
             while failing := set(self._health.problems):
                 await asyncio.sleep(_PROBE_MS / 1_000)
+                # One probe that only reads, one that also writes, or both, as the failures need.
                 for writes in sorted({each == "write" for each in failing}):
                     with suppress(StoreUnavailable):
                         await copies.probe(access, writes=writes)

@@ -191,6 +191,8 @@ class Watchdog:
                 self._keeper.enforce_deadlines()
                 if due := self._keeper.due():
                     await self._beat(due, client)
+                # A loop that soon goes on reports its successes itself. Otherwise they are sent
+                # before the process may end, or finished jobs would run again.
                 is_brief = self._keeper.now_ms() < since_ms + self._withdraw_after_ms
                 if is_brief or await self._report_successes(client, reported):
                     # This may end the process.
@@ -231,6 +233,7 @@ class Watchdog:
     async def _return_unstarted(self, client: Client, withdraw: bool) -> None:
         buffered = [lease for one in self._fetchers for lease in one.take_unstarted()]
         for lease in buffered:
+            # An idle worker can run these jobs now. This thread sends their releases below.
             self._keeper.drop(lease)
             post(self._loop, self._reporter.release, lease)  # retries and counts it
         try:

@@ -95,6 +95,7 @@ class RequestCall(ReceiveCall):
         self._has_replied = True
         error_type = type(error).__name__ if isinstance(error, BaseException) else ""
         sent = None if error is None else _error(context, error_type, str(error))
+        # The name must leave room for " reply".
         name = f"{name if len(name) < MAX_NAME - 6 else digest_of(name)} reply"
         arguments = name, message_id, value, annotation, sent
         return context.start_durable().start("reply", self._is_blocking, *arguments)

@@ -232,6 +232,7 @@ class Supervisor:
             os.set_inheritable(descriptor, True)
         os.chdir(self._directory)
         environment = {**self._environment, _HANDOVER_VARIABLE: str(theirs.fileno())}
+        # A signal during `exec` would kill the new program before it has its handlers.
         block_stop_signals()
         os.execve(self._command[0], self._command, environment)
 
@@ -352,6 +353,8 @@ class Supervisor:
             if (code := self._poll(process)) is not None:
                 slot.process = None
                 self._ended(slot, process, code)
+            # Its slot gets a new process while it finishes its jobs. The bound keeps processes with
+            # long jobs from piling up.
             elif process.retiring and len(self._retiring) < MAX_RETIRING * len(self._slots):
                 self._retiring.append(process)
                 slot.process = None
@@ -359,6 +362,7 @@ class Supervisor:
                 slot.error = ""
         elif self._stopping:
             self._slots.remove(slot)
+        # Until one process has started, only the first slot tries, so broken code is reported once.
         elif now_s >= slot.start_s and (self._code_works or slot is self._slots[0]):
             try:
                 slot.process = self._start(slot)
@@ -383,6 +387,7 @@ class Supervisor:
             self._note(process, status)
         if code is not None:
             process.link.close()
+            # Programs that its handlers have started must end before their jobs are retried.
             if code or process.abandoned is not None:
                 process_tree.kill(pid)
             if process.abandoned is not None:
@@ -412,11 +417,13 @@ class Supervisor:
             process.last = status
         if status.state == "ready":
             process.ready_s = time.monotonic()
+            # A process that has been asked to stop may have the code from before a reload.
             self._code_works |= process.kill_s is None
         if self._watcher is not None:
             self._watcher.watch(status.directories, process.started_ns)
 
     def _ended(self, slot: _Slot, process: _Process, code: int) -> None:
+        # This supervisor has asked it to stop, so its end is no failure.
         if process.kill_s is not None or self._stopping:
             return
         last = process.last

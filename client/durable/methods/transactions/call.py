@@ -1,4 +1,9 @@
-"""`TransactionCall`: runs a function in a transaction, and finds out whether it has committed."""
+"""`TransactionCall`: runs a function in a transaction, and finds out whether it has committed.
+
+The transaction also writes a *row* with the call's result to a table in the same database. So the
+user's writes and the result commit together. An attempt that finds the row does not call the
+function again, even if an earlier one died before it could store its checkpoint in the cluster.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +76,11 @@ class TransactionCall(ValueCall):
         except (CheckpointError, CheckpointMismatch):
             raise
         except Exception as error:
-            if self._context.must_stop or (fields := await self.resolve(blocking)) is None:
+            if self._context.must_stop:
+                raise
+            # The commit may have succeeded although it has raised, as when its response is lost.
+            fields = await self.resolve(blocking)
+            if fields is None:
                 raise
             text = "execution %s: transaction %r has raised %s, but has committed"
             log.warning(text, self._context.execution_id, self.name, type(error).__name__)
@@ -108,6 +117,7 @@ class TransactionCall(ValueCall):
     async def _apply_in_task(self) -> Fields:
         """A cancellation reaches the library at most once, so that it can roll back."""
         self._running = running = asyncio.create_task(self._run(self._apply, False))
+        # This retrieves the error of an abandoned task, which asyncio would otherwise log.
         running.add_done_callback(lambda _: running.cancelled() or running.exception())
         try:
             await asyncio.wait([running])
@@ -121,11 +131,14 @@ class TransactionCall(ValueCall):
     async def _apply(self, transaction: Transaction) -> Fields:
         row = self._row()
         self._is_committing = False
-        if (fields := await row.take(transaction, "open")) is None:
+        fields = await row.take(transaction, "open")
+        if fields is None:  # no attempt has committed it
             self._raise_if_stopped()
             warn_of_changes = self._watch_data(with_shared=lambda: False)
-            warn_of_changes(value := await self._call_function(transaction.connection))
+            value = await self._call_function(transaction.connection)
+            warn_of_changes(value)
             fields = self._encode(value)
+            # A result that cannot be stored must fail before the commit, while it still rolls back.
             await check_room(self._context, self.name, fields["value"], self._has_store)
             await row.finish(transaction, fields)
             self._raise_if_stopped()
@@ -149,7 +162,8 @@ class TransactionCall(ValueCall):
             from asgiref.sync import async_to_sync
 
             function = async_to_sync(function)
-        if inspect.iscoroutine(value := function(connection, *self._args, **self._kwargs)):
+        value = function(connection, *self._args, **self._kwargs)
+        if inspect.iscoroutine(value):
             value.close()
             raise CheckpointTypeError(MIXED)
         return value

@@ -89,7 +89,7 @@ class Probe:
         payload = lease.delivery.payload
         task = payload.get("task") if isinstance(payload, dict) else None
         if not isinstance(task, str) or task not in self._tasks[lease.queue]:
-            task = OTHER
+            task = OTHER  # or payloads could create any number of metric labels
         duration_s = max(time.monotonic() - lease.slot_taken_s, 0)
         with self._lock:
             self._counters.count_attempt(lease.queue, task, outcome, duration_s)
@@ -111,23 +111,25 @@ class Probe:
         return Report(self._condition(session), slots, counters)
 
     def _beat(self) -> None:
+        """Record that the event loop runs, so that another thread can tell when it is blocked."""
         self._beat_s = time.monotonic()
         asyncio.get_running_loop().call_later(_BEAT_S, self._beat)
 
     def _condition(self, session: Session) -> ProcessCondition:
         if session.stopping:  # it has a deadline, so it needs no restart
-            return (
-                DRAINING
-                if session.error is None
-                else ProcessCondition(f"stopping: {session.error}")
-            )
-        if (blocked_s := time.monotonic() - self._beat_s) >= BLOCKED_NOT_READY_S:
+            if session.error is None:
+                return DRAINING
+            return ProcessCondition(f"stopping: {session.error}")
+        blocked_s = time.monotonic() - self._beat_s
+        if blocked_s >= BLOCKED_NOT_READY_S:
             problem = f"the event loop has been blocked for {blocked_s:.0f} s"
             return ProcessCondition(problem, live=blocked_s < BLOCKED_NOT_LIVE_S)
         stuck = [lease.queue for lease in session.stopping_handlers.stuck()]
         for queue, fetcher in session.fetchers.items():
             if stuck.count(queue) >= fetcher.slots.concurrency:
                 return ProcessCondition(f"all slots of queue {queue!r} are stuck", live=False)
+        # No restart helps with the remaining problems, such as an outage, so the process stays
+        # live.
         if problem := why_not_ready(session):
             return ProcessCondition(problem)
         for queue, fetcher in session.fetchers.items():

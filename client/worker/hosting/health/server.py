@@ -74,6 +74,7 @@ class HealthServer:
     def respond(self, path: str) -> tuple[int, str]:
         conditions, reports = self._collect()
         ready = sum(not one.problem for one in conditions)
+        # A restart would end the healthy processes too, so one of them is enough.
         live = any(one.live for one in conditions)
         if path == "/metrics":
             with self._lock:
@@ -94,6 +95,7 @@ class HealthServer:
             return self._supervised or ([STARTING], [])
         with self._lock:
             own = self.probe.report()
+            # A report has only what was counted since the last one.
             self._totals.add(own.counters)
         conditions, reports = self._supervised or ([own.condition], [])
         return conditions, [own, *reports]
@@ -114,10 +116,13 @@ def _render_gauges(live: bool, ready: int, reports: Sequence[Report]) -> str:
         ("live", "1 unless the worker needs a restart.", int(live)),
         ("ready_processes", "Worker processes that can do work.", ready),
     )
-    return "".join(
-        family(name, "gauge", text, (("", {"queue": queue}, n) for queue, n in values.items()))
-        for name, text, values in by_queue
-    ) + "".join(family(name, "gauge", text, [("", {}, value)]) for name, text, value in plain)
+    families = []
+    for name, text, values in by_queue:
+        samples = (("", {"queue": queue}, count) for queue, count in values.items())
+        families.append(family(name, "gauge", text, samples))
+    for name, text, value in plain:
+        families.append(family(name, "gauge", text, [("", {}, value)]))
+    return "".join(families)
 
 
 def _listen(address: str) -> socket.socket:
