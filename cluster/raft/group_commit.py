@@ -1,5 +1,10 @@
 """Group commit: batches many operations into one log entry and returns a result for each.
 
+Each entry costs a sync and a round trip on every node, while one more operation in it costs almost
+nothing. Every create, claim and report takes this way on the leader: `submit` queues it as a
+*proposal*, `_flush` writes the entry, and `on_applied` gives the result to its *waiter*. An entry's
+capacity is counted in *slots*: one for each item of an operation, such as a job or a lease.
+
 An idle node writes an entry at the end of the loop iteration in which an operation arrived. Under
 load, entries are spaced apart (see `pacing`) and few are in flight, so operations accumulate and
 entries grow. *Sources* are polled at the moment an entry is assembled, so that they match waiting
@@ -57,6 +62,7 @@ Sources get the remainder, and each of the three may use what the others leave.
 """
 
 _FEW_OPERATIONS = 2
+"""With at most this many proposals queued, the node counts as nearly idle; see `announce`."""
 
 _FAULT_PAUSE_S = 0.05
 _CLOCK_PAUSE_S = 0.005
@@ -67,6 +73,7 @@ _SWEEPS = 20
 
 def _slots_for(weight: int) -> int:
     """Return the slots that an operation takes in an entry: one per item, and at least one."""
+    # An item's number, such as a job id or a token, is `index * MAX_ENTRY_WEIGHT + position`.
     if not 0 <= weight <= MAX_ENTRY_WEIGHT:
         raise ValueError(f"an operation has 0 to {MAX_ENTRY_WEIGHT} items, not {weight}")
     return weight or 1
@@ -149,7 +156,9 @@ class GroupCommit(Observer):
         """
         self._log_time_ms = 0
         self._leading: int | None = None
+        """The term in which this node leads."""
         self._woken = False
+        """Whether a source may have operations, so that an entry is due even with empty queues."""
         self._flush_at: asyncio.Handle | None = None
         self._urgent = False
         """Whether a source, or an operation that may not wait, needs the next entry."""
@@ -172,6 +181,7 @@ class GroupCommit(Observer):
     def congested(self) -> bool:
         """Whether to reject new work: the wait is too long, or the queues are half full."""
         settings = self._settings
+        # Half, because the rest must stay free for the claims and reports that end the congestion.
         if (
             2 * self.pending > settings.max_pending
             or 2 * self._pending_bytes > settings.max_pending_bytes
@@ -184,7 +194,8 @@ class GroupCommit(Observer):
         oldest = min(self._new_work.oldest, self._in_progress_work.oldest)
         if self._in_flight:
             oldest = min(oldest, self._in_flight[0].oldest)
-        return oldest - settings.deadline_s < now - settings.max_wait_s
+        submitted_at = oldest - settings.deadline_s  # a proposal records only its deadline
+        return submitted_at < now - settings.max_wait_s
 
     @property
     def _pending_bytes(self) -> int:
@@ -253,38 +264,53 @@ class GroupCommit(Observer):
         settings = self._settings
         if self._leading is None:
             waiter.set_exception(NotLeader(self._leader_elsewhere()))
-        elif (error := self._objection(op)) is not None:
+            return
+        error = self._objection(op)
+        if error is not None:
             waiter.set_exception(error)
-        elif (
+            return
+        if (
             self.pending >= settings.max_pending
             or self._pending_bytes + size > settings.max_pending_bytes
         ):
             waiter.set_exception(Overloaded())
-        else:
-            deadline = self._clock() + settings.deadline_s
-            self._log_time_ms = max(self._log_time_ms, as_of_ms)
-            queued = op if encoded is None else encoded
-            self._queue_of(is_new_work).join(
-                Proposal(queued, slots, size, waiter, deadline, is_new_work)
-            )
-            self._watch_deadlines()
-            if not (self._urgent or self._may_wait(op)):
-                self._hurry()
-            if weight == 1 and self.pending <= _FEW_OPERATIONS:
-                # An early claim would overtake new work that is in flight without one.
-                ahead = [x for x in self._in_flight if x.slots > int(x.proposals[-1].is_rider)]
-                if not ahead:
-                    self._announce(op)
-            if is_new_work:
-                if self._pacing.new_work_arrived(self._new_work.slots, self._in_flight_slots):
-                    self._cancel_flush()
-            elif (
-                not self._in_flight
-                and self._blocks_proposer(op)
-                and self._pacing.proposer_blocked()
-            ):
+            return
+
+        deadline = self._clock() + settings.deadline_s
+        self._log_time_ms = max(self._log_time_ms, as_of_ms)
+        queued = op if encoded is None else encoded
+        proposal = Proposal(
+            queued,
+            slots=slots,
+            size=size,
+            waiter=waiter,
+            deadline=deadline,
+            is_new_work=is_new_work,
+        )
+        self._queue_of(is_new_work).join(proposal)
+        self._watch_deadlines()
+        if not (self._urgent or self._may_wait(op)):
+            self._hurry()
+
+        if weight == 1 and self.pending <= _FEW_OPERATIONS:
+            # A source may now add an *early claim*, which leases the job in the entry that creates
+            # it. That must not overtake new work which is in flight without one.
+            would_overtake = False
+            for written in self._in_flight:
+                early_claims = 1 if written.proposals[-1].is_rider else 0  # sources come last
+                if written.slots > early_claims:
+                    would_overtake = True
+            if not would_overtake:
+                self._announce(op)
+
+        # An entry waits only while more is likely to come. If pacing no longer expects more, the
+        # flush is scheduled again, for an earlier time.
+        if is_new_work:
+            if self._pacing.new_work_arrived(self._new_work.slots, self._in_flight_slots):
                 self._cancel_flush()
-            self._schedule()
+        elif not self._in_flight and self._blocks_proposer(op) and self._pacing.proposer_blocked():
+            self._cancel_flush()
+        self._schedule()
 
     def forget_log_time(self) -> None:
         """Take log time from the state again, where it may have been rewound."""
@@ -320,6 +346,7 @@ class GroupCommit(Observer):
         loop = asyncio.get_running_loop()
         wait = self._pacing.next_entry_at(urgent=self._urgent) - self._clock()
         if wait <= 0:
+            # Not at once: the other requests of this loop iteration should share the entry.
             self._flush_at = loop.call_soon(self._flush)
         else:
             self._flush_at = loop.call_later(wait, self._flush)
@@ -329,6 +356,8 @@ class GroupCommit(Observer):
         if self._leading is None:
             return
         if self._clock_settling():
+            # The wall clock has stepped. Log time follows it forward but not back, so wait for the
+            # peers to confirm the step.
             self._pacing.pause(self._clock() + _CLOCK_PAUSE_S)
             self._schedule()
             return
@@ -356,11 +385,18 @@ class GroupCommit(Observer):
         half = self._settings.max_entry_bytes // 2
         if self._share_exceeded or not queue.proposals or queue.proposals[0].size <= half:
             return []
-        self._share_exceeded = self._woken = True
+        self._share_exceeded = True
+        self._woken = True  # the sources were not polled for this entry
         return queue.take(0, 0, alone=True)[0]
 
     def _gather(self) -> list[Proposal]:
-        """Collect the next entry's operations: work in progress, new work, then sources."""
+        """Collect the next entry's operations: work in progress, new work, then sources.
+
+        That is their order in the entry, so an early claim follows the create of its job. But the
+        sources are polled first, for all slots that the queues have not reserved, and the queues
+        then get what is left. `extra` slots let the work in progress and the sources catch up under
+        load.
+        """
         slots = self._sizer.slots
         free_bytes = self._settings.max_entry_bytes
         in_progress_slots, new_slots, new_bytes = self._reserve(slots, free_bytes)
@@ -372,13 +408,15 @@ class GroupCommit(Observer):
         if in_progress_slots + new_slots < slots and new_bytes < free_bytes:
             found = self._ask_sources(slots - in_progress_slots - new_slots)
         else:
-            self._woken = True
+            self._woken = True  # no room for the sources: poll them for the next entry
         slots -= sum(proposal.slots for proposal in found)
+        # A proposal that is `alone` in the entry is taken whatever its size, or it would never fit.
         alone = not (found or new_slots)
         in_progress, free_bytes = self._in_progress_work.take(
             slots - new_slots, free_bytes - new_bytes, alone=alone
         )
         slots -= sum(proposal.slots for proposal in in_progress)
+        # New work gets none of the extra slots, but keeps those that it has reserved.
         slots = max(slots - extra, min(slots, new_slots))
         new, _ = self._new_work.take(
             slots, free_bytes + new_bytes, alone=not (found or in_progress)
@@ -394,7 +432,7 @@ class GroupCommit(Observer):
         new_share = int(slots * _NEW_SHARE)
         in_progress_share = int(slots * _IN_PROGRESS_SHARE)
         bytes_share = int(free_bytes * _NEW_SHARE)
-        whole = not self._share_exceeded
+        whole = not self._share_exceeded  # whether a queue may exceed its share in this entry
         in_progress_first = not (self._in_progress_exceeded_share and self._new_work.proposals)
         in_progress_slots, _ = self._in_progress_work.reserved(
             in_progress_share, free_bytes, whole=whole and in_progress_first
@@ -415,15 +453,25 @@ class GroupCommit(Observer):
         return in_progress_slots, new_slots, new_bytes
 
     def _ask_sources(self, slots: int) -> list[Proposal]:
+        """Poll the sources for operations that fill at most `slots`."""
         found: list[Proposal] = []
         deadline = self._clock() + self._settings.deadline_s
         try:
             for source in self._sources:
                 for op, weight, waiter in source(self._log_time_ms, slots):
-                    if (error := self._objection(op)) is not None:
+                    error = self._objection(op)
+                    if error is not None:
                         waiter.set_exception(error)
                         continue
-                    proposal = Proposal(op, _slots_for(weight), 0, waiter, deadline, False)
+                    proposal = Proposal(
+                        op,
+                        slots=_slots_for(weight),
+                        size=0,
+                        waiter=waiter,
+                        deadline=deadline,
+                        is_new_work=False,
+                    )
+                    # A *rider* only follows from another operation, and so is no sign of load.
                     proposal.is_rider = weight == 0
                     if proposal.slots > slots:
                         self._in_progress_work.join(proposal)
@@ -432,8 +480,9 @@ class GroupCommit(Observer):
                     slots -= proposal.slots
                     found.append(proposal)
         except BaseException:
-            self._return_to_queue(found)
+            self._return_to_queue(found)  # their sources have given them up, and their waiters wait
             raise
+        # The sources take turns at being first, so that a busy one cannot starve the others.
         self._sources = self._sources[1:] + self._sources[:1]
         return found
 
@@ -448,6 +497,8 @@ class GroupCommit(Observer):
         """
         entry = self._encoded(proposals)
         limit = self._settings.max_entry_bytes
+        # The sizes were estimates, and a source gives none. Only a single operation may exceed
+        # `limit`.
         while len(entry) > limit and len(proposals) > 1:
             half = len(proposals) // 2
             self._return_to_queue(proposals[half:])
@@ -472,7 +523,9 @@ class GroupCommit(Observer):
         for proposal in proposals:
             proposal.op = None  # free it while it is still in the CPU cache
         slots = max(0, waiting - self._new_work.slots)
-        written = WrittenEntry(index, term, proposals, slots, len(self._new_work) > 0)
+        written = WrittenEntry(
+            index, term, proposals=proposals, slots=slots, backlogged=len(self._new_work) > 0
+        )
         self._in_flight.append(written)
         self._in_flight_slots += slots
         self._pacing.written(
@@ -497,14 +550,14 @@ class GroupCommit(Observer):
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
         if not self._in_flight or self._in_flight[0].index != index:
-            return
+            return  # not written here: another leader's entry, or one of Raft's own
         written = self._in_flight.popleft()
         self._measure(written)
         assert written.term == term, "another leader overwrote the log entry"
         results = applied.results
         assert len(results) == len(written.proposals), "one result for each operation"
         for proposal, result in zip(written.proposals, results, strict=True):
-            if not proposal.waiter.done():
+            if not proposal.waiter.done():  # it may have been cancelled, or passed its deadline
                 try:
                     proposal.waiter.set_result(result)
                 except Exception as error:  # noqa: BLE001 — a proposer is no part of consensus
@@ -522,7 +575,7 @@ class GroupCommit(Observer):
 
     def on_leadership(self, term: int | None) -> None:
         self._leading = term
-        self.forget_log_time()
+        self.forget_log_time()  # another leader may have repaired a log time that ran ahead
         self._pacing.load = 0.0
         if term is None:
             self._fail_all("the leadership was lost")
@@ -532,6 +585,7 @@ class GroupCommit(Observer):
         self._fail_all("the node has halted")
 
     def _fail_all(self, reason: str) -> None:
+        """Fail every proposal. The next leader may still commit an entry that was written."""
         self._cancel_flush()
         for written in self._in_flight:
             self._fail(written.proposals, OutcomeUnknown(reason))
@@ -540,7 +594,8 @@ class GroupCommit(Observer):
         self._drain_rate.interrupt()
         for queue in (self._in_progress_work, self._new_work):
             self._fail(queue.proposals, NotLeader(self._leader_elsewhere()))
-        self._in_progress_work, self._new_work = ProposalQueue(), ProposalQueue()
+        self._in_progress_work = ProposalQueue()
+        self._new_work = ProposalQueue()
 
     def _fail(self, proposals: Iterable[Proposal], error: ConsensusError) -> None:
         for proposal in proposals:
@@ -551,6 +606,7 @@ class GroupCommit(Observer):
                     self._proposer_failed(raised)
 
     def _watch_deadlines(self) -> None:
+        """Keep one timer for all deadlines, which is cheaper than one for each proposal."""
         if self._deadline_timer is None and (self._in_flight or self.pending):
             loop = asyncio.get_running_loop()
             wait = self._settings.deadline_s / _SWEEPS
@@ -561,6 +617,7 @@ class GroupCommit(Observer):
         self._deadline_timer = None
         now = self._clock()
         for written in self._in_flight:
+            # They stay in their entry, because results are matched to proposals by position.
             late = [p for p in written.proposals if p.deadline <= now]
             self._fail(late, OutcomeUnknown("the deadline passed before the write committed"))
         for queue in (self._in_progress_work, self._new_work):

@@ -1,7 +1,15 @@
 """The follower's side of Raft: receiving entries and snapshots from the leader.
 
-Entries that the log already holds are left alone. The log is truncated only at a real conflict, and
-never at or below the commit index. An entry is acknowledged only after it has been synced.
+Every write reaches a follower as an `Append`, and is committed once a majority has acknowledged it.
+The engine has already checked the sender's term when it calls `receive`.
+
+Entries that the log already holds are left alone, because a delayed, shorter append must not remove
+later entries that were acknowledged. The log is truncated only at a real conflict, and never at or
+below the commit index. An entry is acknowledged only after it has been synced.
+
+A reply echoes the leader's *round*, a counter by which the leader confirms for strong reads that it
+still leads. A *notice* is an append that only announces a commit, and needs no reply. A follower
+that is too far behind for the leader's log gets a snapshot, in chunks.
 """
 
 from __future__ import annotations
@@ -9,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.context import Networked
@@ -57,13 +65,30 @@ class _Acknowledgement:
         self.round = 0
 
 
+class _Transfer(NamedTuple):
+    """Identifies the snapshot file that is arriving. Chunks of two files must never be mixed."""
+
+    leader: str
+    last_index: int
+    last_term: int
+    size: int
+
+
 class Follower:
-    """The part of the engine that receives from a leader."""
+    """The part of the engine that receives from a leader.
+
+    - `_pending` is the one acknowledgement that waits for a sync. It covers all appends since the
+      last one, so a busy follower replies once for each sync.
+    - `_installation` is set only while the complete file of `_incoming` is being loaded.
+
+    Example: entry 7 arrives, and its sync begins. 8 arrives meanwhile, and `_pending.index` becomes
+    8. When the sync ends, `durable` acknowledges 7 and keeps `_pending`. The next sync covers 8.
+    """
 
     def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._pending: _Acknowledgement | None = None
-        self._incoming: tuple[str, int, int, int] | None = None
+        self._incoming: _Transfer | None = None
         self._installation: asyncio.Task[None] | None = None
         self._reassure_at = 0.0
         """When to next notify the leader that this node is alive, though slow to respond."""
@@ -92,7 +117,10 @@ class Follower:
         self._reassure(peer)
 
     def _reassure(self, leader: str) -> None:
-        """Notify the leader that this node is alive, so that it keeps its quorum."""
+        """Notify the leader that this node is alive, so that it keeps its quorum.
+
+        The reply is a refusal at index 0, which the leader takes as stale: it changes no progress.
+        """
         engine = self._engine
         now = engine.clock()
         if now >= self._reassure_at:
@@ -103,10 +131,12 @@ class Follower:
         engine = self._engine
         engine.follow(peer)
         engine.known_commit_index = max(engine.known_commit_index, message.commit_index)
+        # A leader of a release without strong reads sends no rounds.
         engine.read_waiters.leader_answers = message.round > 0
         if engine.space.full:
-            # Every log agrees at index 0, so this refusal only says that the node is alive.
-            engine.send(peer, engine.membership.append_reply(False, 0, 0, 0, message.round))
+            # Every log agrees at index 0, so this refusal only says that the node is alive. Silence
+            # would make the leader step down if all its followers' disks were full.
+            engine.send(peer, engine.membership.append_reply(False, 0, round_number=message.round))
             return
         refusal = self._refusal(message)
         if refusal is not None:
@@ -116,10 +146,12 @@ class Follower:
         revision = log.changes_revision
         self._take(message)
         if log.changes_revision != revision:
+            # A change of the members counts as soon as it is in the log, and until it is truncated.
             engine.member_tracker.refresh()
         matched = message.prev_index + len(message.entries)
         if not message.notice:
             self._acknowledge(peer, matched, message.round)
+        # Beyond `matched`, this log may still have entries of an earlier leader.
         engine.commit(min(message.commit_index, matched))
 
     def _refusal(self, message: Append) -> AppendReply | None:
@@ -129,16 +161,23 @@ class Follower:
         prev = message.prev_index
         membership = engine.membership
         if prev > log.last_index:
-            return membership.append_reply(False, prev, log.last_index + 1, 0, message.round)
+            return membership.append_reply(
+                False, prev, hint_index=log.last_index + 1, round_number=message.round
+            )
         held = log.term_at(prev)
         if held is None or held == message.prev_term:
             return None  # a compacted entry is committed, so it matches
         if prev <= engine.commit_index:
+            # Raft rules this out, so a disk has lost data. Going on would let the states diverge.
             raise Halted(f"the leader's entry {prev} differs from the committed one")
+        # With this hint the leader skips the whole conflicting term, instead of one entry a probe.
         first = log.first_index_of_term(prev, floor=engine.commit_index)
-        return membership.append_reply(False, prev, first, held, message.round)
+        return membership.append_reply(
+            False, prev, hint_index=first, hint_term=held, round_number=message.round
+        )
 
     def _take(self, message: Append) -> None:
+        """Write the entries that the log lacks, in place of any that conflict with them."""
         engine = self._engine
         log = self._engine.log
         index = message.prev_index
@@ -175,14 +214,15 @@ class Follower:
         self._pending = None
         engine = self._engine
         if pending is None or pending.term != engine.term:
-            return
+            return  # in a later term, another leader may have replaced the entries
         index = min(pending.index, engine.storage.durable_index)
         if index < pending.index:
+            # Acknowledge the synced part, or a steady stream of entries would never get a reply.
             self._pending = pending
             if index <= pending.durable:
                 return
             pending.durable = index
-        reply = engine.membership.append_reply(True, index, 0, 0, pending.round)
+        reply = engine.membership.append_reply(True, index, round_number=pending.round)
         engine.send(pending.leader, reply)
 
     def _on_chunk(self, peer: str, message: SnapshotChunk) -> None:
@@ -193,8 +233,8 @@ class Follower:
             return
         if self._already_has(message):
             self._drop_incoming()
-            engine.commit(message.index)
-            engine.journal_sync.sync_now()
+            engine.commit(message.index)  # a snapshot covers only committed entries
+            engine.journal_sync.sync_now()  # the leader counts `installed` as durable
             self._answer(peer, message, message.size, installed=True)
             return
         if self._is_installing(message.index):
@@ -215,10 +255,15 @@ class Follower:
     def _is_installing(self, index: int) -> bool:
         """Return whether a snapshot that covers `index` is being loaded."""
         incoming = self._incoming
-        return self._installation is not None and incoming is not None and incoming[1] >= index
+        if self._installation is None or incoming is None:
+            return False
+        return incoming.last_index >= index
 
     def _already_has(self, message: SnapshotChunk) -> bool:
-        """Return whether the node already has what the snapshot covers. It never goes back."""
+        """Return whether the node already has what the snapshot covers.
+
+        Installing it then would set the state back, or remove later entries that were acknowledged.
+        """
         engine = self._engine
         if message.index <= engine.applied_index:
             return True
@@ -227,7 +272,7 @@ class Follower:
     def _take_chunk(self, peer: str, message: SnapshotChunk) -> int:
         """Store the chunk if it is the next one. Return the number of bytes received so far."""
         store = self._engine.storage.snapshots
-        identity = (peer, message.index, message.last_term, message.size)
+        identity = _Transfer(peer, message.index, message.last_term, message.size)
         if message.size > self._engine.settings.max_snapshot_bytes:
             _logger.error("rejected a snapshot of %d bytes: larger than the limit", message.size)
             return 0
@@ -236,15 +281,20 @@ class Follower:
             with raising_disk_full():
                 store.incoming_start()
             self._incoming = identity
-        if message.offset == store.incoming_size and message.offset + len(message.data) <= (
-            message.size
-        ):
+        # Any other chunk is a repeat or follows a lost one. The reply says where to continue.
+        is_next = message.offset == store.incoming_size
+        if is_next and message.offset + len(message.data) <= message.size:
             with raising_disk_full():
                 store.incoming_append(message.data)
         return store.incoming_size
 
     async def _install(self, peer: str, message: SnapshotChunk) -> None:
-        """Load the received snapshot in the background, then switch to it in one step."""
+        """Load the received snapshot in the background, then switch to it in one step.
+
+        Loading yields, so that the node keeps responding to heartbeats. Entries may therefore
+        arrive meanwhile, or the node may be elected. Nothing is awaited from the last check to the
+        switch.
+        """
         engine = self._engine
         storage = self._engine.storage
         remains: Iterable[None] = ()
@@ -260,15 +310,17 @@ class Follower:
                 for chunk in snapshot.chunks():
                     loading.add(chunk)
                     await self._yield_to_loop()
-                while engine.snapshotter.changing_files:
+                while engine.snapshotter.changing_files:  # a thread renames or deletes our files
                     await engine.snapshotter.ended()
                     engine.cancel_if_halted()
                 if self._already_has(message) or engine.leadership is not None:
                     self._end_installation()  # the snapshot is no longer needed
                     return
-                storage.clear_mark()  # last step that may raise DiskFull
+                # This write is the last step that may raise DiskFull, so it precedes any change.
+                storage.clear_mark()
                 remains = loading.finish()
             except NotImplementedError as error:
+                # It is valid, but from a newer release. Receiving it again would not help.
                 raise Halted(f"the leader's snapshot cannot be loaded: {error}") from error
             except DiskFull:
                 self._engine.cancel_if_halted()
@@ -279,12 +331,12 @@ class Follower:
                     "node %s: rejected the snapshot from the leader: %s", engine.name, error
                 )
                 self._end_installation()
-                self._answer(peer, message, 0)
+                self._answer(peer, message, 0)  # the leader checks its file, and starts again
                 return
             engine.install(snapshot)
             self._end_installation()
             self._answer(peer, message, message.size, installed=True)
-        for _ in remains:
+        for _ in remains:  # each step frees a part of the previous state
             await self._yield_to_loop()
 
     async def _yield_to_loop(self) -> None:
@@ -299,7 +351,7 @@ class Follower:
 
     def drop_stale_snapshot(self) -> None:
         """Delete a partly received snapshot that the applied entries have overtaken."""
-        if self._incoming is not None and self._incoming[1] <= self._engine.applied_index:
+        if self._incoming is not None and self._incoming.last_index <= self._engine.applied_index:
             self._drop_incoming()
 
     def _end_installation(self) -> None:

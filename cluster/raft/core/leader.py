@@ -3,6 +3,17 @@
 A `Leadership` lives for one term, so no state from another term can be mistaken for current. The
 leader may send entries before its own disk has them, but counts its own copy only up to the durable
 index. It commits by counting only entries of its own term (Raft, §5.4.2).
+
+A job's entry enters at `append`, is sent by `_replicate`, and is committed by `count` once replies
+show it on a majority. A follower is *probed* until its log is known to match, is then sent entries
+without waiting for replies, and *installs* a snapshot if it needs compacted ones. Further terms:
+
+- The *barrier* is the empty entry with which a term begins. Once it is applied, the leader's state
+  has every committed entry.
+- A *notice* is an empty append that announces a commit, if no new entry does so first.
+- A *round* is a number in each append. A majority that echoes it confirms a strong read.
+- A *joining* disk is an empty one, such as a replacement. Its node may have voted or acknowledged
+  with its earlier disk, so it counts for nothing until the leader *admits* it.
 """
 
 from __future__ import annotations
@@ -51,7 +62,16 @@ class Host(Networked, Protocol):
 
 
 class Leadership:
-    """The leader's state for one term."""
+    """The leader's state for one term.
+
+    `_progress` has exactly the other members. One counts toward a majority only if it is in
+    `_voting`, which says that the member is a voter, and its `votes` is true, which says that its
+    disk is.
+
+    Example, with followers b and c: `append` sends entry 8, which this node has not synced. When b
+    acknowledges it, `count` finds 8, 7 and 7, and commits nothing new. Entry 8 is committed when c
+    acknowledges it too, or when this node's own sync ends.
+    """
 
     def __init__(self, engine: Host) -> None:
         self._engine = engine
@@ -64,8 +84,10 @@ class Leadership:
         """Whether the barrier entry is applied and observers have been notified."""
         self.read_index = ReadIndex(engine, self, engine.read_waiters.respond)
         self._sync_policy = LeaderSyncPolicy(engine, engine.journal_sync)
-        self._place: tuple[int, int, int, int] | None = None
+        self._message_key: tuple[int, int, int, int] | None = None
+        """All that `_message` depends on, apart from its size limit."""
         self._message: tuple[Append, int]
+        """The latest append with entries, and their size; see `_entries_from`."""
         self._notice: asyncio.Handle | None = None
 
     def begin(self) -> None:
@@ -77,7 +99,7 @@ class Leadership:
             progress.close()
         if self._notice is not None:
             self._notice.cancel()
-        self._sync_policy.catch_up()
+        self._sync_policy.catch_up()  # a busy leader defers its syncs, and no tick follows now
 
     def change_members(self, members: Members) -> None:
         """Append a change. It applies before it is sent, so a removed node never receives it."""
@@ -114,12 +136,16 @@ class Leadership:
         return index
 
     def _followers_suffice(self) -> bool:
-        """Return whether caught-up voters form a majority without this node."""
+        """Return whether caught-up voters form a majority without this node.
+
+        A busy leader then defers its own sync, which takes CPU time from dispatch (decision 0023).
+        """
         engine = self._engine
         caught_up = 0
         for peer, progress in self._voting.items():
             answers = progress.state is REPLICATING and engine.connected(peer)
-            caught_up += answers and progress.votes and progress.match >= engine.commit_index
+            if answers and progress.votes and progress.match >= engine.commit_index:
+                caught_up += 1
         return caught_up >= engine.members.quorum
 
     def progress(self, peer: str) -> FollowerProgress:
@@ -142,7 +168,7 @@ class Leadership:
         if progress.state is INSTALLING:
             self._send_chunks(peer, progress)
         elif self._lacks_entries_for(progress):
-            return
+            return  # there was no snapshot to send; a later heartbeat tries again
         elif progress.state is REPLICATING:
             self._replicate(peer, progress)
         elif progress.may_probe:
@@ -162,7 +188,8 @@ class Leadership:
             last = progress.next - 1 + len(message.entries)
             progress.sent(last, size, message.commit_index, engine.clock())
             if not in_memory:
-                return  # one disk read at a time: the reply or a new entry triggers the next
+                # A read of the journal blocks the loop. The reply or a new entry triggers the next.
+                return
 
     def _replace_with_snapshot(self, index: int, corruption: Corrupted) -> None:
         """Handle an unreadable journal entry by sending a snapshot instead.
@@ -172,6 +199,7 @@ class Leadership:
         """
         engine = self._engine
         if index > engine.applied_index:
+            # The state lacks the entry, so no snapshot of it could take the entry's place.
             raise Halted(str(corruption)) from corruption
         _logger.error("node %s: %s; replacing it with a snapshot", engine.name, corruption)
         engine.log.forget_to(index)
@@ -184,14 +212,15 @@ class Leadership:
         because a leader's log only grows.
         """
         engine = self._engine
-        place = (start, engine.last_index, engine.commit_index, self.read_index.number)
-        if place != self._place or self._exceeds(max_bytes):
+        key = (start, engine.last_index, engine.commit_index, self.read_index.number)
+        if key != self._message_key or self._exceeds(max_bytes):
             settings = engine.settings
             entries = engine.storage.entries_from(
                 start, settings.max_append_entries, min(max_bytes, settings.max_append_bytes)
             )
             size = sum(len(entry.data) for entry in entries)
-            self._place, self._message = place, (self._append_message(start - 1, entries), size)
+            self._message = (self._append_message(start - 1, entries), size)
+            self._message_key = key
         return self._message
 
     def _exceeds(self, max_bytes: int) -> bool:
@@ -216,13 +245,13 @@ class Leadership:
         prev_term = engine.log.term_at(prev) if prev else 0  # all logs agree at index 0
         assert prev_term is not None
         return Append(
-            engine.term,
-            prev,
-            prev_term,
-            engine.commit_index,
-            [(entry.term, entry.data) for entry in entries],
-            self.read_index.number,
-            notice,
+            term=engine.term,
+            prev_index=prev,
+            prev_term=prev_term,
+            commit_index=engine.commit_index,
+            entries=[(entry.term, entry.data) for entry in entries],
+            round=self.read_index.number,
+            notice=notice,
         )
 
     def _heartbeat(self, peer: str, progress: FollowerProgress, now: float) -> None:
@@ -245,6 +274,7 @@ class Leadership:
         engine = self._engine
         settings = self._engine.settings
         if not self.has_quorum(now):
+            # It can commit nothing, and its clients and workers should look for another leader.
             self._call_successor()
             engine.step_down(engine.term)
             return
@@ -254,7 +284,10 @@ class Leadership:
                 self._beat(peer, progress, now)
 
     def rest_until(self, now: float) -> float:
-        """Return when a heartbeat or a sync is due; `now` unless every follower is responsive."""
+        """Return until when an idle node may skip its ticks: the next heartbeat or sync.
+
+        That is `now` unless every follower is responsive, since only a tick notices a lost quorum.
+        """
         engine = self._engine
         heartbeat_s = self._engine.settings.heartbeat_s
         until = self._sync_policy.due_at()
@@ -351,6 +384,7 @@ class Leadership:
                 self._advance(peer)
             return
         assert reply.index <= engine.last_index, f"{peer} acknowledged beyond the end of the log"
+        # Only news beyond the commit index can commit more, so most second replies need no count.
         if progress.accepted(reply.index) and reply.index > engine.commit_index:
             self.count()
         if progress.catching_up and progress.match >= engine.commit_index:
@@ -400,31 +434,46 @@ class Leadership:
         index = progress.join_index
         if progress.admissible and index is not None and engine.commit_index >= index:
             assert progress.incarnation is not None
-            known = engine.storage.metadata.founders, self._added_index(peer)
-            engine.send(peer, Admission(engine.term, progress.incarnation, index, *known))
+            admission = Admission(
+                term=engine.term,
+                incarnation=progress.incarnation,
+                index=index,
+                founders=engine.storage.metadata.founders,
+                added_index=self._added_index(peer),
+            )
+            engine.send(peer, admission)
 
     def _next_try(self, refusal: AppendReply) -> int:
         """Return the next index to probe, from the term that the follower reported (Raft, §5.3)."""
         log = self._engine.log
         if refusal.hint_term == 0:
-            return refusal.hint_index
+            return refusal.hint_index  # its log is merely shorter, and ends before this
         index = log.last_index_up_to_term(refusal.index - 1, refusal.hint_term)
-        return index + 1 if log.term_at(index) == refusal.hint_term else refusal.hint_index
+        if log.term_at(index) == refusal.hint_term:
+            return index + 1  # both logs have that term, so they agree up to its end in this one
+        return refusal.hint_index
 
     def count(self) -> None:
         """Commit the highest entry of this term that a majority of voters holds durably."""
         engine = self._engine
         quorum = self._engine.members.quorum
         held = [progress.match if progress.votes else 0 for progress in self._voting.values()]
+        # Counted from the highest, the value at the quorum's place is one that a majority has.
         index = sorted([*held, engine.storage.durable_index])[-quorum]
+        # If this node's own sync would commit more, the policy soon stops waiting for the
+        # followers.
         once_synced = sorted([*held, engine.last_index])[-quorum]
         self._sync_policy.counted(decisive=once_synced > index)
+        # An entry of an earlier term can still be overwritten, even if a majority has it.
         if index > engine.commit_index and engine.log.term_at(index) == engine.term:
             self._expect_notice(index)
             engine.commit(index)
 
     def _expect_notice(self, index: int) -> None:
-        """Schedule a commit notice, in case no new entry carries the commit index first."""
+        """Schedule a commit notice, in case no new entry carries the commit index first.
+
+        It is delayed because each message costs a follower a wakeup, and under load none is needed.
+        """
         if self._notice is None and self._progress:
             delay = self._engine.settings.commit_notice_s
             self._notice = self._engine.loop.call_later(delay, lambda: self._send_notices(index))
@@ -456,7 +505,7 @@ class Leadership:
                 notified = progress.commit_sent >= index
                 ready = progress.state is REPLICATING and engine.connected(peer)
                 if ready and not notified and not self._lacks_entries_for(progress):
-                    # A joining disk's reply is the occasion to admit it.
+                    # A joining disk gets an ordinary append: its reply is the occasion to admit it.
                     self._send_empty(peer, progress, notice=progress.votes)
             if engine.commit_index > index:
                 self._expect_notice(engine.commit_index)
@@ -504,13 +553,12 @@ class Leadership:
         snapshot = progress.snapshot
         window = progress.window
         assert snapshot is not None
-        most = engine.settings.snapshot_chunk_bytes
-        end = min(
-            snapshot.size, progress.snapshot_acked + engine.settings.snapshot_window_chunks * most
-        )
+        chunk_bytes = engine.settings.snapshot_chunk_bytes
+        max_unacked = engine.settings.snapshot_window_chunks * chunk_bytes
+        end = min(snapshot.size, progress.snapshot_acked + max_unacked)
         while progress.snapshot_sent < end and window.has_room:
             try:
-                data = snapshot.read(progress.snapshot_sent, min(most, window.message_bytes))
+                data = snapshot.read(progress.snapshot_sent, min(chunk_bytes, window.message_bytes))
             except Corrupted as corruption:
                 _logger.error("node %s: %s", engine.name, corruption)
                 engine.snapshotter.replace_newest(corruption)
@@ -535,11 +583,15 @@ class Leadership:
         engine = self._engine
         snapshot = progress.snapshot
         assert snapshot is not None
-        at = snapshot.position
-        offset = progress.snapshot_sent
-        engine.send(
-            peer, SnapshotChunk(engine.term, at.index, at.term, snapshot.size, offset, data)
+        chunk = SnapshotChunk(
+            term=engine.term,
+            index=snapshot.position.index,
+            last_term=snapshot.position.term,
+            size=snapshot.size,
+            offset=progress.snapshot_sent,
+            data=data,
         )
+        engine.send(peer, chunk)
 
     def _on_snapshot_reply(self, peer: str, reply: SnapshotReply) -> None:
         engine = self._engine
@@ -550,7 +602,7 @@ class Leadership:
         progress.last_response = now
         snapshot = progress.snapshot
         if snapshot is None or snapshot.position.index != reply.index:
-            return
+            return  # a late reply about an earlier transfer
         if reply.installed:
             progress.installed(reply.index)
             self.count()
@@ -581,7 +633,11 @@ class Leadership:
             self._engine.send(furthest, TimeoutNow(self._engine.term))
 
     def hand_over(self) -> bool:
-        """Ask a caught-up follower that may lead to start an election. Return False if none is."""
+        """Ask a caught-up follower that may lead to start an election. Return False if none is.
+
+        One that lacks an entry could lose the election. One that is low on disk space would ignore
+        the request, and one with a wrong clock would write wrong times into the log.
+        """
         engine = self._engine
         for peer, progress in self._voting.items():
             ready = progress.votes and progress.has_space and progress.match == engine.last_index

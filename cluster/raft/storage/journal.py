@@ -1,5 +1,9 @@
 """The journal: the Raft log on disk, in append-only segment files.
 
+A node's copy of an entry counts toward a commit only once it is here, so this is what keeps an
+acknowledged job through a power loss. The plain way is `append`, `batch` and `write`. Most other
+code serves a start, which must tell a harmless crash from the loss of acknowledged entries.
+
 A segment is named `journal-<first index>`. All numbers are big-endian:
 
     magic "TBJRNL02" | first index u64 | term of the entry before it u64 | CRC32 of these u32
@@ -19,7 +23,9 @@ the file, if:
   the high-water mark in the metadata;
 - the journal was truncated: a file does not end in zeros, or the log ends before the mark.
 
-Corruption of the very last batch, above the mark, looks like a torn write (decision 0013).
+The *high-water mark* (`acked_index`) is an index up to which the journal is known to have been
+durable. It lags behind, because it is stored in another file. So corruption of the very last batch,
+above the mark, looks like a torn write (decision 0013).
 
 A valid record may be only in the page cache, where a sync does not reach it (see `filesystem`). A
 failed write halts the node, so only its last write can be affected. `open` therefore writes the
@@ -59,6 +65,7 @@ _logger = logging.getLogger(__name__)
 
 def encode_record(entry: Entry, flags: int) -> bytes:
     """The record of one entry."""
+    # The first four bytes are the place of the CRC, which covers all that follows them.
     head = _RECORD.pack(0, len(entry.data), entry.index, entry.term, flags)[4:]
     return crc32(entry.data, crc32(head)).to_bytes(4, "big") + head + entry.data
 
@@ -122,18 +129,20 @@ class _Segment:
         first = index - self.first_index
         start = self.offsets[first]
         last = self._count_within(first, start + max_bytes)
-        last = min(max(last, first + 1), first + max_entries)
+        last = max(last, first + 1)  # or an entry above `max_bytes` could never be read
+        last = min(last, first + max_entries)
         end = self.offsets[last] if last < len(self.offsets) else self.end
         entries: list[Entry] = []
         try:
             raw = self.file.read(start, end - start)
         except OSError as error:
+            # Unlike a failed write, this need not halt the node: a snapshot can replace the record.
             self.corrupted = True
             raise Corrupted(
                 self.path, f"the record at byte {start} cannot be read: {error}"
             ) from error
         for offset in self.offsets[first:last]:
-            record = _read_record(raw, offset - start, index + len(entries), 0)
+            record = _read_record(raw, offset - start, index + len(entries), min_term=0)
             if record is None:
                 break
             entries.append(record[0])
@@ -144,7 +153,10 @@ class _Segment:
 
 
 def _read_record(raw: bytes, offset: int, index: int, min_term: int) -> tuple[Entry, int] | None:
-    """Return the record at `offset` and its flags, if it is complete, valid and expected."""
+    """Return the record at `offset` and its flags, if it is complete, valid and expected.
+
+    The CRC shows that a record is intact, but not that it belongs here. The index and the term do.
+    """
     if offset + _RECORD.size > len(raw):
         return None
     crc, length, found_index, term, flags = _RECORD.unpack_from(raw, offset)
@@ -174,6 +186,7 @@ def _valid_records(
     at = 0
     while offset < size:
         if at + _claimed_size(window, at) > len(window):
+            # The record crosses the window's end. The second read is for one larger than a window.
             window = file.read(offset, _WINDOW)
             at = 0
             if _claimed_size(window, at) > len(window):
@@ -184,10 +197,10 @@ def _valid_records(
         entry = record[0]
         yield record
         taken = _RECORD.size + len(entry.data)
-        index = index + 1
+        index += 1
         min_term = entry.term
-        offset = offset + taken
-        at = at + taken
+        offset += taken
+        at += taken
 
 
 def _is_cut_short(rest: bytes) -> bool:
@@ -197,8 +210,11 @@ def _is_cut_short(rest: bytes) -> bool:
     own bytes and zeros, so its length is never too high and the file extends past it.
     """
     claimed = 0
-    if _RECORD.size <= len(rest) and (length := _RECORD.unpack_from(rest)[1]):
-        claimed = _RECORD.size + length
+    if len(rest) >= _RECORD.size:
+        length = _RECORD.unpack_from(rest)[1]
+        if length:
+            claimed = _RECORD.size + length
+    # Zeros at the end prove nothing alone, because a record's own data may end in zeros.
     return claimed + MARGIN > len(rest) or not ends_in_zeros(rest)
 
 
@@ -222,6 +238,7 @@ def _later_batch(raw: bytes, offset: int, index: int) -> int | None:
         start = flag_at - _RECORD.size + 1
         crc, length, found_index, _, _ = _RECORD.unpack_from(raw, start)
         end = start + _RECORD.size + length
+        # These bytes cannot hold more records than their number, so a higher index is no record.
         if not index < found_index <= index + len(raw) or end > len(raw):
             continue
         if crc32(memoryview(raw)[start + 4 : end]) == crc:
@@ -238,21 +255,26 @@ def intact_records(raw: bytes, first_index: int, wanted: int) -> tuple[list[Entr
     offset = _SEGMENT.size
     index = first_index
     while True:
-        if record := _read_record(raw, offset, index, 0):
+        record = _read_record(raw, offset, index, 0)
+        if record is not None:
             if index >= wanted:
                 entries.append(record[0])
             offset += _claimed_size(raw, offset)
             index += 1
-        elif index < wanted and (found := _find_record(raw, offset, wanted)):
-            offset = found
-            index = wanted
-        elif index < wanted - 1 and (found := _find_record(raw, offset, wanted - 1)):
+            continue
+        found = None
+        resumed = wanted
+        if index < wanted:
+            found = _find_record(raw, offset, resumed)
+        if not found and index < wanted - 1:
             # The segment may end with this record, which then shows that nothing is missing.
-            offset = found
-            index = wanted - 1
-        else:
+            resumed = wanted - 1
+            found = _find_record(raw, offset, resumed)
+        if not found:
             rest = raw[offset:]
             return entries, ends_in_zeros(rest) and rest.count(0) == len(rest)
+        offset = found
+        index = resumed
 
 
 def _find_record(raw: bytes, offset: int, index: int) -> int | None:
@@ -270,7 +292,15 @@ def _is_head(head: bytes) -> bool:
 
 
 class Journal:
-    """The durable log of one data directory; the caller keeps the newest entries in memory."""
+    """The durable log of one data directory; the caller keeps the newest entries in memory.
+
+    - The segments hold the entries from `first_index` to `durable_index` without a gap. Only the
+      last is written to. Each step of a deletion leaves no gap either, in case of a crash.
+    - `_unwritten` has the entries after `durable_index`, up to `_last_index`.
+
+    Example: 8 and 9 are appended, and `batch` takes both. While a thread runs `write`, the event
+    loop appends 10. Afterwards `durable_index` is 9, and `_unwritten` has only 10.
+    """
 
     def __init__(self, disk: Disk, directory: Path, segment_bytes: int, step_bytes: int) -> None:
         """Segments end when they pass `segment_bytes`; zeros are added in steps."""
@@ -279,7 +309,10 @@ class Journal:
         self._segment_bytes = segment_bytes
         self._step_bytes = step_bytes
         self._ahead_bytes = step_bytes // 2
-        """Space to keep preallocated: the last batch's size (at most two steps) plus a margin."""
+        """Space to keep preallocated: the last batch's size (at most two steps) plus a margin.
+
+        `prepare` adds it between writes, so that a commit rarely waits for zeros to be synced.
+        """
         self._segments: list[_Segment] = []
         self._unwritten: list[Entry] = []
         self._last_index = 0
@@ -340,6 +373,7 @@ class Journal:
         last_batch = self._take_records(segment, log)
         torn = not _only_zeros(file, segment.end)
         rest = file.read(segment.end, file.size if torn else MARGIN)
+        # A crash during our own truncation also leaves a file without its zeros, but loses nothing.
         being_cut = truncating_from > 0 and log.last_index < truncating_from
         if _is_cut_short(rest) and not being_cut:
             raise Corrupted(path, f"it was truncated at byte {file.size}")
@@ -347,6 +381,7 @@ class Journal:
             reason = f"the log ends at entry {log.last_index}, but it once reached {acked_index}"
             raise Corrupted(path, f"at byte {segment.end} {reason}")
         if torn:
+            # A later batch proves that this one was synced, and so may have been acknowledged.
             if _later_batch(rest, 0, log.last_index + 1) is not None:
                 raise Corrupted(
                     path, f"the record at byte {segment.end} is invalid, and others follow it"
@@ -395,11 +430,12 @@ class Journal:
             segment.offsets.append(file.end)
             file.end += _RECORD.size + len(entry.data)
             log.append(entry)
-            log.shed(entry.index)
+            log.shed(entry.index)  # or a long journal would have to fit into memory
         return batch
 
     def _drop_incomplete(self, segment: _Segment, acked_index: int) -> None:
         """Delete a last segment whose creation was interrupted before its header was complete."""
+        # Names sort by index, and the name is all that is left of this segment.
         if segment.path.name <= segment_name(acked_index):
             raise Corrupted(
                 segment.path, f"it is empty, though it held entries up to {acked_index}"
@@ -433,6 +469,7 @@ class Journal:
             return
         assert entries[0].index == self.durable_index + 1, "batches are synced once, in order"
         segment = self._segments[-1]
+        # An empty segment is used as it is, because its successor would have the same name.
         if segment.offsets and (segment.corrupted or segment.end >= self._segment_bytes):
             segment = self._start_segment(entries[0].index, self._durable_term)
         offset = segment.end
@@ -441,13 +478,16 @@ class Journal:
         for entry in entries:
             segment.offsets.append(offset)
             offset += _RECORD.size + len(entry.data)
-        del self._unwritten[: len(entries)]
+        del self._unwritten[: len(entries)]  # not all: those appended during the sync remain
         self.durable_index = entries[-1].index
         self._durable_term = entries[-1].term
         self._ahead_bytes = min(len(data), 2 * self._step_bytes) + self._step_bytes // 2
 
     def roll(self) -> None:
-        """Begin a new segment, unless the last is empty. Raises the same errors as `write`."""
+        """Begin a new segment, unless the last is empty. Raises the same errors as `write`.
+
+        Only whole segments are deleted, and never the last. After this, a snapshot can free it.
+        """
         last = self._segments[-1]
         if last.offsets:
             last.file.append(b"")  # overwrites what a failed write has left
@@ -482,9 +522,9 @@ class Journal:
             file.sync()
         except DiskFull:
             file.close()
-            self._disk.remove(path)
+            self._disk.remove(path)  # the node goes on after DiskFull, so nothing may have changed
             raise
-        self._disk.sync_directory(self._directory)
+        self._disk.sync_directory(self._directory)  # or a crash could lose the file's name
         segment = _Segment(path, file, first_index)
         self._segments.append(segment)
         return segment
@@ -516,6 +556,7 @@ class Journal:
         while self._unwritten and self._unwritten[-1].index >= index:
             self._unwritten.pop()
         if index <= self.durable_index:
+            # Newest first, so that a crash leaves no gap.
             while len(self._segments) > 1 and self._segments[-1].first_index >= index:
                 self._remove_segment(self._segments.pop())
             self._segments[-1].cut(index)
@@ -541,7 +582,8 @@ class Journal:
     def forget_to(self, index: int) -> list[Path]:
         """Close the segments with no entry above `index`, which a durable snapshot must cover.
 
-        Return their paths. Delete them in that order, so that a crash leaves a contiguous log.
+        Return their paths. Delete them in that order, so that a crash leaves a contiguous log. The
+        last segment always stays, because the next entries go into it.
         """
         paths: list[Path] = []
         while len(self._segments) > 1 and self._segments[1].first_index <= index + 1:

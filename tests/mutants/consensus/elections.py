@@ -280,7 +280,7 @@ SICK_MACHINES = (
         "A follower goes on loading a complete snapshot when the leader changes.",
         f"{FOLLOWING}::Follower._on_chunk",
         "if self._is_installing(message.index):",
-        "if self._is_installing(message.index) and self._incoming[0] == peer:",
+        "if self._is_installing(message.index) and self._incoming.leader == peer:",
         ["test_installation_of_a_snapshot_outlasts_the_low_leader_that_sent_it"],
     ),
     Mutant(

@@ -302,7 +302,7 @@ APPLICATION = (
         "early-claim-overtakes-jobs-in-flight",
         "A job gets no early claim while earlier ones are in flight without one.",
         f"{COMMIT}::GroupCommit.submit",
-        "if not ahead:",
+        "if not would_overtake:",
         "if True:",
         ["test_a_job_gets_no_early_claim_while_earlier_ones_are_in_flight_without_one"],
     ),

@@ -101,7 +101,7 @@ RULES = (
         "full-follower-is-silent",
         "A follower with a full disk still replies, so its leader keeps the quorum.",
         f"{FOLLOWING}::Follower._on_append",
-        "engine.send(peer, engine.membership.append_reply(False, 0, 0, 0, message.round))",
+        "engine.send(peer, engine.membership.append_reply(False, 0, round_number=message.round))",
         "pass",
         [
             "test_follower_with_a_full_disk_acknowledges_nothing_but_still_replies",
