@@ -1,7 +1,11 @@
 """Requests that wait for an execution or workflow to end (`Prefer: wait=`), or for cancellations.
 
-A waiter is woken by the log entry that ends its execution. Entries cost nothing extra while no
-request waits.
+This is how a caller gets a job's result without polling. Every node calls `on_entry` after it has
+applied an entry, so a waiter on any node is woken by the entry that ends its execution. Entries
+cost nothing extra while no request waits.
+
+Waking carries no result: the request reads the state again. So it is harmless to wake too many, as
+the base class does when the node stops or loads a snapshot, whose entries it has never seen.
 """
 
 from __future__ import annotations
@@ -20,22 +24,31 @@ MAX_WAITING = 4_096
 """Requests that may wait on one node; the same limit as for strong reads."""
 
 _RECENT_CANCELLATIONS = 10_000
+"""Bounds the memory. A worker that misses a cancellation learns of it by its next heartbeat."""
 _WHOLE = -1
 """Takes the place of the nominal time in the key of a workflow."""
 _ITEMS = "items"
 _REPLY = "reply"
 _GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
+"""The events that delete an execution. No end will follow them, so its waiters must wake now."""
 
 
 class _Limited(Waiters):
     @property
     def has_capacity(self) -> bool:
-        """Whether one more request may wait."""
+        """Whether one more request may wait. Each takes a connection, a timer and some memory."""
         return self._count < MAX_WAITING and not self.closed
 
 
 class CompletionWaiters(_Limited):
-    """The requests that wait for an end, by job id and nominal time, or for a stream's items."""
+    """The requests that wait for an end, for a stream's items or for a reply.
+
+    key in `_waiting`                         woken when
+    (job, nominal time)                       the execution ends or is deleted
+    (job, nominal time, _ITEMS)               the same, or its streams change
+    (job, nominal time, _REPLY, message id)   the same, or the message has its outcome
+    (workflow, _WHOLE)                        the workflow ends
+    """
 
     readers = sending = 0
     """How many clients are reading a stream, and how many of those are being sent items."""
@@ -43,14 +56,19 @@ class CompletionWaiters(_Limited):
     def __init__(self) -> None:
         super().__init__()
         self._asked: dict[tuple[int, int], dict[tuple[int, int, str, str], None]] = {}
-        """The keys of the requests that wait for a reply, by execution, in order of arrival."""
+        """The keys of the requests that wait for a reply, by execution, in order of arrival.
+
+        An execution's end must wake them all, and its event names no message id.
+        """
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Wake the waiters whose execution has ended or was deleted."""
         if not self._waiting:
             return
-        for what, state, _, job, nominal_ms, *_ in applied.events:
-            if what < EventKind.JOB_CREATED and (state in TERMINAL or what in _GONE):
+        for kind, state, _, job, nominal_ms, *_ in applied.events:
+            # The later kinds are of jobs and workflows, in which these fields mean other things.
+            is_of_execution = kind < EventKind.JOB_CREATED
+            if is_of_execution and (state in TERMINAL or kind in _GONE):
                 self._wake(self._waiting.get((job, nominal_ms), ()))
                 if self.readers:
                     self._wake(self._waiting.get((job, nominal_ms, _ITEMS), ()))
@@ -64,8 +82,11 @@ class CompletionWaiters(_Limited):
             self._wake(self._waiting.get((workflow.id, _WHOLE), ()))
 
     def _wake_askers(self, job: int, nominal_ms: int, message_id: str) -> None:
-        one = ((job, nominal_ms, _REPLY, message_id),)
-        for key in one if message_id else self._asked.get((job, nominal_ms), ()):
+        """Wake those that wait for the reply to this message or, without an id, to any."""
+        if message_id:
+            self._wake(self._waiting.get((job, nominal_ms, _REPLY, message_id), ()))
+            return
+        for key in self._asked.get((job, nominal_ms), ()):
             self._wake(self._waiting.get(key, ()))
 
     async def wait_for_reply(self, execution: Execution, message_id: str, seconds: float) -> None:
@@ -76,13 +97,14 @@ class CompletionWaiters(_Limited):
         try:
             await self._wait(key, seconds)
         finally:
-            if key not in self._waiting:
+            if key not in self._waiting:  # or another request still waits for the same reply
                 del self._asked[identity][key]
                 if not self._asked[identity]:
                     del self._asked[identity]
 
     async def wait(self, execution: Execution, seconds: int) -> None:
         """Return when the execution has ended or may have, or after `seconds`."""
+        # No entry is applied between this test and the start of the wait, so no end is missed.
         if execution.state not in TERMINAL:
             await self._wait((execution.job.id, execution.nominal_ms), seconds)
 
@@ -97,12 +119,18 @@ class CompletionWaiters(_Limited):
 
 
 class CancelWaiters(_Limited):
-    """The workers that wait for their leases to be cancelled, by name."""
+    """The workers that wait for their leases to be cancelled, by name.
+
+    Without this wait, a cancelled task would run on until its worker's next heartbeat.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._recent: deque[tuple[int, str, str, int]] = deque(maxlen=_RECENT_CANCELLATIONS)
-        """The log index, worker, queue and token of each, for workers between two requests."""
+        """The log index, worker, queue and token of each cancellation, oldest first.
+
+        A worker that was between two requests gets from here what it has missed.
+        """
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:
         """Wake the workers whose leases the entry has cancelled."""

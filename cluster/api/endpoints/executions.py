@@ -1,4 +1,12 @@
-"""Endpoints that get and list executions."""
+"""Endpoints that get and list executions.
+
+A caller that waits for a job's result is served by `get_execution`, on any node: each applies the
+log, so the wait needs no forwarding. An execution is in memory until retention removes it some
+time after its end, and from then on only in the node's archive. Lookups try both, in that order.
+
+An execution's id contains its nominal time, so an edit of the schedule *withdraws* the execution
+and makes another. The 404 for the old id names the new one, which lets a client's handle follow it.
+"""
 
 # Compiled with mypyc.
 
@@ -96,6 +104,7 @@ async def list_executions(call: ApiCall) -> messages.ExecutionList:
     await call.wait_until_fresh()
     call.require_access(queue)
     job = None if job_id is None else await find_job(call, job_id)
+    # A queue exists only while it holds jobs, but an archived job may still name it.
     if job is None or job.queue != queue:
         services.require_known_queue(queue)
     history: messages.HistoryStatus | None = None
@@ -126,14 +135,17 @@ async def list_executions(call: ApiCall) -> messages.ExecutionList:
             and due.holds(execution.due_ms)
         ]
         if len(found) > limit:
-            found, horizon_ms = found[:limit], found[limit - 1].nominal_ms
+            found = found[:limit]
+            horizon_ms = found[-1].nominal_ms
         next_after = None if horizon_ms is None else (job_id, horizon_ms)
+    # A page is bounded in bytes too. If that cuts it, the next one continues after the cut.
     whole = len(found)
     found = limit_page_by_size(found)
     if len(found) < whole:
         next_after = (found[-1].job.id, found[-1].nominal_ms)
     if state is not None:
-        # `scheduled`, `retry` and `suspended` are one state in the log.
+        # `scheduled`, `retry` and `suspended` are one state in the log, so the query has found all
+        # three. The cursor is fixed already: a page may be short, or empty, and have a next one.
         found = [execution for execution in found if has_state(execution, state)]
     cursor = encode_cursor("executions", next_after) if next_after else None
     return render_page(call, found, cursor, history)
@@ -142,16 +154,24 @@ async def list_executions(call: ApiCall) -> messages.ExecutionList:
 async def _executions_of(
     call: ApiCall, job: Job, state: str | None, after: tuple[int, int] | None, limit: int
 ) -> tuple[list[Execution], int | None, messages.HistoryStatus | None]:
-    """Return a job's executions from memory and the archive, as `with_archived` does."""
+    """Return a job's executions from memory and the archive, newest first.
+
+    The second value is the *horizon*: the nominal time below which the list is incomplete, if any.
+    If the archive is unavailable, the list has what is in memory, and the third value says so.
+    """
     status = None
+    # The archive has only ended executions, and adds nothing to a one-time job that is in memory.
     in_memory = job.recurrence is None and call.services.state.job(job.id) is job
     if not in_memory and (state is None or state in messages.ENDED):
-        before_ms = after[1] if after is not None and after[0] == job.id else None
+        before_ms = None
+        if after is not None and after[0] == job.id:
+            before_ms = after[1]
         try:
             found, horizon_ms = await with_archived(call, job, before_ms, limit)
         except ArchiveUnavailable as error:
             status = history_status(call, str(error))
         else:
+            # Memory may have older ones. Listing them now would skip archived ones in between.
             listed = [one for one in found if horizon_ms is None or one.nominal_ms >= horizon_ms]
             return listed, horizon_ms, history_status(call, from_ms=job.created_ms)
     return list(reversed(call.services.state.executions_of(job))), None, status
@@ -222,10 +242,12 @@ async def get_execution(call: ApiCall) -> HandlerResult:
     headers: dict[str, str] = {}
     wait_s = preferred_wait_s(request.headers.get("prefer", ""))
     if wait_s:
+        # A crowded leader lets workers delay their reports, but not those of awaited tasks.
         services.awaited_tasks.note(execution.job)
     if wait_s and services.completion_waiters.has_capacity:
-        request.long_poll = True
+        request.long_poll = True  # a half-close or a revoked API key then ends the wait
         await services.completion_waiters.wait(execution, wait_s)
+        # Meanwhile the record may have been removed, or replaced by loading a snapshot.
         execution = await require_execution(call, execution_id)
         headers[APPLIED] = f"wait={wait_s}"
     view = render_execution(call, execution, services.wall_clock_ms())
@@ -251,7 +273,8 @@ async def get_wait_reason(call: ApiCall) -> messages.ExecutionWait:
 
 async def require_execution(call: ApiCall, text: str) -> Execution:
     """Return the execution with this id, from memory or the archive. Raises NotFound."""
-    if len(text) <= MAX_DIGITS and text.isascii() and text.isdigit():
+    is_job_id = len(text) <= MAX_DIGITS and text.isascii() and text.isdigit()
+    if is_job_id:
         raise await _point_to_execution(call, text)
     try:
         job_id, nominal_ms = decode_execution_id(text)
@@ -286,6 +309,8 @@ async def _point_to_execution(call: ApiCall, text: str) -> NotFound:
 async def _find_successor(call: ApiCall, job_id: int, nominal_ms: int) -> Execution | None:
     """Return what runs in place of a missing execution, if an edit of its job has withdrawn it."""
     job = await find_job(call, job_id)
+    # Version 1 was never edited. And the caller of a run that retention has removed must not be
+    # given another run's result.
     if job is None or job.version == 1 or _may_have_run(job, nominal_ms):
         return None
     if job.recurrence is not None and job.recurrence.live:
@@ -300,8 +325,8 @@ def _may_have_run(job: Job, nominal_ms: int) -> bool:
     """Whether a recurring job may have had an execution at this time that retention removed."""
     history = [] if job.recurrence is None else job.recurrence.history
     if len(history) >= HISTORY_KEPT and nominal_ms < history[0].first_ms:
-        return True
-    return bool([one for one in history if one.first_ms <= nominal_ms <= one.last_ms])
+        return True  # the history is bounded, and no longer reaches back to that time
+    return any(one.first_ms <= nominal_ms <= one.last_ms for one in history)
 
 
 def render_execution(call: ApiCall, execution: Execution, now_ms: int) -> messages.ExecutionView:
@@ -311,6 +336,7 @@ def render_execution(call: ApiCall, execution: Execution, now_ms: int) -> messag
     view = execution_view(call, execution, call.request.response_format, now_ms, step)
     if waits := limit_waits(call, execution):
         view = replace(view, waiting_for_limits=waits)
+    # The state does not know the step of an archived execution. The lookup has noted it in `call`.
     if call.archived_steps is not None and job_id in call.archived_steps:
         workflow_id, name = call.archived_steps[job_id]
         return replace(view, workflow_id=encode_workflow_id(workflow_id), step=name)

@@ -1,4 +1,14 @@
-"""Endpoints that create, get, list and cancel jobs."""
+"""Endpoints that create, get and list jobs.
+
+A job's way through the leader begins at `create_job`: `JobParser` converts the request, the
+operation `CreateJobs` is proposed to the log, and `PendingCreate.finish` responds once that is
+applied. Only the state machine decides whether a job is new, a duplicate or refused, because only
+the log orders concurrent requests. A request id makes a create safe to repeat: the repeat gets the
+first result.
+
+A batch shares the event loop with claims and reports. So it is parsed and rendered in *time
+slices*, between which it yields, and proposed in *parts* that each fit a log entry.
+"""
 
 # Compiled with mypyc.
 
@@ -68,6 +78,7 @@ MAX_OPERATION_BYTES: Final = 256 * 1024
 # Module-level aliases: an attribute of another module is looked up at each use.
 _JobCreated: Final = messages.JobCreated
 _PREFIXES: Final = tuple(f"jobs[{place}]." for place in range(messages.MAX_BATCH))
+"""The start of the field names in errors, made once instead of for every job of every batch."""
 _SMALL_VALUE_BYTES: Final[int] = messages.SMALL_VALUE_BYTES
 _CREATED: Final = CreateStatus.CREATED
 _MERGED: Final = CreateStatus.MERGED
@@ -75,6 +86,7 @@ _REQUEST_REUSED: Final = CreateStatus.REQUEST_REUSED
 _JOBS_PER_CLOCK_CHECK: Final = 16
 """Cheap jobs that are parsed, or rendered, between two checks of the time slice."""
 _EXISTING: Final = frozenset({CreateStatus.CREATED, CreateStatus.DUPLICATE, _MERGED})
+"""The results after which a job exists. Every other one is a refusal."""
 
 
 class _PendingBatch:
@@ -106,7 +118,9 @@ class PendingCreate(Deferred):
         self._call = call
         self._recurs = parsed.recurs
         self._over = parsed.over
-        self._warnings = warnings + (parsed.warnings or []) if warnings else parsed.warnings
+        self._warnings = parsed.warnings
+        if warnings:
+            self._warnings = warnings + (parsed.warnings or [])
 
     def finish(self) -> HandlerResult:
         result: JobsCreated = self.future.result()
@@ -114,6 +128,7 @@ class PendingCreate(Deferred):
         if created.status not in _EXISTING:
             raise create_error(self._call.services, created, "", self._over)
         message = render_created(self._call, created, self._recurs, self._warnings)
+        # A repeat of a request id gets the first result, which says `CREATED` too.
         is_new = created.status is _CREATED and not result.repeated
         headers = {"Location": f"/v1/jobs/{message.job_id}"}
         return HandlerResult(message, 201 if is_new else 200, headers)
@@ -153,6 +168,7 @@ class PendingCreate(Deferred):
     problems=(NotFound, QueueDraining, DuplicateJob, KeyReused, LIMIT_REACHED),
 )
 def create_job(call: ApiCall) -> Deferred | Awaitable[HandlerResult]:
+    # A small job needs no coroutine, which saves time on one of the most frequent requests.
     is_small = len(call.request.body) <= _SMALL_VALUE_BYTES
     return _propose_job(call) if is_small else _create_large_job(call)
 
@@ -167,11 +183,12 @@ async def _create_large_job(call: ApiCall) -> HandlerResult:
 def _propose_job(call: ApiCall) -> PendingCreate:
     services = call.services
     request = call.request
-    services.require_capacity()
+    services.require_capacity()  # first, so that a congested node does not even decode the body
     body: messages.NewJob = call.body()
     request_id = call.scoped(parse_request_id(request))
     key = parse_idempotency_key(request, body.idempotency_key)
     if call.scope is not None:
+        # The API key is limited to some queues, so its idempotency keys must not meet others'.
         body = call.scope.confine(body, "", key)
     parser = JobParser(call, request_id, key, checksummed=True)
     parsed = parser.build(body, "")
@@ -194,6 +211,7 @@ def _propose_job(call: ApiCall) -> PendingCreate:
     problems=(NotFound, KeyReused),
 )
 async def create_jobs(call: ApiCall) -> HandlerResult:
+    # A batch takes one of a few slots, but only while it is parsed, and not during its commit.
     services = call.services
     await services.admit_batch()
     try:
@@ -234,9 +252,11 @@ async def _propose_batch(call: ApiCall) -> _PendingBatch:
         check_clock = parsed.slow or len(jobs) % _JOBS_PER_CLOCK_CHECK == 0
         if check_clock and time_slice.clock() >= time_slice.ends_s:
             await time_slice.yield_now()
+    # Nothing is proposed before all jobs are parsed, because a malformed one rejects the batch.
     parts = list(_split(jobs))
     for number, part in enumerate(parts):
         part_id = _part_id(request_id, number)
+        # By this, a later part is refused too if the request id was first used for other jobs.
         first_part = request_id if len(parts) > 1 else ""
         operation = operations.CreateJobs(part_id, part, parser.checksum, first_part)
         batch.proposed.append(call.proposer(sharing_settings(operation, services.state.level)))
@@ -258,6 +278,7 @@ async def _render_batch(
             continue
         recurs = number in batch.timetables
         place = number if minimal else None
+        # A minimal response has gaps, so each of its results carries its place in the batch.
         if result.status in _EXISTING:
             results.append(render_created(call, result, recurs, warnings, place))
         else:
@@ -300,34 +321,44 @@ def render_created(
     if stored is not None and recurs and stored.timetable is not None:
         fires = render_first_fires(stored.timetable, nominal_ms)
     elif stored is not None and stored.options.debounce is not None:
+        # A merged submit may have moved the due time away from the nominal time.
         fires = [render_timestamp(one.due_ms) for one in services.state.executions_of(stored)]
     else:
         fires = [render_timestamp(nominal_ms)]
     job_id = str(job)
-    status = created.status
+    merged = created.status is _MERGED
+    is_accepted = merged or created.status is _CREATED
+    execution_id = encode_execution_id(job_id, nominal_ms)
+    problem = None
+    lacks: tuple[str, ...] = () if stored is None else queue_lacks(services, stored)
+    # By position, because keywords cost time in a struct that is built for every job.
     return _JobCreated(
-        "created" if status is _CREATED or status is _MERGED else "duplicate",
+        "created" if is_accepted else "duplicate",
         job_id,
-        encode_execution_id(job_id, nominal_ms),
+        execution_id,
         fires,
-        None,
+        problem,
         place,
         warnings or [],
-        status is _MERGED,
-        () if stored is None else queue_lacks(services, stored),
+        merged,
+        lacks,
     )
 
 
 def queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
-    """Return what a job needs and its queue lacks; see `JobCreated.queue_lacks`."""
+    """Return what a job needs and its queue lacks; see `JobCreated.queue_lacks`.
+
+    The job is created anyway, since a worker or a setting may come later. The client only warns.
+    """
     worker = missing_worker(services, job.queue, job.options.task, job.options.requires)
-    lacks: tuple[str, ...] = (worker,) if worker else ()
-    if (
-        worker
-        and worker.startswith("task ")
-        and (alike := other_import_name(services, job.queue, job.options.task))
-    ):
-        lacks = (*lacks, f"alike {alike}")
+    lacks: tuple[str, ...] = ()
+    if worker:
+        lacks = (worker,)
+        if worker.startswith("task "):
+            # The caller and the worker may import one module under different names.
+            alike = other_import_name(services, job.queue, job.options.task)
+            if alike:
+                lacks = (*lacks, f"alike {alike}")
     for use in job.options.limits:
         if use.limit not in services.state.limits.definitions:
             lacks = (*lacks, f"limit {use.limit}")
@@ -341,6 +372,10 @@ def queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
 
 
 def _results_of(result: JobsCreated, expected: int) -> Sequence[Created]:
+    """Return the result of each job. Raises if the request id was used for another request.
+
+    Without a checksum, the log returns that request's results, and only their number reveals it.
+    """
     jobs = result.jobs
     if len(jobs) != expected or jobs[0].status is _REQUEST_REUSED:
         raise request_id_reused(jobs[0].holder if jobs else 0)
@@ -348,7 +383,10 @@ def _results_of(result: JobsCreated, expected: int) -> Sequence[Created]:
 
 
 def sharing_settings(operation: operations.CreateJobs, level: int) -> operations.CreateJobs:
-    """Return an equivalent operation. If all its jobs have the same settings, it has them once."""
+    """Return an equivalent operation. If all its jobs have the same settings, it has them once.
+
+    Every node then stores and checks them once. Nodes below the feature level could not read that.
+    """
     jobs = operation.jobs
     if len(jobs) < 2 or level < feature_levels.SHARED_SETTINGS:
         return operation
@@ -365,7 +403,10 @@ def sharing_settings(operation: operations.CreateJobs, level: int) -> operations
 
 
 def _part_id(request_id: str, number: int) -> str:
-    """Return the request id of one part of a batch. A retry splits into the same parts."""
+    """Return the request id of one part of a batch. A retry splits into the same parts.
+
+    Each part needs its own, or the log would take the second for a repeat of the first.
+    """
     return f"{request_id}/{number}" if request_id and number else request_id
 
 
@@ -433,6 +474,7 @@ async def list_jobs(call: ApiCall) -> messages.JobList:
         created=created,
         visible=call.visible,
     )
+    # A page is bounded in bytes too. If that cuts it, the next one continues after the cut.
     jobs = page.items[: count_fitting([job_size(job) for job in page.items])]
     next_after = page.next_after if len(jobs) == len(page.items) else jobs[-1].id
     now_ms = services.now_ms()
@@ -517,17 +559,21 @@ async def _render_job(
     form = request.response_format
     masked = prefers_masking(request)
     view = job_view(call, job, executions, state.key_of(job), form, now_ms, masked=masked)
-    if waits := next(filter(None, [limit_waits(call, one) for one in executions]), None):
-        view = replace(view, waiting_for_limits=waits)
+    all_waits = [limit_waits(call, one) for one in executions]
+    for waits in all_waits:
+        if waits:
+            view = replace(view, waiting_for_limits=waits)
+            break
     if job.options.workflow is not None:
         view = replace(view, steps=render_steps(call, job.options.workflow, form, masked=masked))
     elif (
         job.options.debounce is not None
         and job.state is JobState.ACTIVE
-        and state.job(job.id) is job
+        and state.job(job.id) is job  # not a copy from the archive
     ):
         blocker = state.debounce_blocker(executions[0])
         view = replace(view, waits_for=None if blocker is None else str(blocker.job.id))
     if not masked and has_sensitive_arguments(call, job):
+        # If the audit entry cannot be committed, this raises, and the arguments are not revealed.
         await record_reveal(call, job)
     return with_etag(request, view, etag, state.level)

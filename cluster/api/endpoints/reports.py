@@ -1,7 +1,12 @@
 """Endpoints for workers' reports on leased executions: start, heartbeat, complete, fail, release.
 
+A job's success arrives at `_complete`, which proposes `Succeed`. Only the state machine judges a
+report, by its fencing token. The result is the report's *verdict*: accepted, duplicate, stale,
+finished or unknown. Heartbeats are the exception: they extend leases in the leader's memory.
+
 Each report has a batch form, which returns a verdict per item, and a single form, which turns a
-negative verdict into an HTTP error.
+negative verdict into an HTTP error. No report is rejected because the node is congested, since
+reports are what relieves it. A report's *place* is its position in the batch.
 """
 
 # Compiled with mypyc.
@@ -54,7 +59,9 @@ from timeball.cluster.wire.ids import decode_execution_id
 endpoints: Final = Endpoints("workers")
 
 MAX_OPERATION_BYTES: Final = 256 * 1024
+"""A larger batch is split into several operations, because log entries are bounded."""
 _OVERHEAD_BYTES: Final = 256
+"""The allowance for the numbers and the framing of one report."""
 _SMALL_BATCH_BYTES: Final = 4_096
 """A larger batch gets a coroutine, which waits for memory and for a time slice."""
 _CLIPPED: Final = " […]"
@@ -78,6 +85,7 @@ _VERDICTS: Final[dict[ItemResult, tuple[messages.ReportVerdict, int]]] = {
     ItemResult.STALE: ("stale", 409),
     ItemResult.FINISHED: ("finished", 409),
     ItemResult.UNKNOWN: ("unknown", 404),
+    # The lease was released, so to its worker it is stale. The execution will run again.
     ItemResult.NO_ROOM: ("stale", 429),
 }
 
@@ -181,6 +189,7 @@ async def _pack_in_slices(call: ApiCall, values: list[Any], max_bytes: int) -> N
 
 
 def _complete(call: ApiCall, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
+    """Propose successes. A plain batch is one operation, whose future is returned as it is."""
     follow_ups: dict[int, tuple[operations.Success, Any]] = {}
     level: int = call.services.state.level
 
@@ -189,14 +198,17 @@ def _complete(call: ApiCall, ids: Ids, items: Items, prefix: str) -> PendingVerd
         if item.result is not None:
             result = pack_at_level(level, item.result, "result", prefix.format(place))
         output = pack_output(call, item.output) if item.output else b""
-        success = _Success(job, nominal_ms, item.token, result, item.started_ms or 0, output)
+        started_ms = item.started_ms or 0
+        # By position, because keywords cost time in a struct that is built for every job.
+        success = _Success(job, nominal_ms, item.token, result, started_ms, output)
         if item.jobs or item.steps:
+            # It needs an operation of its own, so that it and its follow-ups commit together.
             follow_ups[place] = (success, item)
             return None
         return success
 
-    annotated = _annotate(call, ids, items)
-    pending = _report(call, ids, items, build, operations.Succeed)
+    annotated = _annotate(call, ids, items)  # first, because the success ends the lease
+    pending = _report(call, ids, items, build=build, operation=operations.Succeed)
     if follow_ups:
         pending = _with_follow_ups(call, pending, follow_ups)
     if not annotated:
@@ -219,6 +231,7 @@ def _annotate(call: ApiCall, ids: Ids, items: Items) -> list[int]:
 async def _with_warnings(
     call: ApiCall, ids: Ids, pending: PendingVerdicts, sent: dict[int, tuple[str, ...]]
 ) -> Verdicts:
+    """Add to each accepted success the warnings that its worker has not sent, for it to log."""
     verdicts = list(await pending)
     for place, known in sent.items():
         if verdicts[place] is _ACCEPTED and (others := other_warnings(call, ids[place], known)):
@@ -237,12 +250,14 @@ async def _with_follow_ups(
         for place, (success, item) in follow_ups.items()
     ]
     outcomes: list[Any] = await asyncio.gather(_awaited(pending), *parts, return_exceptions=True)
+    of_batch = outcomes[0]  # a verdict for every item, with placeholders for these completions
     for outcome in outcomes:
         if isinstance(outcome, BaseException):
-            if isinstance(outcomes[0], BaseException) or len(outcomes[0]) > 1:
+            # An ordinary error promises that nothing was applied, but other items may have been.
+            if isinstance(of_batch, BaseException) or len(of_batch) > 1:
                 raise OutcomeUnknown(PARTLY_APPLIED) from outcome
             raise outcome
-    verdicts = list(outcomes[0])
+    verdicts = list(of_batch)
     for place, verdict in zip(follow_ups, outcomes[1:], strict=True):
         verdicts[place] = verdict
     return verdicts
@@ -254,34 +269,46 @@ async def _awaited(pending: PendingVerdicts) -> Verdicts:
 
 def _fail(call: ApiCall, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
     def build(job: int, nominal_ms: int, item: Any, place: int) -> operations.Failure:
+        # A node of an older release would apply it as an ordinary failure.
         if item.timeout is not None and not _takes_timeouts(call):
             why = f"needs feature level {feature_levels.REPORTED_TIMEOUTS}"
             raise InvalidRequest.at(f"{prefix.format(place)}timeout", why)
         return _failure(call, job, nominal_ms, item)
 
     _annotate(call, ids, items)
-    return _report(call, ids, items, build, operations.Fail)
+    return _report(call, ids, items, build=build, operation=operations.Fail)
 
 
 def _start(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
-    return _report(call, ids, items, _lease_id, operations.Start)
+    return _report(call, ids, items, build=_lease_id, operation=operations.Start)
 
 
 def _release(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
-    may_return = call.services.state.level >= feature_levels.UNUSED_LEASES
-    unstarted = {item.token for item in items if item.unstarted and may_return}
+    # Below this level the log cannot say that a handler was never called. The release still counts.
+    records_unstarted = call.services.state.level >= feature_levels.UNUSED_LEASES
+    unstarted = {item.token for item in items if item.unstarted and records_unstarted}
 
-    def release(holds: list[tuple[int, int, int]]) -> operations.Release:
-        return operations.Release(holds, [hold[2] for hold in holds if hold[2] in unstarted])
+    def release(leases: list[tuple[int, int, int]]) -> operations.Release:
+        return operations.Release(leases, [token for _, _, token in leases if token in unstarted])
 
-    return _report(call, ids, items, _lease_id, release)
+    return _report(call, ids, items, build=_lease_id, operation=release)
 
 
-_declare_report("start", "Report that work began", _start, messages.Holds, messages.SingleHold)
-_declare_report("complete", "Report success", _complete, messages.Successes, messages.SingleSuccess)
-_declare_report("fail", "Report a failed attempt", _fail, messages.Failures, messages.SingleFailure)
 _declare_report(
-    "release", "Return an execution to its queue", _release, messages.Holds, messages.SingleHold
+    "start", "Report that work began", _start, batch=messages.Holds, single=messages.SingleHold
+)
+_declare_report(
+    "complete", "Report success", _complete, batch=messages.Successes, single=messages.SingleSuccess
+)
+_declare_report(
+    "fail", "Report a failed attempt", _fail, batch=messages.Failures, single=messages.SingleFailure
+)
+_declare_report(
+    "release",
+    "Return an execution to its queue",
+    _release,
+    batch=messages.Holds,
+    single=messages.SingleHold,
 )
 
 
@@ -330,18 +357,32 @@ async def _heartbeat(
             results.append(messages.Heartbeat(text[:MAX_ID_SHOWN], "unknown", 0))
             continue
         job = call.accessible_id(job)
-        reports: bool = item.reports_timeout and _takes_timeouts(call)
+        # The worker offers to report its own timeouts, and the response says whether it may.
+        reports_timeout: bool = item.reports_timeout and _takes_timeouts(call)
         beat = dispatcher.heartbeat(
-            job, nominal_ms, item.token, progress, item.buffered, reports, item.stopping
+            job,
+            nominal_ms,
+            item.token,
+            progress=progress,
+            buffered=item.buffered,
+            reports_timeout=reports_timeout,
+            stopping=item.stopping,
         )
-        instruction = cast("messages.Instruction | None", beat.instruction)
-        head = text, beat.verdict, beat.lease_remaining_ms, instruction
         results.append(
             messages.Heartbeat(
-                *head, beat.wanted, reports, beat.cleans_up, beat.paused, beat.overdue
+                execution_id=text,
+                verdict=beat.verdict,
+                lease_remaining_ms=beat.lease_remaining_ms,
+                instruction=cast("messages.Instruction | None", beat.instruction),
+                wanted=beat.wanted,
+                reports_timeout=reports_timeout,
+                cleans_up=beat.cleans_up,
+                paused=beat.paused,
+                overdue=beat.overdue,
             )
         )
-    # A later leader counts each lease from its own start, so that must come after this heartbeat.
+    # The extensions are not in the log: a later leader times each lease from its own start. If one
+    # has started already, this response would promise the worker more time than it gets.
     await call.services.confirm_leadership()
     return results
 
@@ -394,7 +435,7 @@ def _annotation(call: ApiCall, execution_id: str, report: Any) -> Annotation | N
     if job == NO_JOB or not (progress or warnings):
         return None
     texts = tuple(clip(text, MAX_WARNING_CHARS) for text in warnings[-WARNINGS_KEPT:])
-    return Annotation(job, nominal_ms, report.token, progress, texts)
+    return Annotation(job, nominal_ms, report.token, progress=progress, warnings=texts)
 
 
 def other_warnings(call: ApiCall, execution_id: str, sent: tuple[str, ...]) -> tuple[str, ...]:
@@ -417,7 +458,7 @@ def _report(
 ) -> PendingVerdicts:
     """Propose a report for each well-formed id for which `build` returns one.
 
-    The others get the verdict `UNKNOWN`.
+    The others get the verdict `UNKNOWN`, so that one bad id does not fail the rest of its batch.
     """
     built: list[Any] = []
     left_out: list[int] = []
@@ -427,6 +468,7 @@ def _report(
         except ValueError:
             left_out.append(place)
         else:
+            # A job outside the API key's queues gets the verdict of one that does not exist.
             report = build(call.accessible_id(job), nominal_ms, items[place], place)
             if report is None:
                 left_out.append(place)
@@ -457,15 +499,16 @@ async def _joined(proposed: list[InlineFuture[Any]]) -> Sequence[ItemResult]:
 def _split(items: list[Any]) -> list[list[Any]]:
     """Split reports into runs that each fit one operation."""
     parts: list[list[Any]] = []
-    size = MAX_OPERATION_BYTES
+    size = 0
     for item in items:
         weight = _OVERHEAD_BYTES
         if type(item) is _Success:
             weight += len(item.result) + len(item.output)
         elif type(item) is _Failure:
+            # A character takes up to four bytes in UTF-8.
             weight += 4 * (len(item.error_type) + len(item.message) + len(item.backtrace))
             weight += len(item.output)
-        if size + weight > MAX_OPERATION_BYTES:
+        if not parts or size + weight > MAX_OPERATION_BYTES:
             parts.append([])
             size = 0
         parts[-1].append(item)
@@ -479,18 +522,18 @@ def _lease_id(job: int, nominal_ms: int, item: Any, _place: int) -> tuple[int, i
 
 def _failure(call: ApiCall, job: int, nominal_ms: int, item: Any) -> operations.Failure:
     return operations.Failure(
-        job,
-        nominal_ms,
-        item.token,
-        clip(item.error_type, messages.MAX_ERROR_TYPE),
-        clip(item.message, messages.MAX_ERROR_MESSAGE),
-        _retry_delay_ms(call, job, nominal_ms, item.retry_after_ms),
-        item.non_retryable,
-        item.started_ms or 0,
-        clip_beginning(item.backtrace, messages.MAX_BACKTRACE),
-        pack_output(call, item.output),
-        item.timeout is not None,
-        item.timeout == "running",
+        job=job,
+        nominal_ms=nominal_ms,
+        token=item.token,
+        error_type=clip(item.error_type, messages.MAX_ERROR_TYPE),
+        message=clip(item.message, messages.MAX_ERROR_MESSAGE),
+        retry_after_ms=_retry_delay_ms(call, job, nominal_ms, item.retry_after_ms),
+        non_retryable=item.non_retryable,
+        started_ms=item.started_ms or 0,
+        backtrace=clip_beginning(item.backtrace, messages.MAX_BACKTRACE),
+        output=pack_output(call, item.output),
+        timed_out=item.timeout is not None,
+        running=item.timeout == "running",
     )
 
 
@@ -502,7 +545,8 @@ def _retry_delay_ms(call: ApiCall, job: int, nominal_ms: int, requested_ms: int 
     """
     execution = call.services.state.execution(job, nominal_ms)
     if requested_ms is None:
-        if execution is None or (batch := execution.job.options.batch) is None:
+        batch = None if execution is None else execution.job.options.batch
+        if execution is None or batch is None:
             return -1
         seed = crc32(f"{execution.job.options.task} {batch.key}".encode())
         return backoff_ms(retry_of(execution), seed, 0, max(execution.attempts_used, 1))
@@ -523,18 +567,24 @@ def pack_output(call: ApiCall, text: str) -> bytes:
     data = text.encode()
     if len(data) <= messages.MAX_ATTEMPT_OUTPUT:
         return data
-    end = data[len(_CUT_BEFORE.encode()) - messages.MAX_ATTEMPT_OUTPUT :]
-    return (_CUT_BEFORE + end.decode("utf-8", "ignore")).encode()
+    kept_bytes = messages.MAX_ATTEMPT_OUTPUT - len(_CUT_BEFORE.encode())
+    end = data[-kept_bytes:].decode("utf-8", "ignore")  # the cut may have split a character
+    return (_CUT_BEFORE + end).encode()
 
 
 def clip(text: str, max_length: int) -> str:
     """Truncate an error text and mark the cut. A long text is no reason to reject a report."""
-    return text if len(text) <= max_length else text[: max_length - len(_CLIPPED)] + _CLIPPED
+    if len(text) <= max_length:
+        return text
+    return text[: max_length - len(_CLIPPED)] + _CLIPPED
 
 
 def clip_beginning(text: str, max_length: int) -> str:
     """Keep the end of a backtrace, where the error was raised, and mark the cut."""
-    return text if len(text) <= max_length else _CUT_BEFORE + text[len(_CUT_BEFORE) - max_length :]
+    if len(text) <= max_length:
+        return text
+    kept = max_length - len(_CUT_BEFORE)
+    return _CUT_BEFORE + text[-kept:]
 
 
 # --- rendering ---------------------------------------------------------------------------------
@@ -545,16 +595,19 @@ def render_report(
 ) -> messages.Report:
     """Render a verdict, with the HTTP status that the single form would respond with."""
     if isinstance(verdict, _Warned):
-        return _Report(execution_id, "accepted", 200, place, "", verdict.warnings)
+        return _Report(execution_id, "accepted", 200, place=place, warnings=verdict.warnings)
+    shown_id = execution_id[:MAX_ID_SHOWN]  # a malformed id may have any length
+    # A refusal has failed the attempt, so the lease is over, as with any stale report.
     if isinstance(verdict, Refused):
-        return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, verdict.detail)
+        return _Report(shown_id, "stale", 409, place=place, refusal=verdict.detail)
     if verdict is _RESULT_REFUSED:
-        return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, _NO_ROOM_FOR_RESULT)
+        return _Report(shown_id, "stale", 409, place=place, refusal=_NO_ROOM_FOR_RESULT)
     name, status = _VERDICTS[verdict]
-    return _Report(execution_id[:MAX_ID_SHOWN], name, status, place)
+    return _Report(shown_id, name, status, place)
 
 
 def _batch_result(request: Request, ids: Ids, verdicts: Verdicts) -> HandlerResult:
+    """Render the verdicts. Nearly all are `accepted`, so a minimal response lists only the rest."""
     if prefers_minimal(request):
         others = [
             render_report(ids[place], verdict, place)

@@ -1,4 +1,20 @@
-"""Converts job definitions in requests to log operations."""
+"""Converts job definitions in requests to log operations.
+
+The leader runs `JobParser.build` for every new job, before it proposes `CreateJobs`. It checks what
+needs no order. The state machine decides the rest, such as duplicates and quotas. A plain job costs
+little: its payload is encoded, and its retry policy and options (its *settings*) are those of an
+earlier job. A default is None in the log, so most jobs carry no settings at all.
+
+Two digests are stored and compared with those of later requests, which another release may parse.
+So what goes into them must never change (decision 0051):
+
+- The *checksum* covers a whole request. It reveals a request id that is reused for other jobs.
+- The *fingerprint* covers one job. It reveals an idempotency key that is reused for another job.
+
+A payload like `{"task": name, "args": …}` *calls* that task. It may have `headers`, and a *mark*:
+the list `sensitive`, with the names of the arguments that responses mask. An option needs the
+feature level that introduced it, because a node of an older release could not apply it.
+"""
 
 # Compiled with mypyc.
 
@@ -50,9 +66,11 @@ _NewJob: Final = operations.NewJob
 _DEFAULT_RETRY: Final = messages.NewJob().retry
 """The default object itself, so a job without a retry policy is recognised by identity."""
 _MIN_PLAUSIBLE_MS: Final[int] = EPOCH_SECONDS.stop
+"""An earlier time is in 1973 or before, and was probably meant as epoch seconds."""
 _SMALL_BYTES: Final = 1_024
 """A payload up to this size takes negligible time to parse."""
 _OVERHEAD_BYTES: Final = 1_024
+"""The allowance for the fields of a job that `weight_of` does not count one by one."""
 _RULE_BYTES: Final = 350
 """The maximum size of a rule or an exclusion, without its times or days."""
 _TIME_BYTES: Final = 9
@@ -115,7 +133,11 @@ class _Settings:
         given: definitions.Options | None,
         options: definitions.Options | None,
     ) -> None:
-        """They are `reusable` if they depend only on `source`. `given` lacks the called task."""
+        """They are `reusable` if they depend only on `source`.
+
+        `given` has the options as the request states them. `options` adds the called task, its app
+        and the reaction, which a fingerprint leaves out.
+        """
         self._source: Final = source
         self._reusable: Final = reusable
         self._given: Final = given
@@ -145,7 +167,10 @@ class _Settings:
 
 
 _plain_settings: Final[dict[str, _Settings]] = {}
-"""By task, the settings of its latest call without options. Single enqueues share them."""
+"""By task, the settings of its latest call without options. Single enqueues share them.
+
+Only plain settings outlive a request: options are checked against its API key and the state.
+"""
 _MAX_PLAIN_SETTINGS: Final = 1_024
 
 
@@ -167,7 +192,7 @@ class JobParser:
         self.planned_limits: dict[str, Allowance] | None = None
         """See `parse_uses`."""
         if checksummed and request_id and services.state.level >= feature_levels.REQUEST_CHECKSUMS:
-            self.checksum = extend_checksum(1, key) if key else 1
+            self.checksum = extend_checksum(1, key) if key else 1  # 0 would mean "no checksum"
         self._services: Final = services
         self._level: Final[int] = services.state.level
         self._sensitive: Final[dict[str, Any]] = services.state.declarations.tasks.sensitive
@@ -216,55 +241,61 @@ class JobParser:
         if idempotency is not None:
             max_ms = self._services.state.settings.idempotency_max_window_ms
             rule = _parse_key_rule(idempotency, f"{prefix}idempotency", key, max_ms)
+
+        # When it runs.
         plan = parse_one_shot(schedule, prefix)
         if plan is None:
-            if self._now_ms is None:
-                self._now_ms = self._services.now_ms()
-            plan = parse_schedule(schedule, prefix, self._now_ms, former=former, level=self._level)
-            require_level_of(self._services, plan)
-        if not (self._repeatable or key):  # otherwise it may be a retry, which the log decides
+            plan = self._parse_timetable(schedule, prefix, former)
+        recurs = plan.timetable is not None
+        if not (self._repeatable or key):
+            # This raises if the schedule has no future time. A request with an id or a key may be
+            # the retry of one that came in time, and only the log knows that.
             plan.settled()
+
+        # What it runs. `sent` is the payload as it arrived, `value` is decoded and lacks the app's
+        # header, and `stored` has the complete mark too.
         value = decode_value(sent, "payload", prefix)
         called = called_task(value)
         if not (called and self._has_apps):
             app = ""
         elif "headers" in value:
-            value, named = split_app(value)
-            app = named or app
-            if named and idempotency is not None and "headers" not in value:
+            # The app travels as a header, which older nodes pass on, and is stored as an option.
+            value, named_app = split_app(value)
+            app = named_app or app
+            if named_app and idempotency is not None and "headers" not in value:
                 spec = replace(spec, idempotency=_without_header_rule(idempotency))
-        marked = bool(called) and "sensitive" in value
         stored = value
         if called in self._sensitive:
+            # A job that is made by hand lacks the mark, but its secrets must be masked too.
             stored = with_declared_mark(self._sensitive, queue, called, value)
-        if marked or stored is not value:
-            refuse_masked(stored, prefix)
+        has_secrets = stored is not value or (bool(called) and "sensitive" in value)
+        if has_secrets:
+            refuse_masked(stored, prefix)  # a copy from a list has `***` in place of each secret
+
+        # How it runs. A timetable and an expiry affect the options, but are no part of `source`.
         source: _Source = (queue, called, app, retry, all_fields[_FIRST_OPTION:])
-        recurs = plan.timetable is not None
         settings = self._settings
         if settings is None or recurs or expires_at is not None or not settings.come_from(source):
-            settings = self._parse_settings(spec, source, plan, value, prefix)
+            settings = self._parse_settings(spec, source, plan=plan, value=value, prefix=prefix)
             self._settings = settings
-        policy = settings.policy
         payload = pack_at_level(self._level, stored, "payload", prefix)
+
+        # How a repeat of it is recognised.
         if self.checksum:
-            # The headers of a task's call, such as its trace context, differ between attempts.
-            meant = {**value, "headers": None} if called and "headers" in value else value
+            meant = value
+            if called and "headers" in value:
+                # The headers of a call, such as its trace context, differ between attempts.
+                meant = {**value, "headers": None}
             whole = spec if meant is sent else replace(spec, payload=meant)
             # The struct of a one-time job is faster, and a test checks that it is canonical.
             part = canonical_request(whole) if recurs else whole
             self.checksum = extend_checksum(self.checksum, part)
         request_hash = b""
         if key:
-            given = settings.fingerprinted()
-            ignores = called and idempotency is not None and idempotency.ignore_headers is True
-            compared = without_headers(value) if ignores else value
-            if marked:
-                compared = without_mark(compared)
-            retries = None if policy is None else canonical_settings(policy)
-            request_hash = fingerprint(
-                queue, compared, plan.meaning, priority, partition_key, retries, timeout_ms, *given
-            )
+            compared = _compared_call(value, idempotency) if called else value
+            request_hash = _fingerprint_of(spec, compared, plan, settings)
+
+        # By position, because keywords cost time in a struct that is built for every job.
         job = _NewJob(
             queue,
             payload,
@@ -273,21 +304,37 @@ class JobParser:
             plan.timetable,
             priority,
             partition_key,
-            policy,
+            settings.policy,
             timeout_ms or 0,
             key,
             request_hash,
             settings.options,
             rule,
         )
-        weight = weight_of(job) if recurs else len(payload) + _OVERHEAD_BYTES + settings.weight
-        may_warn = recurs or expires_at is not None or 0 < plan.first_ms < _MIN_PLAUSIBLE_MS
-        warnings = warnings_for(spec, prefix) if may_warn else None
-        if warnings is not None and plan.warning:
-            warnings.append(plan.warning)
-        if (marked or stored is not value) and spec.limits:
+        if recurs:
+            weight = weight_of(job)
+        else:
+            weight = len(payload) + _OVERHEAD_BYTES + settings.weight  # the same, but faster
+
+        # The search for likely mistakes reads every field, and they all concern times.
+        warnings: list[str] | None = None
+        if recurs or expires_at is not None or 0 < plan.first_ms < _MIN_PLAUSIBLE_MS:
+            warnings = warnings_for(spec, prefix)
+            if plan.warning:
+                warnings.append(plan.warning)
+        if has_secrets and spec.limits:
+            # The routes of named limits mask nothing, so a secret in a limit's key would be shown.
             warnings = [*(warnings or ()), *warnings_of_secrets(spec.limits, stored, prefix)]
-        return ParsedJob(job, weight, recurs, plan.over, warnings)
+        return ParsedJob(job, weight=weight, recurs=recurs, over=plan.over, warnings=warnings)
+
+    def _parse_timetable(
+        self, schedule: messages.Schedule | None, prefix: str, former: definitions.Timetable | None
+    ) -> SchedulePlan:
+        if self._now_ms is None:
+            self._now_ms = self._services.now_ms()
+        plan = parse_schedule(schedule, prefix, self._now_ms, former=former, level=self._level)
+        require_level_of(self._services, plan)
+        return plan
 
     def _parse_settings(
         self, spec: messages.NewJob, source: _Source, plan: SchedulePlan, value: Any, prefix: str
@@ -297,18 +344,23 @@ class JobParser:
         expires = spec.expires_at is not None
         given = None
         if expires or any(optional):
-            given = self._parse_options(spec, plan, value, called, app, prefix)
-        named = called and self._tasks().accepts(queue, called)
+            given = self._parse_options(
+                spec, plan, value=value, called=called, app=app, prefix=prefix
+            )
+        # A queue has a limited number of tasks. Beyond it, a call is still created, but without its
+        # task's name. That depends on the state, so it is asked before the cache is.
+        gets_task = bool(called) and self._tasks().accepts(queue, called)
+        # An expiry and a timetable depend on the plan, and a debounce on the payload.
         reusable = not expires and plan.timetable is None and spec.debounce is None
-        is_plain = bool(named) and reusable and policy is None and not any(optional)
+        is_plain = gets_task and reusable and policy is None and not any(optional)
         known = _plain_settings.get(called) if is_plain else None
         if known is not None and known.come_from(source):
             return known
-        options = with_task(given, called, app) if named else given
+        options = with_task(given, called, app) if gets_task else given
         if spec.on_end is not None:  # not in `given`: a deploy that adds it must not break keys
             reaction = self._parse_reaction(spec.on_end, called, plan, f"{prefix}on_end")
             options = replace(options or NO_OPTIONS, on_end=reaction)
-        settings = _Settings(source, reusable, policy, given, options)
+        settings = _Settings(source, reusable=reusable, policy=policy, given=given, options=options)
         if is_plain:
             if len(_plain_settings) >= _MAX_PLAIN_SETTINGS:
                 _plain_settings.clear()
@@ -324,17 +376,18 @@ class JobParser:
         fields = asdict(given)
         prefix = f"{field}."
         app = fields.pop("app")
+        # The cluster creates the reaction later, without a caller, so the API key is checked now.
         self.call.require_access(given.queue, prefix)
         self._services.require_queue(given.queue, prefix)
         spec = messages.NewJob(**fields)
-        options = self._parse_options(spec, plan, None, "", "", prefix)
+        options = self._parse_options(spec, plan, value=None, called="", app="", prefix=prefix)
         return definitions.Reaction(
-            given.queue,
-            with_task(options, given.task, app),
-            given.priority,
-            given.partition_key,
-            parse_retry_policy(given.retry, prefix),
-            given.timeout_ms or 0,
+            queue=given.queue,
+            options=with_task(options, given.task, app),
+            priority=given.priority,
+            partition_key=given.partition_key,
+            retry=parse_retry_policy(given.retry, prefix),
+            timeout_ms=given.timeout_ms or 0,
         )
 
     def _parse_options(
@@ -368,9 +421,8 @@ class JobParser:
             compared = value if self.debounced is None else {"args": self.debounced}
             # The calls of two apps must not merge, but other calls must keep their stored keys.
             is_shared = app and app in self._services.dispatcher.shared_by(spec.queue, called)
-            debounce = parse_debounce(
-                spec, compared, f"{app}/{called}" if is_shared else called, prefix
-            )
+            name = f"{app}/{called}" if is_shared else called
+            debounce = parse_debounce(spec, compared, name, prefix)
             # Checked here, so that a follow-up fails only its attempt.
             self._services.require_level(feature_levels.DEBOUNCE, "a debounced job")
             options = replace(options, debounce=debounce)
@@ -383,6 +435,31 @@ class JobParser:
         if self._namer is None:
             self._namer = TaskNamer(self._services.state)
         return self._namer
+
+
+def _compared_call(call: Any, idempotency: messages.Idempotency | None) -> Any:
+    """Return the part of a task's call that two uses of one idempotency key must have in common."""
+    if idempotency is not None and idempotency.ignore_headers is True:
+        call = without_headers(call)
+    return without_mark(call)  # a deploy that marks an argument must not break keys
+
+
+def _fingerprint_of(
+    spec: messages.NewJob, payload: Any, plan: SchedulePlan, settings: _Settings
+) -> bytes:
+    """Hash what a job asks for. `plan.meaning` has no current time, so a later repeat is equal."""
+    given = settings.fingerprinted()
+    retry = None if settings.policy is None else canonical_settings(settings.policy)
+    return fingerprint(
+        spec.queue,
+        payload,
+        plan.meaning,
+        spec.priority,
+        spec.partition_key,
+        retry,
+        spec.timeout_ms,
+        *given,
+    )
 
 
 def _without_header_rule(spec: messages.Idempotency) -> messages.Idempotency | None:
@@ -433,19 +510,22 @@ class _Contradiction(NamedTuple):
 
 @functools.lru_cache(maxsize=1024)
 def _policy(retry: messages.Retry) -> definitions.RetryPolicy | _Contradiction | None:
-    """Convert a policy. The result is cached because most jobs use one of a few."""
+    """Convert a policy. The result is cached because most jobs use one of a few.
+
+    A conflict is returned and not raised, because its error needs the prefix of each caller.
+    """
     if retry.backoff != definitions.LIST:
         if retry.delays_ms:
             return _Contradiction("delays_ms", 'allowed only with backoff "list"')
-        max_ms = retry.initial_ms
+        delay_ms = retry.initial_ms
     elif not retry.delays_ms:
         return _Contradiction("delays_ms", 'backoff "list" needs at least one delay')
     else:
-        max_ms = max(retry.delays_ms)
-    if max_ms > retry.max_ms:
+        delay_ms = max(retry.delays_ms)
+    if delay_ms > retry.max_ms:  # the cap would silently shorten a delay that was asked for
         return _Contradiction(
             "max_ms",
-            f"must be at least the policy's delay of {max_ms} ms, got {retry.max_ms}; raise this "
+            f"must be at least the policy's delay of {delay_ms} ms, got {retry.max_ms}; raise this "
             "cap, which is an hour by default and is `max_delay` in Python",
         )
     policy = definitions.RetryPolicy(**asdict(retry))
@@ -453,7 +533,7 @@ def _policy(retry: messages.Retry) -> definitions.RetryPolicy | _Contradiction |
 
 
 def weight_of(job: operations.NewJob) -> int:
-    """Return an upper estimate of a job's size in the log, in bytes."""
+    """Return an upper estimate of a job's size in the log, by which batches are split, in bytes."""
     weight = len(job.payload) + _OVERHEAD_BYTES + _weight_of_settings(job.retry, job.options)
     if job.timetable is not None:
         for rule in job.timetable.rules:
@@ -468,5 +548,6 @@ def weight_of(job: operations.NewJob) -> int:
 def _weight_of_settings(
     retry: definitions.RetryPolicy | None, options: definitions.Options | None
 ) -> int:
+    # A character takes up to four bytes in UTF-8.
     errors = 0 if retry is None else sum(4 * len(name) for name in retry.non_retryable_errors)
     return errors + weight_of_options(options)

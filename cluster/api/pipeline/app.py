@@ -1,10 +1,18 @@
 """The request pipeline: check the origin, route, authorize, negotiate, handle or forward, render.
 
-Handlers raise exceptions, and this is the only place where one becomes a problem document.
+It stands between the HTTP server and the endpoints. Each request is a `RequestTask`; start reading
+at its `begin`. Handlers raise exceptions, and this is the only place where one becomes a problem
+document. A handler returns a coroutine, or a `Deferred`: one future, and the code to run after it.
+Creates, claims and small reports are deferred, because a coroutine costs more (decision 0011).
 Deferred handlers whose futures settle in one loop iteration are finished together in the next.
+
+Only the leader serves writes. Another node *forwards* them, and relays the leader's response.
 
 A read whose response proves large needs room in the pool of responses. If it has to wait, the
 response is discarded and the read is repeated later, so a waiting read holds no memory.
+
+A response that is rendered but never sent must pass through `_report_undelivered`. That releases
+the leases in the response to a claim, whose jobs would otherwise wait for them to expire.
 """
 
 # Compiled with mypyc.
@@ -107,13 +115,17 @@ class GroupAccess:
         return str(self.applied_index())
 
     def disk_full_error(self, route: Route) -> DiskFull | None:
-        """Return the error for a write while there is no leader, if this node lacks the space."""
+        """Return the error for a write while there is no leader, if this node lacks the space.
+
+        Nodes with full disks elect no leader, and a plain 503 would point to the network instead.
+        """
         if route.write and self.forwarder.leader_url() is None and not self.has_space():
             return DiskFull(self.no_space_error)
         return None
 
     async def forward(self, route: Route, request: Request) -> Response:
         """Return the leader's response, or raise the error to respond with."""
+        # One hop only: during an election, two nodes may each take the other for the leader.
         if HOPS.lower() in request.headers:
             raise Unavailable(
                 "the request was forwarded to a node that is not the leader; retry",
@@ -186,6 +198,7 @@ class ApiApplication(Application):
     def check_origin(self, request: Request) -> str:
         """Return the origin to grant, or "". Raises PermissionDenied; see `origins`."""
         headers = request.headers
+        # Only browsers send these headers, so other clients skip the check.
         if "origin" in headers or "sec-fetch-site" in headers or self._checks_host:
             return self._origins.check(request)
         return ""
@@ -222,7 +235,10 @@ class ApiApplication(Application):
         self.response_counts[key] = self.response_counts.get(key, 0) + 1
 
     def finish_soon(self, task: RequestTask) -> None:
-        """Finish a task in the next loop iteration: futures settle while an entry is applied."""
+        """Finish a task in the next loop iteration.
+
+        Its future settles while an entry is being applied, which must not wait for responses.
+        """
         if not self._settled:
             asyncio.get_running_loop().call_soon(self._finish_settled)
         self._settled.append(task)
@@ -246,7 +262,21 @@ class ApiApplication(Application):
 
 
 class RequestTask(PendingResponse, Watcher):
-    """Takes one request through the pipeline."""
+    """Takes one request through the pipeline.
+
+    Until it settles, it has at most one of these, or else waits for room for `_wanted_bytes`:
+
+    - `_deferred`: the handler waits for its future.
+    - `_running`: a coroutine checks the API key, runs the handler or forwards the request.
+
+    `_rendered` holds the response until `deliver`. A handler that ends without one has either found
+    that this node does not lead, and the request is forwarded, or set `_wanted_bytes`.
+
+    Example: on the leader, `begin` calls the handler of a create and keeps its `_deferred`. The
+    commit calls `settled`. In the next loop iteration `resume` renders the response, and `deliver`
+    gives it to the connection. Had the future failed with NotLeader, `resume` would forward the
+    request.
+    """
 
     def __init__(self, application: ApiApplication, request: Request) -> None:
         super().__init__(request)
@@ -268,28 +298,36 @@ class RequestTask(PendingResponse, Watcher):
         """Set while this task is in the application's `open_requests`."""
 
     def begin(self) -> None:
-        """Run until the request has to wait or has its response."""
+        """Run until the request has to wait or has its response.
+
+        It runs again after a wait for the check of the API key, or for room for the response.
+        """
         application = self._application
         request = self.request
         begun: Deferred | Awaitable[Answer] | None = None
         checking: Awaitable[None] | None = None
         try:
             self._origin = application.check_origin(request)
-            if self._origin and (preflight := preflight_response(request)) is not None:
-                self._rendered = preflight
-                self.deliver()
-                return
+            if self._origin:
+                # Before the check of the API key, which a browser does not send in a preflight.
+                preflight = preflight_response(request)
+                if preflight is not None:
+                    self._rendered = preflight
+                    self.deliver()
+                    return
             route, request.parameters = application.router.find(request.method, request.path)
             self._route = route
             checking = None if self._checked else application.check(route, request)
             if checking is not None:
+                # The handler has not run to say so, but a half-close must cancel the wait already.
                 request.long_poll = route.long_poll
             else:
                 if not route.plain:
                     _negotiate(request)
+                is_for_leader = route.leader or route.prefers_leader
                 if route.enqueues and not application.group.admits_enqueue():
                     self._rendered = application.overrun_response(request.response_format)
-                elif not (route.leader or route.prefers_leader) or application.group.serving():
+                elif not is_for_leader or application.group.serving():
                     begun = route.handler(request)
         except Exception as error:  # noqa: BLE001 — all are rendered
             self._render_error(error)
@@ -301,9 +339,10 @@ class RequestTask(PendingResponse, Watcher):
             self._deferred = begun
             begun.future.watch(self)
         elif self._rendered is None:
-            self._run(begun)
+            self._run(begun)  # without a handler's coroutine, this forwards the request
         else:
             self.deliver()
+        # The key may be revoked while the request waits; see `interrupt`.
         principal = request.principal
         if principal is not None and not self._done and self._watched_for is None:
             self._watched_for = watched_for = cast(Principal, principal)
@@ -319,7 +358,10 @@ class RequestTask(PendingResponse, Watcher):
         super().set_result(result)
 
     def cancel(self) -> None:
-        """Stop the handler. The task settles when the handler has ended."""
+        """Stop the handler. The task settles when the handler has ended.
+
+        Abandoning the future takes a claim out of its queue, or releases its leases.
+        """
         if self._running is not None:
             self._running.cancel()
         elif not self._done:
@@ -329,14 +371,14 @@ class RequestTask(PendingResponse, Watcher):
                 deferred.future.abandon()
             rendered = self._rendered
             self._rendered = None
-            _drop(rendered)
+            _report_undelivered(rendered)
             self.set_result(None)
 
     def abandon(self) -> None:
         """Cancel the task, or drop its response if it already has one."""
         super().abandon()
         self.cancel()
-        _drop(self._result)
+        _report_undelivered(self._result)
 
     def deliver(self) -> None:
         """Settle the task with the rendered response, if there is one."""
@@ -363,18 +405,25 @@ class RequestTask(PendingResponse, Watcher):
         try:
             body = await self._application.encoder.encode_in_slices(result.message, values)
         except BaseException:
-            _drop(self._response(result, b""))
+            _report_undelivered(self._response(result, b""))
             raise
         return self._response(result, body)
 
     def _response(self, result: HandlerResult, body: bytes) -> Response:
         content_type = CONTENT_TYPES[self.request.response_format]
-        return Response(result.status, body, content_type, result.headers, result.undelivered)
+        return Response(
+            status=result.status,
+            body=body,
+            content_type=content_type,
+            headers=result.headers,
+            undelivered=result.undelivered,
+        )
 
     def _render_error(self, error: Exception) -> None:
         """Render a handler's error, unless it means that this node is not the leader.
 
-        In that case nothing was applied, and a request without a response is forwarded.
+        In that case nothing was applied, so the request is left without a response, and is then
+        forwarded. `_MustWait` leaves it without one too, and it is then repeated.
         """
         if not isinstance(error, (NotLeader, NotServing, _MustWait)):
             self._rendered = self._application.error_response(self.request, error)
@@ -384,7 +433,7 @@ class RequestTask(PendingResponse, Watcher):
     def _reserve(self, size: int) -> None:
         """Count the response to a read until it is sent. Raises _MustWait or Overloaded."""
         if self._route is None or self._route.write:
-            return  # it has taken effect, so its response never waits
+            return  # a write has taken effect and must not be repeated, so its response never waits
         pool = self._application.responses
         self._reserved = True
         if not pool.may_reserve(self, size):
@@ -398,17 +447,20 @@ class RequestTask(PendingResponse, Watcher):
         request = self.request
         request.headers = {name: text for name, text in request.headers.items() if name != "prefer"}
         self._wanted_bytes = 0
-        self._checked = self._forwarded = False
+        self._checked = False  # the key may have been revoked meanwhile
+        self._forwarded = False
         self.begin()
 
     # --- authentication ----------------------------------------------------------------------
 
     async def _wait_for_check(self, checking: Awaitable[None]) -> None:
+        """Wait until this node is current enough to accept or reject the API key."""
         try:
             await checking
             self._checked = True
         except Unavailable as error:  # no leader has confirmed the key, maybe for lack of space
-            full = self._route and self._application.group.disk_full_error(self._route)
+            route = self._route
+            full = None if route is None else self._application.group.disk_full_error(route)
             self._rendered = self._application.error_response(self.request, full or error)
         except Exception as error:  # noqa: BLE001 — all are rendered
             self._rendered = self._application.error_response(self.request, error)
@@ -438,12 +490,15 @@ class RequestTask(PendingResponse, Watcher):
             self._running.cancel()
 
     def _lost_access(self) -> TimeballError | None:
-        """Return the error for a long poll whose key has become invalid while it waited."""
+        """Return the error for a long poll whose key has become invalid while it waited.
+
+        `interrupt` comes from a periodic check, before which a revoked key could still get data.
+        """
         if self._watched_for is not None and self.request.long_poll:
             try:
                 self._watched_for.revalidate()
             except TimeballError as error:
-                return error.with_traceback(None)
+                return error.with_traceback(None)  # a traceback could form a reference cycle
         return None
 
     # --- deferred handlers -------------------------------------------------------------------
@@ -458,10 +513,12 @@ class RequestTask(PendingResponse, Watcher):
         self._deferred = None
         if deferred is None:
             return 0
-        if self._watched_for is not None and (denied := self._lost_access()) is not None:
-            deferred.future.abandon()
-            self._render_error(denied)
-            return 0
+        if self._watched_for is not None:
+            denied = self._lost_access()
+            if denied is not None:
+                deferred.future.abandon()  # releases the leases that the claim has got
+                self._render_error(denied)
+                return 0
         unfinished: Awaitable[Response] | None = None
         try:
             rendered = self._render(deferred.finish(), position)
@@ -472,7 +529,7 @@ class RequestTask(PendingResponse, Watcher):
         except Exception as error:  # noqa: BLE001 — all are rendered
             self._render_error(error)
         if self._rendered is None:
-            self._run(unfinished)
+            self._run(unfinished)  # encodes a large response in slices, or forwards the request
             return 0
         return len(self._rendered.body)
 
@@ -483,13 +540,15 @@ class RequestTask(PendingResponse, Watcher):
         self._running.start()
 
     async def _respond(self, handler: Awaitable[Answer] | None) -> None:
+        """Await the handler, if there is one, and forward the request if that gives no response."""
         group = self._application.group
         if handler is not None:
             try:
                 result = as_result(await handler)
-                if self._watched_for is not None and (denied := self._lost_access()) is not None:
+                denied = None if self._watched_for is None else self._lost_access()
+                if denied is not None:
                     if isinstance(result, Response):
-                        _drop(result)
+                        _report_undelivered(result)
                     self._render_error(denied)
                     return
                 if isinstance(result, HandlerResult):
@@ -504,7 +563,7 @@ class RequestTask(PendingResponse, Watcher):
             try:
                 self._rendered = await self._forward(group, self._route)
             except _MustWait:
-                pass
+                pass  # `_ran` waits for room
             except Exception as error:  # noqa: BLE001 — all are rendered
                 self._rendered = self._application.error_response(self.request, error)
 
@@ -525,11 +584,12 @@ class RequestTask(PendingResponse, Watcher):
         return result
 
     def _ran(self) -> None:
+        """Continue after the coroutine. If it has left nothing, it was cancelled."""
         self._running = None
         if self._rendered is not None:
             self.deliver()
         elif self._wanted_bytes:
-            self.request.long_poll = False
+            self.request.long_poll = False  # its wait is over, so a half-close no longer cancels it
             self._application.responses.wait(
                 self, self._wanted_bytes, self.request.buffer_group, self._repeat
             )
@@ -565,6 +625,6 @@ def _from_http_error(error: HttpError) -> TimeballError:
     return InvalidRequest.at(error.field, error.detail)
 
 
-def _drop(response: Response | None) -> None:
+def _report_undelivered(response: Response | None) -> None:
     if response is not None and response.undelivered is not None:
         response.undelivered()

@@ -1,12 +1,32 @@
 """The index of the blocks' contents: argument values, keys, tags, names and words of errors.
 
-A row for each value would cost more than archiving the execution. So a block's entries are stored
-as one string, which a search reads whole. When enough of these *fresh* blocks have gathered, their
-entries move into a *shard*, sorted into buckets. A search reads one bucket of each shard.
+The archive stores finished executions in compressed *blocks*. This index tells a search which
+blocks may have a value, so that it need not decode the others. It may name too many, but never too
+few.
 
+An *entry* has five bytes: four of a value's hash, and one for its name (see `search.hashing`).
+A row for each entry would cost more than archiving the execution, so a block goes through three
+stages, which `indexed.shard` records:
+
+    stage     `shard`    its entries are                      a search
+    waiting   WAITING    not computed                         must check the block
+    fresh     0          one string in the table `fresh`      scans that string
+    sharded   1 and up   spread over the buckets of a shard   scans one bucket of each shard
+
+A *shard* has the entries of up to 256 blocks, sorted into 256 *buckets* by their first byte. That
+byte is then implied, so it is replaced by the block's number within the shard. A shard has 257 ids
+in the table `buckets`: one for each bucket, and a last one for the list of its blocks' ids.
+
+Example: blocks 40 and 41 form a shard, and 41 has the entry `7 abcd`. Bucket 7 stores `1 abcd`, and
+the list is [40, 41]. A search for `7 abcd` finds `abcd` in bucket 7, and takes item 1 of the list.
+
+`indexed.skipped` has the names with too many values to index, so a search for one of them must
+check the block. It is NULL if there are none, and empty while the block waits.
+
+Deleting a block leaves its entries in the shard, because removing them would rewrite every bucket.
 When most of a shard's blocks are deleted, it is deleted too, and the rest wait to be indexed
-again, like those of an earlier release and those that `index_budget` had no time for. A search
-checks each block that waits. Until then, only `drop_stale` removes the entries of deleted blocks.
+again, like those of an earlier release and those that `index_budget` had no time for. Until then,
+only `drop_stale` removes the entries of deleted blocks.
 """
 
 from __future__ import annotations
@@ -21,9 +41,14 @@ from timeball.cluster.archive.storage.database import WAITING, scalar
 from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Entries, IndexProbe, offsets
 
 SHARD_ENTRIES = 65_536
+"""Fresh blocks become a shard when they have this many entries, which bounds a search's scan."""
 SHARD_BLOCKS = 256
-"""In a shard, the first byte of an entry is replaced by the number of its block."""
-_FRESH, _UNREADABLE = 0, -2
+"""Or when they are this many, because a block's number within its shard must fit in one byte."""
+_SHARD_ROWS = BUCKETS + 1
+"""The ids that a shard has in the table `buckets`. They begin at its own id times this."""
+_BLOCK_ID = struct.Struct("<q")
+_FRESH = 0
+_UNREADABLE = -2
 """With `WAITING`, the values of `indexed.shard` for a block that is in no shard."""
 _MIN_LIVE_SHARE = 8
 """A shard is deleted when its entries exceed those of its remaining blocks by this factor."""
@@ -39,24 +64,42 @@ class ValueIndex:
 
     def look_up(self, probe: IndexProbe, highest: int) -> set[int]:
         """Return the blocks up to `highest` that may have a value. Some may no longer exist."""
-        db = self._db
-        needle = probe.value + probe.name
-        unsorted = db.execute(
-            "SELECT block FROM indexed WHERE skipped IS NOT NULL AND block <= ?1"
-            " AND (shard < 0 OR length(?2) = 0 OR instr(skipped, ?2))"
-            " UNION ALL SELECT block FROM fresh WHERE block <= ?1 AND instr(entries, ?3)",
-            (highest, probe.name, needle),
-        )
-        found = {block for (block,) in unsorted}
-        for entries, blocks in db.execute(
-            "SELECT entries, (SELECT entries FROM buckets WHERE id = shards.id * ?1 + ?1 - 1)"
-            " FROM shards CROSS JOIN buckets ON buckets.id = shards.id * ?1 + ?2"
-            " WHERE lowest <= ?3 AND instr(entries, ?4)",
-            (BUCKETS + 1, probe.value[0], highest, needle[1:]),
-        ):
-            for at in offsets(entries, needle[1:], ENTRY_BYTES, 1):
-                found.update(struct.unpack_from("<q", blocks, 8 * entries[at]))
+        found = self._look_up_unsharded(probe, highest) | self._look_up_shards(probe, highest)
         return {block for block in found if block <= highest}
+
+    def _look_up_unsharded(self, probe: IndexProbe, highest: int) -> set[int]:
+        """Return the blocks whose index cannot rule the value out, and the fresh ones that have it.
+
+        The former have no entries (`shard < 0`), or have skipped the probe's name. A probe without
+        a name may match any that was skipped. A match across two entries only costs a needless
+        check.
+        """
+        rows = self._db.execute(
+            "SELECT block FROM indexed WHERE skipped IS NOT NULL AND block <= :highest"
+            " AND (shard < 0 OR length(:name) = 0 OR instr(skipped, :name))"
+            " UNION ALL SELECT block FROM fresh WHERE block <= :highest AND instr(entries, :entry)",
+            {"highest": highest, "name": probe.name, "entry": probe.value + probe.name},
+        )
+        return {block for (block,) in rows}
+
+    def _look_up_shards(self, probe: IndexProbe, highest: int) -> set[int]:
+        """Return the sharded blocks that have the value. Some may be above `highest`."""
+        bucket = probe.value[0]
+        rest = probe.value[1:] + probe.name
+        # In SQLite, CROSS JOIN fixes the order: for each shard, one bucket is read by its id.
+        matches = self._db.execute(
+            "SELECT entries, (SELECT entries FROM buckets WHERE id = shards.id * :rows + :rows - 1)"
+            " FROM shards CROSS JOIN buckets ON buckets.id = shards.id * :rows + :bucket"
+            " WHERE lowest <= :highest AND instr(entries, :rest)",
+            {"rows": _SHARD_ROWS, "bucket": bucket, "highest": highest, "rest": rest},
+        )
+        found: set[int] = set()
+        for entries, block_ids in matches:
+            for start in offsets(entries, rest, width=ENTRY_BYTES, at=1):
+                number = entries[start]
+                (block,) = _BLOCK_ID.unpack_from(block_ids, number * _BLOCK_ID.size)
+                found.add(block)
+        return found
 
     def waiting(self, limit: int) -> list[int]:
         """Return the newest blocks that are yet to be indexed."""
@@ -66,8 +109,9 @@ class ValueIndex:
     # Writing.
 
     def add(self, block: int, entries: Entries) -> None:
-        """Index a waiting block, and add its entries to its size. Every new block is one."""
+        """Make a waiting block fresh. Its entries count in its size, which retention limits."""
         count = len(entries.packed) // ENTRY_BYTES
+        # A block from a deleted shard is indexed a second time, and its size has them already.
         counted = scalar(self._db, "SELECT count FROM indexed WHERE block = ?", block)
         growth = (ENTRY_BYTES * (count - counted), block)
         self._db.execute("UPDATE blocks SET bytes = bytes + ? WHERE id = ?", growth)
@@ -100,26 +144,31 @@ class ValueIndex:
             return
         live = scalar(db, "SELECT sum(count) FROM indexed WHERE shard = ?", shard)
         if live * _MIN_LIVE_SHARE <= scalar(db, "SELECT count FROM shards WHERE id = ?", shard):
-            first = shard * (BUCKETS + 1)
+            first = shard * _SHARD_ROWS
             db.execute("DELETE FROM buckets WHERE id BETWEEN ? AND ?", (first, first + BUCKETS))
             db.execute("DELETE FROM shards WHERE id = ?", (shard,))
             sql = "UPDATE indexed SET shard = ?, skipped = x'' WHERE shard = ?"
             db.execute(sql, (WAITING, shard))
 
     def drop_stale(self) -> None:
-        """Remove the entries of deleted blocks, from which a short value could be guessed."""
+        """Remove the entries of deleted blocks from their shards.
+
+        An erasure needs this, because a short value could be guessed from its hash.
+        """
         db = self._db
+        # The shards that have more entries than their remaining blocks, each with its list of
+        # blocks.
         stale = db.execute(
             "SELECT shards.id, entries FROM shards CROSS JOIN buckets"
             " ON buckets.id = shards.id * ?1 + ?1 - 1"
             " WHERE count > (SELECT sum(count) FROM indexed WHERE shard = shards.id)",
-            (BUCKETS + 1,),
+            (_SHARD_ROWS,),
         )
         for shard, listed in stale.fetchall():
             own = dict(db.execute("SELECT block, count FROM indexed WHERE shard = ?", (shard,)))
-            blocks = enumerate(struct.iter_unpack("<q", listed))
+            blocks = enumerate(_BLOCK_ID.iter_unpack(listed))
             kept = _entries_except([number for number, (block,) in blocks if block not in own])
-            first = shard * (BUCKETS + 1)
+            first = shard * _SHARD_ROWS
             sql = "SELECT entries, id FROM buckets WHERE id BETWEEN ? AND ?"
             buckets = db.execute(sql, (first, first + BUCKETS - 1)).fetchall()
             db.executemany(
@@ -151,7 +200,8 @@ class ValueIndex:
         db.execute("DELETE FROM fresh WHERE block <= ?", (last,))
         # The row after the buckets lists the blocks.
         rows = [*buckets, struct.pack(f"<{len(blocks)}q", *blocks)]
-        numbered = [row for row in enumerate(rows, shard * (BUCKETS + 1)) if row[1]]
+        first = shard * _SHARD_ROWS
+        numbered = [(row_id, data) for row_id, data in enumerate(rows, first) if data]
         db.executemany("INSERT INTO buckets VALUES (?, ?)", numbered)
         sql = "UPDATE indexed SET shard = ? WHERE shard = ? AND block <= ?"
         db.execute(sql, (shard, _FRESH, last))
@@ -181,13 +231,16 @@ def _buckets(blocks: list[bytes]) -> list[bytes]:
     For speed, the entries are padded to eight bytes, and moved as integers.
     """
     packed = b"".join(blocks)
+    # Widen: `wide[place::8]` is one byte of every entry. The first gets the block's number.
     wide = bytearray(len(packed) // ENTRY_BYTES * 8)
     wide[::8] = b"".join([bytes([n]) * (len(one) // ENTRY_BYTES) for n, one in enumerate(blocks)])
     for place in range(1, ENTRY_BYTES):
         wide[place::8] = packed[place::ENTRY_BYTES]
+    # Sort by the original first byte, which `packed` still has.
     buckets = [array("Q") for _ in range(BUCKETS)]
     for first_byte, entry in zip(packed[::ENTRY_BYTES], array("Q", wide), strict=True):
         buckets[first_byte].append(entry)
+    # Narrow the entries again, and cut the result at the ends of the buckets.
     ordered = b"".join(buckets)
     entries = bytearray(len(packed))
     for place in range(ENTRY_BYTES):
