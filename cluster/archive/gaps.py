@@ -103,7 +103,8 @@ class GapFiller:
             try:
                 progressed = await self._step()
             except ArchiveUnavailable:
-                progressed, self._progress_at = False, self._clock()
+                progressed = False
+                self._progress_at = self._clock()
             if progressed:
                 self._progress_at = self._clock()
             # Resting as long as the step took leaves the archives time for their own work.

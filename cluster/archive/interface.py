@@ -218,7 +218,8 @@ class Archive:
             last = self._last_rebuilt
             if last is None or last[0] != row.position:
                 last = (row.position, await self._rebuild(row))
-            self._last_rebuilt, self._used_at = (last if last[1] else None), self._clock()
+            self._last_rebuilt = last if last[1] else None
+            self._used_at = self._clock()
             return last[1]
 
     async def _rebuild(self, summary: Row) -> Workflow | None:

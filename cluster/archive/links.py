@@ -128,7 +128,8 @@ class ProcessLink:
             return
         await self.close()
         loop = asyncio.get_running_loop()
-        self._changes, self._reads = _Channel(), [_Channel() for _ in READERS]
+        self._changes = _Channel()
+        self._reads = [_Channel() for _ in READERS]
         channels = (self._changes, *self._reads)
         ours = self._start(len(channels))
         try:

@@ -101,7 +101,8 @@ class Template:
             self.before_limits = parts.pop(_LIMITS_HOLE) if has_limits else None
             if row.recurring:
                 parts.append(parts.pop(_LIMITS_HOLE))
-            self.parts, self.head = parts, rows.as_body(replace(row, body=rows.as_body(None)))
+            self.head = rows.as_body(replace(row, body=rows.as_body(None)))
+            self.parts = parts
 
 
 def _with_holes(record: Any, names: str) -> Any:
@@ -186,7 +187,8 @@ class Packer:
         self._count = 0
         self._body = BytesWriter()
         self._jobs = BytesWriter()
-        self._template, self._group = template, _Group()
+        self._template = template
+        self._group = _Group()
         """Of the latest row."""
         self._groups = {template: self._group}
 

@@ -73,7 +73,8 @@ class WorkflowBuilder:
         self.parts = record.parts
         workflow = self.workflow = Workflow(row.job, record.name, record.created_ms)
         SUMMARY_FIELDS.load(record, workflow)
-        workflow.finished_ms, workflow.queues = row.finished_ms, dict.fromkeys(record.queues, 1)
+        workflow.finished_ms = row.finished_ms
+        workflow.queues = dict.fromkeys(record.queues, 1)
         workflow.rewind(row.finished_ms)  # a repair of log time changes only the row
         self._jobs: dict[tuple[str, str], NewJob] = {}
         self._begun = (0, -1, 0)
@@ -113,4 +114,6 @@ class WorkflowBuilder:
         subgraph.ends = self._ends
         if owner is not None:
             owner.added[place] = subgraph
-        self._graph, self._states, self._ends = Graph(0), bytearray(), []
+        self._graph = Graph(0)
+        self._states = bytearray()
+        self._ends = []

@@ -12,7 +12,11 @@ import zstandard
 PLACE_BITS: Final = 22
 """A position is a log index, followed by this many bits that count the rows of that entry."""
 
-SUCCEEDED, DEAD, CANCELLED, SKIPPED = FINISHED = (3, 4, 5, 6)
+SUCCEEDED = 3
+DEAD = 4
+CANCELLED = 5
+SKIPPED = 6
+FINISHED = (SUCCEEDED, DEAD, CANCELLED, SKIPPED)
 """The values of `ExecutionState`."""
 WORKFLOW: Final = 8
 """An ended workflow. `job` is its id, `task` its name, `reason` its state, and `nominal_ms` the job
@@ -34,7 +38,11 @@ CHANGES: Final = frozenset({REPLAYED, PURGED, REWOUND, ERASED, REDACTED})
 """The rows that change other rows, instead of being stored in blocks."""
 JOB_NOMINAL_MS: Final = 2**62
 
-TAG, KEY, WORKER, LABEL, USES = "tag:", "key:", "worker:", "label:", "uses:"
+TAG = "tag:"
+KEY = "key:"
+WORKER = "worker:"
+LABEL = "label:"
+USES = "uses:"
 """The prefixes of labels."""
 RETRIED: Final = "retried"
 """The label of an execution with several attempts. It spares the index a look at the others."""

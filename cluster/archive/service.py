@@ -217,7 +217,8 @@ class ArchiveService(Archive):
 
     def postpone_expiry(self) -> None:
         """Keep all records for a whole retention period from now, whatever the wall clock says."""
-        self._aged, self._expires_from = None, self._clock() + self._policy.keep_ms / 1_000
+        self._aged = None
+        self._expires_from = self._clock() + self._policy.keep_ms / 1_000
 
     def _expiry_time(self) -> int:
         """Return the time by which records expire; 0 while a queue's limit may be out of date."""

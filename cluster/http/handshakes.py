@@ -10,7 +10,8 @@ import asyncio
 from collections.abc import Callable
 from time import perf_counter
 
-MIN_SLICE_S, MAX_SLICE_S = 0.002, 0.010
+MIN_SLICE_S = 0.002
+MAX_SLICE_S = 0.010
 """Handshakes get as much of an iteration as all other work has taken, within these bounds."""
 
 

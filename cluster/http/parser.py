@@ -110,8 +110,11 @@ class RequestParser:
     def _read_cached(self, data: bytes) -> Request | None:
         """Read a complete request whose head is cached. Most repeat the previous head."""
         request = None if self._last_head is None else self._last_head.read(data)
-        if request is None and (head := self._heads.find(data)) is not None:
-            self._last_head, request = head, head.read(data)
+        if request is None:
+            head = self._heads.find(data)
+            if head is not None:
+                request = head.read(data)
+                self._last_head = head
         return request
 
     def _parse(self, data: bytes) -> None:

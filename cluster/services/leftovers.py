@@ -70,7 +70,8 @@ async def _scan(
     services: Services, ready: ReadyWork, rosters: dict[str, Roster]
 ) -> dict[str, dict[str, Leftovers]]:
     """Steps come before jobs, and jobs are listed by id, so none is missed if it moves on."""
-    state, schema_of = services.state, cache(partial(_schema, services.state))
+    state = services.state
+    schema_of = cache(partial(_schema, state))
 
     @cache
     def versions_for(queue: str, needs: Needs, is_misfit: bool) -> set[str]:

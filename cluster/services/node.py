@@ -69,7 +69,8 @@ class Holds:
     def enter(self, term: int) -> None:
         """Call this first in each request. It forgets what an earlier term saw."""
         if term != self._term or len(self._confirmed_s) > 4 * MAX_DECLARATIONS:
-            self._term, self._since_s = term, _now_s()
+            self._term = term
+            self._since_s = _now_s()
             self._confirmed_s.clear()
 
     def confirm(self, subject: Subject) -> None:

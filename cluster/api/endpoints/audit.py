@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cache
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -260,11 +261,16 @@ def _may_see(call: ApiCall, part: Affected) -> bool:
 
 
 def _render(entry: AuditEntry) -> messages.AuditEntry:
+    actor_kind: Literal["person", "key", "anonymous"] = "anonymous"
+    if entry.is_person:
+        actor_kind = "person"
+    elif entry.actor:
+        actor_kind = "key"
     return messages.AuditEntry(
         entry_id=str(entry.id),
         at=render_timestamp(entry.time_ms),
         actor=entry.actor,
-        actor_kind="person" if entry.is_person else "key" if entry.actor else "anonymous",
+        actor_kind=actor_kind,
         action=entry.action,
         target=entry.target,
         detail=entry.detail,

@@ -127,7 +127,8 @@ async def backup_parts(services: Services, with_archive: bool) -> AsyncGenerator
                     if worked_s >= SLICE_S or len(part) >= PART_BYTES:
                         yield bytes(part)
                         await asyncio.sleep(min(worked_s, 10 * SLICE_S) * PAUSE_FACTOR)
-                        part, began = bytearray(), clock()
+                        part = bytearray()
+                        began = clock()
             except StateReplaced:
                 _log.warning("backup aborted: this node installed a snapshot from the leader")
                 raise StreamBroken from None

@@ -112,7 +112,8 @@ async def preview_bulk(call: ApiCall) -> messages.BulkPreview:
         for match in found:
             reason = selection.obstacle(match, now_ms)
             reasons[reason] += 1
-            running += not reason and match.execution.state in _HELD
+            if not reason and match.execution.state in _HELD:
+                running += 1
     return messages.BulkPreview(
         matched=reasons.total(),
         changed=reasons.pop("", 0),

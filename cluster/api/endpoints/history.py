@@ -52,7 +52,10 @@ from timeball.cluster.wire.timestamps import render_optional
 
 endpoints = Endpoints("history")
 
-_ARCHIVED, _OLD, _RECENT, _UNFINISHED = "archived", "old", "recent", "unfinished"
+_ARCHIVED = "archived"
+_OLD = "old"
+_RECENT = "recent"
+_UNFINISHED = "unfinished"
 """The names of the lists in cursors. `_OLD` has the dead letters that only memory still has."""
 _START: Final = (2**62,)
 """In the archived list, the position before the first."""

@@ -322,7 +322,8 @@ async def _require_history_elsewhere(call: ApiCall, name: str) -> tuple[str, ...
         return ()
     current_index = replica.commit_index - MAX_LAG
     views = {each.name: each.view for each in (await node_statuses(call)).nodes}
-    leaving = None if (view := views.get(name)) is None else view.archive
+    view = views.get(name)
+    leaving = None if view is None else view.archive
     if leaving is not None and leaving.state == "off":
         return ()
     lacks = {voter: _lack(views.get(voter), leaving, current_index) for voter in staying}

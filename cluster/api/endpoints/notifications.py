@@ -291,7 +291,11 @@ def rule_view(call: ApiCall, rule: NotificationRule) -> messages.NotificationRul
     job = definition.job
     options = definition.job.options
     fields: dict[str, Any] = asdict(condition) | {"for_ms": condition.for_ms or None}
-    since_ms = incident.since_ms if incident else rule.first_ms if rule.count else 0
+    since_ms = 0
+    if incident:
+        since_ms = incident.since_ms
+    elif rule.count:
+        since_ms = rule.first_ms
     return messages.NotificationRuleView(
         name=definition.name,
         condition=messages.NotificationCondition(**fields),

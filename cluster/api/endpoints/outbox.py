@@ -152,7 +152,8 @@ async def _propose_rows(call: ApiCall, body: messages.OutboxRows) -> _Proposals:
             send = operations.SendRow(row.key, body.seen_index, outcome.job, after=after)
             proposed[place] = enqueue(send)
         elif isinstance(outcome, _ParsedMessage):
-            jobs[place], name = outcome.parsed, f"key {outcome.parsed.job.idempotency_key}"
+            jobs[place] = outcome.parsed
+            name = f"key {outcome.parsed.job.idempotency_key}"
             after = latest.get(name, "")
             latest[name] = row.key
             send = operations.SendRow(row.key, body.seen_index, after=after, message=outcome.send)

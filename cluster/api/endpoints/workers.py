@@ -240,8 +240,10 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
     rosters = call.services.dispatcher.rosters()
     entries = []
     for served, offered in zip(body.queues, offers, strict=True):
-        entries.append(entry := registry.heard(name, served.queue, 0))
-        entry.host, entry.version = body.host, body.version
+        entry = registry.heard(name, served.queue, 0)
+        entries.append(entry)
+        entry.host = body.host
+        entry.version = body.version
         entry.concurrency = served.concurrency or 0
         registry.set_own_queues(entry, offered.own_queues)
         entry.reports_own_queues = offered.reports_own_queues

@@ -180,7 +180,8 @@ async def list_workflows(call: ApiCall) -> messages.WorkflowList:
     found, end, history = await workflows_page(call, wanted, after[0] if after else None, limit)
     fitting = count_fitting(sum(map(len, one.queues)) for one in found)
     if fitting < len(found):
-        found, end = found[:fitting], found[fitting - 1].id
+        end = found[fitting - 1].id
+        found = found[:fitting]
     cursor = None if end is None else encode_cursor("workflows", (end,))
     running = views.running_steps(services.state)
     summaries = [

@@ -111,7 +111,10 @@ def _sources(old: list[Any], new: list[Any]) -> list[int | None]:
     unused: dict[bytes, list[int]] = {}
     for place in reversed(range(len(old))):
         unused.setdefault(_as_json(old[place]), []).append(place)
-    equal = [places.pop() if (places := unused.get(_as_json(item))) else None for item in new]
+    equal: list[int | None] = []
+    for item in new:
+        places = unused.get(_as_json(item))
+        equal.append(places.pop() if places else None)
     free = set(range(len(old))).difference(equal)
     return [at if source is None and at in free else source for at, source in enumerate(equal)]
 

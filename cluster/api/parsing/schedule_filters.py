@@ -31,7 +31,9 @@ _NEXT_DUE_US = 10
 def state_of(job: Job) -> messages.ScheduleState:
     """Return the state of a recurring job that has not ended."""
     assert job.recurrence is not None
-    return "parked" if job.recurrence.parked else "paused" if job.recurrence.paused_ms else "active"
+    if job.recurrence.parked:
+        return "parked"
+    return "paused" if job.recurrence.paused_ms else "active"
 
 
 class ScheduleFilter:

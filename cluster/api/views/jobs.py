@@ -196,7 +196,8 @@ def _runs(recurrence: Recurrence, executions: Sequence[Execution]) -> int:
     runs = recurrence.fired
     for execution in executions:
         if origin_of(execution) is not Origin.TIMETABLE:
-            runs += bool(execution.attempts)
+            if execution.attempts:
+                runs += 1
         elif not execution.attempts and execution.state is not ExecutionState.SKIPPED:
             runs -= 1
     return runs

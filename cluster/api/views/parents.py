@@ -83,7 +83,8 @@ def parents_page(
             continue
         while at is not subgraph and position + 1 == len(at.states):
             assert at.owner is not None
-            at, position = at.owner, at.owner_place
+            position = at.owner_place
+            at = at.owner
         if at is not subgraph:
             position += 1
         elif which + 1 < len(after):
@@ -98,7 +99,8 @@ def _require_below(at: Subgraph, position: int, subgraph: Subgraph, parent: int)
     if position >= len(at.states):
         raise LookupError(position)
     while at is not subgraph and at.owner is not None:
-        at, position = at.owner, at.owner_place
+        position = at.owner_place
+        at = at.owner
     if at is not subgraph or position != parent:
         raise LookupError(position)
 

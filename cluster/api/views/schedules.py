@@ -299,7 +299,9 @@ def _describe_calendar(rule: definitions.Interval) -> str:
     except TimetableError:  # the job is parked, and must still be listed
         return every
     if rule.months:
-        every += f" on day {first.day}" + " (or the last day)" * (first.day > 28)
+        every += f" on day {first.day}"
+        if first.day > 28:
+            every += " (or the last day)"
     elif not odd_days:
         every += f" on {WEEKDAYS[first.isoweekday() % 7]}"
     return f"{every} at {first.time().isoformat('seconds' if first.second else 'minutes')}"
@@ -315,4 +317,4 @@ def _interval(interval_ms: int) -> str:
 
 
 def _count(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

@@ -50,7 +50,8 @@ async def with_results(
     whole = await required(call.services.archive.whole_ends([*ends.values()], _PAGE_BYTES))
     if len(whole) < len(ends):
         cut = steps.index([*ends][len(whole)])
-        steps, rest = steps[:cut], (steps[cut][0].number, steps[cut][1])
+        rest = (steps[cut][0].number, steps[cut][1])
+        steps = steps[:cut]
     copies = {subgraph: subgraph.copy() for subgraph in {subgraph for subgraph, _ in steps}}
     for (subgraph, at), one in zip(ends, whole, strict=False):
         copies[subgraph].ends[at] = one
@@ -78,7 +79,8 @@ async def workflows_page(
     end = max(memory_end or 0, archive_end or 0)
     ids = sorted((one for one in found if one >= end), reverse=True)
     if len(ids) > limit:
-        ids, end = ids[:limit], ids[limit - 1]
+        end = ids[limit - 1]
+        ids = ids[:limit]
     return [found[one] for one in ids], end or None, history_status(call, problem)
 
 

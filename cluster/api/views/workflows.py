@@ -156,7 +156,8 @@ def step_view(
     if end is not None:
         job_id = end.job
         nominal_ms = end.nominal_ms
-        fields["reason"], fields["error"] = reason_of(subgraph, end), shown_error(end)
+        fields["reason"] = reason_of(subgraph, end)
+        fields["error"] = shown_error(end)
         fields["started_at"] = render_optional(end.started_ms)
         fields["finished_at"] = render_timestamp(end.finished_ms)
         if end.result != b"\xc0":

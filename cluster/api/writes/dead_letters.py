@@ -175,12 +175,12 @@ async def move_matching(
         handled = await _handled(call, action, [one.execution for one in page.letters])
         if handled:
             add_warning(call, _LEFT_ALONE)
-        targets = [
-            Target(NO_JOB, 0)
-            if is_deferred(one) or one in handled
-            else Target(one.job.id, one.nominal_ms, one, archived)
-            for one, _, archived, _ in page.letters
-        ]
+        targets = []
+        for one, _, archived, _ in page.letters:
+            if is_deferred(one) or one in handled:
+                targets.append(Target(NO_JOB, 0))
+            else:
+                targets.append(Target(one.job.id, one.nominal_ms, one, archived))
         operation: AdminOperation
         if _only_memory(call):
             targets = await without_refused_runs(call, action, targets)

@@ -42,7 +42,9 @@ from timeball.cluster.archive.storage.value_index import ValueIndex
 
 _DEAD_TERM = term(f"state:{DEAD}")
 ERA_POSTINGS = 50_000
-_POSTING_BYTES, _RUN_BYTES, _BLOCK_BYTES = 30, 40, 200
+_POSTING_BYTES = 30
+_RUN_BYTES = 40
+_BLOCK_BYTES = 200
 """Estimates of the space that a block takes outside its own row."""
 _COLUMNS = "id, segment, last_position, lane, kind, first_ms, last_ms, check_ms, recurring"
 SELECT_BLOCKS = f"SELECT {_COLUMNS} FROM blocks"

@@ -45,7 +45,8 @@ _SPARE = 2.25
 _MARGIN = 2.0
 _LEADING = 1.25
 _LEADING_AIM = 1.3
-_WRITING, _WRITING_AIM = 0.3125, 0.375
+_WRITING = 0.3125
+_WRITING_AIM = 0.375
 """The journal recovers at `_WRITING` and at `_LEADING`; see `raft.storage.disk_space`."""
 
 

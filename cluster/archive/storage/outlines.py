@@ -19,8 +19,10 @@ from timeball.cluster.archive.rows import Row, as_body, decode_rows, encode
 
 _LARGE_BYTES = 256
 _STORED_FROM_BYTES = 128 * 1024
-_END, _RESULT, _ERROR = 6, 6, 7
-"""Places in a `StepRecord` and in a `StepEnd`, which the child process does not import."""
+# Places in records that the child process does not import.
+_END = 6  # in a `StepRecord`
+_RESULT = 6  # in a `StepEnd`, like the next
+_ERROR = 7
 _MARK = b"\xc1"
 """No MessagePack value begins with this byte."""
 _REFERENCE = struct.Struct(">cqI")

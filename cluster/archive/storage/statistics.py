@@ -157,7 +157,8 @@ class Counting:
         day = time_ms - time_ms % _DAY_MS
         if day != self._day:
             sql = "SELECT queue, task FROM statistics WHERE (width_ms, kind, start_ms) = (?, ?, ?)"
-            self._day, self._known = day, set(self._db.execute(sql, (_DAY_MS, SERIES, day)))
+            self._known = set(self._db.execute(sql, (_DAY_MS, SERIES, day)))
+            self._day = day
         for series, limit in (((queue, task), MAX_SERIES), ((queue, OTHER), 2 * MAX_SERIES)):
             if series in self._known or len(self._known) < limit:
                 self._known.add(series)
@@ -263,9 +264,7 @@ def rewind(db: sqlite3.Connection, now_ms: int) -> None:
 def expire(db: sqlite3.Connection, now_ms: int) -> bool:
     """Delete some buckets that are too old. Return whether more may remain."""
     deleted = [
-        _delete_oldest(
-            db, width, kind, now_ms - keep_ms - width - MAX_SAMPLE_MS * (kind in _STEADY)
-        )
+        _delete_oldest(db, width, kind, now_ms - keep_ms - width - _reach_ms(kind))
         for width, keep_ms in RESOLUTIONS.items()
         for kind in _KINDS
     ]
@@ -277,6 +276,11 @@ def evict(db: sqlite3.Connection) -> bool:
     return any(
         sum(_delete_oldest(db, width, kind, 2**62, 100) for kind in _KINDS) for width in RESOLUTIONS
     )
+
+
+def _reach_ms(kind: int) -> int:
+    """Return for how long after its start a cell may hold: a steady one spans a whole sample."""
+    return MAX_SAMPLE_MS if kind in _STEADY else 0
 
 
 def _delete_oldest(
@@ -326,7 +330,9 @@ def summarize(
         if queue == OTHER and cell.scheduled >= 0:
             partial_steps.update(steps)
         elif steps and visible(queue) and query.queue in (None, queue):
-            name = queue if query.group_by == "queue" else task if query.group_by else None
+            name = None
+            if query.group_by:
+                name = queue if query.group_by == "queue" else task
             cells = groups.setdefault(name, defaultdict(Cell))
             for at_ms in steps:
                 if at_ms in cells or cell.repeats:
@@ -335,7 +341,7 @@ def summarize(
                     cells[at_ms] = cell
 
     for kind in _kinds_for(query):
-        earliest_ms = from_ms - MAX_SAMPLE_MS * (kind in _STEADY)
+        earliest_ms = from_ms - _reach_ms(kind)
         also = query.queue if kind == SERIES else OTHER
         found = db.execute(
             "SELECT start_ms, queue, task, cell FROM statistics WHERE width_ms = ?1 AND kind = ?2"

@@ -6,7 +6,7 @@ import sqlite3
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, takewhile
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -129,7 +129,8 @@ class ArchiveWriter:
                 progress.tail = (0, 0, 0)
                 progress.compacted = 0
                 progress.adopting = FIRST_CELL  # the statistics have counted those entries
-                progress.gaps, progress.lost = _cut(progress.gaps, end), _cut(progress.lost, end)
+                progress.gaps = _cut(progress.gaps, end)
+                progress.lost = _cut(progress.lost, end)
                 if evicted := progress.evicted:
                     cut = replace(evicted, through=min(evicted.through, end))
                     progress.evicted = cut if cut.after < end else None
@@ -237,6 +238,11 @@ class ArchiveWriter:
         evicted = progress.evicted
         plan = disk.plan
         dead = (evicted and evicted.dead_letters) or (plan and plan.everything)
+        lacks: Literal["nothing", "successes", "dead letters"] = "nothing"
+        if dead:
+            lacks = "dead letters"
+        elif evicted or plan:
+            lacks = "successes"
         return Summary(
             progress.index,
             progress.time_ms,
@@ -250,7 +256,7 @@ class ArchiveWriter:
             busy=busy,
             erased=progress.erased,
             evicted=evicted,
-            lacks="dead letters" if dead else "successes" if evicted or plan else "nothing",
+            lacks=lacks,
             dropped=dropped,
             compacted=progress.compacted,
             lost_to_damage=progress.lost_to_damage,

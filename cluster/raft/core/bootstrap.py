@@ -284,7 +284,8 @@ class Membership:
                 engine.send(peer, word)
 
     def _introduce_to_all(self) -> None:
-        self._sent_founders, self._introduced_at = self._founders(), self._engine.clock()
+        self._sent_founders = self._founders()
+        self._introduced_at = self._engine.clock()
         self._introduce(*dict.fromkeys([*self._engine.others, *self._seen]))
 
     def announce(self, report: bytes) -> None:

@@ -240,7 +240,8 @@ class Changes:
             live = [name for name in members.voters if name not in silent]
             request.successor = max(live, key=lambda name: self._rank(leadership, name))
             return self._begin_transfer(leadership, request, now)
-        request.written, request.term = members, engine.term
+        request.written = members
+        request.term = engine.term
         leadership.change_members(members)
         return None
 

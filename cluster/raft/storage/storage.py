@@ -144,7 +144,8 @@ class Storage:
                 continue
             finally:
                 found.close()
-            self.position, self._loaded_members = found.position, found.members
+            self.position = found.position
+            self._loaded_members = found.members
             break
         return corruptions
 

@@ -149,7 +149,8 @@ class TcpNetwork:
     def send(self, peer: str, message: Message) -> bool:
         connection = self._preferred(peer)
         if message is not self._message:  # encode a broadcast only once
-            self._message, self._encoded = message, encode(message)
+            self._encoded = encode(message)  # first: if it raises, the pair still matches
+            self._message = message
         if connection is None or not connection.send(self._encoded):
             self.dropped += 1
             return False

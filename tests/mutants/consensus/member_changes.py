@@ -223,8 +223,8 @@ RULES = (
         "restart-forgets-the-members",
         "A restart takes the members from the snapshot.",
         f"{STORAGE}._load_snapshot",
-        "found.position, found.members",
-        "found.position, None",
+        "self._loaded_members = found.members",
+        "self._loaded_members = None",
         [SNAPSHOT],
     ),
     Mutant(

@@ -326,7 +326,8 @@ def _inheriting(child: operations.NewJob, parent: Execution) -> operations.NewJo
 
 def _parse_suspension(call: ApiCall, item: messages.Suspension) -> tuple[Suspension, int]:
     names = tuple(item.waiting_for or ())
-    if bool(names) + (item.delay_ms is not None) + item.restart + item.cleaned_up != 1:
+    given = [bool(names), item.delay_ms is not None, item.restart, item.cleaned_up]
+    if given.count(True) != 1:
         raise InvalidRequest(
             "give exactly one of `waiting_for`, `delay_ms`, `restart` and `cleaned_up`"
         )

@@ -115,9 +115,12 @@ async def _outcome(
     headers: dict[str, str] = {}
     wait_s = preferred_wait_s(call.request.headers.get("prefer", ""))
     if wait_s and waiters.has_capacity:
-        call.request.long_poll, headers[APPLIED], by_s = True, f"wait={wait_s}", clock() + wait_s
+        call.request.long_poll = True
+        headers[APPLIED] = f"wait={wait_s}"
+        by_s = clock() + wait_s
         while status_of(execution, message_id) is RequestStatus.PENDING and not waiters.closed:
-            if (left_s := by_s - clock()) < 0.001:
+            left_s = by_s - clock()
+            if left_s < 0.001:
                 break
             await waiters.wait_for_reply(execution, message_id, left_s)
             execution = await require_execution(call, execution_id)

@@ -88,7 +88,8 @@ class Reconciler:
             }
             for index, changed in zip(writes, await self._propose([*writes.values()]), strict=True):
                 results[index] = self._result(puts[index], changed)
-                written += results[index].is_write
+                if results[index].is_write:
+                    written += 1
         if request.prune is None or any(result.problem for result in results):
             return messages.SchedulesApplied(results, written)
         owned = await self._owned(request.prune, len(request.jobs))
@@ -209,7 +210,8 @@ class Reconciler:
         counts = self._queues.get(new.queue)
         if counts is None:
             known = state.queues.get(new.queue) or QueueCounts(new.queue)
-            self._new_queues += not known.jobs
+            if not known.jobs:
+                self._new_queues += 1
             counts = self._queues[new.queue] = dataclasses.replace(
                 known, requirements=dict(known.requirements)
             )

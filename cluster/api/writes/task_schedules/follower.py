@@ -79,7 +79,9 @@ class ScheduleFollower:
             if running is not None:
                 running.cancel()
         self._task = self._timer = self._changes = self._after = None
-        self._due, self._waiting, self._refused = {}, set(), set()
+        self._due = {}
+        self._waiting = set()
+        self._refused = set()
 
     def _start(self) -> None:
         if self._task is None or self._task.done():
@@ -87,7 +89,8 @@ class ScheduleFollower:
 
     def _retry_refused(self) -> None:
         self._due.update(dict.fromkeys(sorted(self._refused)))
-        self._timer, self._refused = None, set()
+        self._timer = None
+        self._refused = set()
         self._start()
 
     async def _run(self) -> None:
