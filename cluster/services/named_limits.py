@@ -1,4 +1,8 @@
-"""The status of named limits and their keys, and why an execution waits for one."""
+"""The status of named limits and their keys, and why an execution waits for one.
+
+An *override* is an operator's change to what code has declared, for a whole limit or for one key.
+Its `max_concurrency` is -1 if it leaves that alone, because 0 means "no limit".
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ _REASONS = {
 }
 _NAMED_KEYS = 3
 _HIDDEN = LimitWait("", "", "", None, "It waits for a limit that the caller was not given")
+"""Stands for a limit outside the caller's API key, whose name and keys must not be revealed."""
 
 
 def limit_view(services: Services, name: str, key: str | None, waiting: int | None) -> LimitView:
@@ -104,6 +109,7 @@ def visible_uses(call: ScopedCall, uses: Iterable[LimitUse]) -> tuple[messages.L
 
 def limit_waits(call: ScopedCall, execution: Execution) -> tuple[LimitWait, ...]:
     """Return the limits that stop a due execution. Only the leader knows whose turn it is."""
+    # A durable execution, which has a table, may wait for a limit that it acquires while it runs.
     if not limits_of(execution) and execution.table is None:
         return ()
     services = call.services
@@ -122,4 +128,5 @@ def limit_waits(call: ScopedCall, execution: Execution) -> tuple[LimitWait, ...]
             subject = f"Limit {name!r}"
         text = f"{subject} {_REASONS[reason]}" + (f" until {until}" if until else "")
         waits.append(LimitWait(name, key, reason, until, text))
-    return tuple(dict.fromkeys(one if call.may_use_limit(one.name) else _HIDDEN for one in waits))
+    shown = [one if call.may_use_limit(one.name) else _HIDDEN for one in waits]
+    return tuple(dict.fromkeys(shown))  # all hidden ones count as one

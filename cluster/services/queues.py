@@ -1,4 +1,9 @@
-"""A queue's settings and counts, and the warning about the memory budget."""
+"""A queue's settings and counts, and the warning about the memory budget.
+
+Settings and counts are replicated, so any node has them. What is ready or waiting is known only to
+the leader's dispatcher. A node that is not `serving` as the leader gives None for it, not a false
+0. The state stores "no limit" as 0, which the API shows as None.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,7 @@ async def queue_views(call: ScopedCall, names: list[str]) -> list[QueueDetails]:
     diagnosis = call.services.diagnosis()
     views = []
     for name in names:
+        # Finding out why jobs wait takes time, so a long list lets other requests run in between.
         if diagnosis is not None and diagnosis.examined > MAX_EXAMINED:
             await call.services.time_slice.wait_for_time()
         views.append(queue_view(call, name, *settings_of(call.services, name), diagnosis))
@@ -61,6 +67,8 @@ def queue_view(
     held_back_by = cast("list[messages.HeldBackBy]", dispatcher.held_back_by(name))
     waiting = dispatcher.waiting_for_worker(name).items()
     declared = services.state.declarations.queues.get(name) or QueueDeclaration(name)
+    # Without due jobs, only a reason that needs an operator is worth naming first.
+    wait_reason = next((x for x in reasons if x.stuck or dispatcher.ready_depth(name)), None)
     return QueueDetails(
         name=name,
         state=cast("messages.QueueState", settings.state),
@@ -90,13 +98,14 @@ def queue_view(
         declared_by=declared.app if declared.has_limits else None,
         overridden=declared.overridden_in(settings),
         applied_index=services.applied_index,
-        wait_reason=next((x for x in reasons if x.stuck or dispatcher.ready_depth(name)), None),
+        wait_reason=wait_reason,
         wait_reasons=reasons,
     )
 
 
 def stored_rate(limit: messages.RateLimit, level: int) -> RateLimit:
     """Return a rate limit as the state stores it at a feature level."""
+    # A burst of 0 means a sliding window, which nodes below this level do not know.
     default_burst = 0 if level >= feature_levels.RATE_WINDOWS else limit.executions
     return RateLimit(limit.executions, limit.per_ms, limit.burst or default_burst)
 

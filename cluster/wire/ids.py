@@ -100,7 +100,11 @@ def id_hint(text: str, otherwise: str) -> str:
 
 
 def _number(text: str, start: i64, end: i64) -> i64:
-    """Parse `text[start:end]` as a decimal number, or return -1."""
+    """Parse `text[start:end]` as a decimal number, or return -1.
+
+    `int` would accept signs, spaces, underscores and other scripts' digits. This runs for every
+    report, and makes no substring. `MAX_DIGITS` keeps the number within 64 bits.
+    """
     if not 0 < end - start <= MAX_DIGITS:
         return -1
     number: i64 = 0
@@ -128,7 +132,7 @@ def _can_name_queue(name: str) -> bool:
 def execution_state(execution: Execution) -> messages.ExecutionStateName:
     """Return the API name of an execution's state: `retry` if it is scheduled after an attempt."""
     if execution.state is ExecutionState.SCHEDULED and execution.attempts_used:
-        return "scheduled" if execution.resumes else "retry"
+        return "scheduled" if execution.resumes else "retry"  # a suspension is no failure
     return EXECUTION_STATE_NAMES[execution.state]
 
 

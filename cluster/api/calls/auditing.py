@@ -100,6 +100,8 @@ class Auditor:
         )
         if level >= feature_levels.AUDIT_LOG:
             return replace(audited, note=self._note(operation, is_person, emits_event))
+        # Before the audit log existed, `Audited` only produced an event, and only for these
+        # operations.
         has_event = emits_event and level >= feature_levels.ADMIN_EVENTS
         return audited if has_event and isinstance(operation, AdminOperation | None) else operation
 
@@ -108,7 +110,8 @@ class Auditor:
         audited = self.wrap(None)
         if isinstance(audited, Audited) and audited.note is not None:
             audited = replace(audited, note=replace(audited.note, job=job.id, queues=(job.queue,)))
-            # No client's request id contains a line break.
+            # A repeated claim gets the same token, and so adds no second entry. No client's request
+            # id contains a line break, so none can collide with this one.
             self._services.propose(operations.Idempotent(f"\nlease {token}", b"", audited))
 
     def _note(self, operation: Operation | None, is_person: bool, emits_event: bool) -> AuditNote:
@@ -180,6 +183,7 @@ def _values_of_job(job: operations.NewJob | None) -> dict[str, object]:
 
 def _values_of(record: msgspec.Struct) -> dict[str, object]:
     """Return the `_SHOWN` fields of a stored record that differ from their defaults."""
+    # The defaults belong to the last fields, so the two are matched from the end.
     defaults = dict(
         zip(record.__struct_fields__[::-1], record.__struct_defaults__[::-1], strict=False)
     )

@@ -1,4 +1,10 @@
-"""Explains why a request body could not be decoded: which field is wrong, and how."""
+"""Explains why a request body could not be decoded: which field is wrong, and how.
+
+This runs only after the typed decoder has failed, so valid requests pay nothing for it. It decodes
+the body again, without types. A large body could then become millions of objects and stall the
+node, so only its *outline* is decoded. Payloads, results and progress are *opaque*: they are the
+user's data, in which no name has a meaning.
+"""
 
 from __future__ import annotations
 
@@ -121,7 +127,7 @@ def _outline(raw: Any, decode: Any, name: str, depth: int = 0) -> Any:
         return msgspec.Raw(raw)
     if isinstance(parts[0][0], int):
         return [_outline(part, decode, "", depth + 1) for _, part in parts]
-    opaque = () if name == "steps" else _OPAQUE
+    opaque = () if name == "steps" else _OPAQUE  # a step may itself be named "payload"
     return {
         key: part if key in opaque else _outline(part, decode, str(key), depth + 1)
         for key, part in parts
@@ -153,6 +159,7 @@ def _constant_field(body: bytes) -> str:
 
 
 def _undecodable_field(body: bytes, form: Format) -> str:
+    """Descend into the first part that cannot be decoded, as far as possible; return its path."""
     decode: Any = msgspec.json.decode if form == "json" else msgspec.msgpack.decode
     path = ""
     raw = body
@@ -166,11 +173,12 @@ def _undecodable_field(body: bytes, form: Format) -> str:
                 raw = bytes(part)
                 break
         else:
-            break
+            break  # no inner part is at fault, so this one is
     return path.removeprefix(".")[:MAX_FIELD]
 
 
 def _split(raw: bytes, decode: Any) -> list[tuple[str | int, msgspec.Raw]]:
+    """Return the undecoded items of a map or a list, with their keys; none for anything else."""
     for shape in (dict[str, msgspec.Raw], _Parts):
         try:
             found = decode(raw, type=shape)

@@ -26,6 +26,7 @@ def with_payload(old: bytes, new: Any) -> Any:
     """Return the payload that replaces a stored one."""
     if not (_is_large(msgspec.Raw(old)) or _is_large(new)):
         return keeping_unchanged(msgspec.msgpack.decode(old), new)
+    # Without the comparison, the reference to the object store would be stored as a plain string.
     if _repeats_reference(old, new):
         detail = "above 64 KiB it cannot repeat a reference as JSON: send the stored value itself"
         raise InvalidRequest.at("payload", detail)
@@ -66,6 +67,7 @@ def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[s
     else:
         new = _edited(old, changed, removed)
     edited = {**payload, "args": new}
+    # A hint is a type's name and the path to a value. One whose value is gone is dropped.
     if isinstance(hints := payload.get("types"), list):
         moves = _Moves()
         edited["types"] = [
@@ -103,13 +105,15 @@ def keeping_unchanged(old: Any, new: Any) -> Any:
             item if source is None else keeping_unchanged(old[source], item)
             for item, source in zip(new, _sources(old, new), strict=True)
         ]
-    return old if isinstance(new, str) and _as_json(old) == _as_json(new) else new
+    # Only a string can be the JSON form of another type, such as bytes or a timestamp.
+    is_repeated = isinstance(new, str) and _as_json(old) == _as_json(new)
+    return old if is_repeated else new
 
 
 def _sources(old: list[Any], new: list[Any]) -> list[int | None]:
     """Return where each new item was: at an equal item, or else at its own position."""
     unused: dict[bytes, list[int]] = {}
-    for place in reversed(range(len(old))):
+    for place in reversed(range(len(old))):  # so that `pop` gives the first of equal items
         unused.setdefault(_as_json(old[place]), []).append(place)
     equal: list[int | None] = []
     for item in new:

@@ -108,7 +108,10 @@ def parse_if_none_match(request: Request) -> bool:
 
 
 def reject_conditions(request: Request, *names: str) -> None:
-    """Raise InvalidRequest for a condition that would be ignored."""
+    """Raise InvalidRequest for a condition that would be ignored.
+
+    The client would otherwise believe that its write is guarded against a concurrent one.
+    """
     for name in names or (IF_MATCH, IF_NONE_MATCH):
         if name in request.headers:
             raise InvalidRequest.at(name, "this endpoint does not support this header; remove it")

@@ -1,4 +1,10 @@
-"""Converts executions, attempts and granted leases to API responses."""
+"""Converts executions, attempts and granted leases to API responses.
+
+The state keeps one `Attempt` record for each lease, but only the latest ones. A lease that ends in
+a suspension is resumed by the next, so several records may be one attempt to a user. A *step* is
+passed as its subgraph and its place in that. An execution's *table* has its checkpoints and
+messages; most executions have none.
+"""
 
 # Compiled with mypyc.
 
@@ -55,6 +61,7 @@ from timeball.cluster.wire.ids import (
 )
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
+# The API has no outcome for a suspension. It is `released`, with the flag `suspended`.
 _OUTCOME_NAMES: Final[dict[Outcome, Any]] = api_names(Outcome, messages.OutcomeName) | {
     Outcome.SUSPENDED: "released"
 }
@@ -68,16 +75,22 @@ _ATTEMPT_BYTES: Final = 256
 
 
 def attempt_views(attempts: tuple[Attempt, ...], form: Format) -> list[messages.AttemptView]:
-    """Render the kept leases. The missing ones were suspensions, unless none was left to drop."""
+    """Render the kept leases. The missing ones were suspensions, unless none was left to drop.
+
+    Example: the leases 1 (failed), 4 (suspended) and 5 are kept. So 2 and 3 were suspensions, and
+    both 4 and 5 resume the second attempt.
+    """
     views: list[messages.AttemptView] = []
     number = suspensions = 0
     if len([one for one in attempts if one.outcome is not Outcome.SUSPENDED]) >= ATTEMPTS_KEPT - 1:
-        number = attempts[0].number - 1
+        number = attempts[0].number - 1  # those before the first may have been real attempts
     for attempt in attempts:
-        ended = attempt.number - number - 1 + int(bool(views) and views[-1].suspended)
+        new_suspensions = attempt.number - number - 1  # the leases that are missing before it
+        if views and views[-1].suspended:
+            new_suspensions += 1
         number = attempt.number
-        suspensions = suspensions + ended
-        views.append(_attempt_view(attempt, form, suspensions, ended > 0))
+        suspensions += new_suspensions
+        views.append(_attempt_view(attempt, form, suspensions, new_suspensions > 0))
     return views
 
 
@@ -184,6 +197,8 @@ def deliveries(
         step = steps_by_job.get(execution.job.id) if steps_by_job else None
         table = execution.table
         batch = None if options is NO_OPTIONS else _shared_batch(execution)
+        # By position, because keywords cost time in a struct that is built for every job. The
+        # execution's id appears twice: it is also the idempotency key that all attempts share.
         delivery = _Delivery(
             identity,
             job_id,
@@ -232,6 +247,7 @@ def with_schedule(
 
 
 def _batch_group(execution: Execution, groups: dict[object, int]) -> int:
+    """Number the sets of limit keys in one response, so that a worker batches only equal ones."""
     keys = tuple([(use.limit, use.key) for use in options_of(execution).limits])
     return groups.setdefault(keys, len(groups))
 
@@ -246,6 +262,7 @@ def _shared_batch(execution: Execution) -> messages.Batch | None:
 def expiries(leases: list[Lease]) -> tuple[int, ...]:
     """Return the field `expiries` of the response that grants these leases."""
     for lease in leases:
+        # A first attempt has no earlier ones, so most responses need no count.
         if lease.attempt > 1:
             counts = tuple([_expiries_in_a_row(one.execution) for one in leases])
             return counts if any(counts) else ()
@@ -272,7 +289,7 @@ def _expiries_in_a_row(execution: Execution) -> int:
         if attempt.outcome is Outcome.LEASE_EXPIRED:
             count += 1
         elif attempt.outcome is Outcome.TIMED_OUT:
-            count = count + 1 if attempt.error is None else 0
+            count = count + 1 if attempt.error is None else 0  # an error is a worker's report
         elif attempt.outcome is Outcome.FAILED or attempt.outcome is Outcome.SUSPENDED:
             count = 0
     return count

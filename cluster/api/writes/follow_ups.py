@@ -74,6 +74,7 @@ async def complete_with_follow_ups(
     if refusal is None:
         result = await call.proposer(operation)
         if isinstance(result, ItemResult):
+            # A repeat of a refused completion must get the same verdict as the first.
             return _earlier_refusal(services, success) or result
         specs = [*(item.jobs or ()), *(item.steps or {}).values()]
         refusal = refusal_error(services.state, result, [spec.queue for spec in specs])
@@ -88,13 +89,14 @@ async def _wait_for_room(call: ApiCall, success: operations.Success) -> bool:
     execution = state.execution(success.job, success.nominal_ms)
     if execution is None or not execution.token or state.level < feature_levels.DRAINING_BUDGET:
         return False
+    # Nothing counts the waits. They are about the leases that were no attempt and no resumption.
     resumptions = 0 if execution.table is None else len(execution.table.checkpoints)
     waits = max(execution.latest.number - execution.attempts_used - resumptions, 0)
     if waits >= _MAX_WAITS and state.level < feature_levels.LAST_RESORT:
         return False
-    hold = (success.job, success.nominal_ms, success.token)
     delay_ms = _FIRST_WAIT_MS << min(waits, _MAX_DOUBLINGS)
-    wait = Suspension(*hold, (), delay_ms, None, success.started_ms, success.output)
+    lease = (success.job, success.nominal_ms, success.token)
+    wait = Suspension(*lease, (), delay_ms, started_ms=success.started_ms, output=success.output)
     (verdict,) = await call.proposer(operations.Suspend([wait]))
     return verdict in (ItemResult.ACCEPTED, ItemResult.DUPLICATE)
 
@@ -103,7 +105,7 @@ async def _operation(
     call: ApiCall, success: operations.Success, item: Completion
 ) -> operations.SucceedWithFollowUps:
     require_workflows(call.services)
-    call.require(permissions.SUBMIT)
+    call.require(permissions.SUBMIT)  # follow-ups create jobs, which a worker's key alone may not
     jobs = await _parse_jobs(call, item.jobs or [])
     part = None
     if item.steps:

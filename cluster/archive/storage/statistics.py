@@ -1,7 +1,9 @@
 """Statistics: counts and histograms per queue and task, in buckets of several widths.
 
 Each row is counted once into a *cell* of every width, when it is archived. Cells can be added to
-one another, so a query may combine any queues, tasks and buckets.
+one another, so a query may combine any queues, tasks and buckets. That is why a cell has
+histograms, and not percentiles. A *series* is one pair of queue and task. A *sample* has the
+numbers of waiting and leased executions over a span of time; cells keep the highest of those.
 """
 
 from __future__ import annotations
@@ -52,6 +54,7 @@ class Histogram(msgspec.Struct, array_like=True, gc=False):
 
     def record(self, value: int, count: int) -> None:
         """Count a value."""
+        # A bin is the value's five highest bits and their place: at most 1/16 of it wide.
         shift = max(value.bit_length() - 5, 0)
         place = (shift << 4) + (value >> shift)
         self.bins[place] = self.bins.get(place, 0) + count
@@ -73,6 +76,7 @@ class Histogram(msgspec.Struct, array_like=True, gc=False):
         wanted = [0.5, 0.95, 0.99]
         for place, count in sorted(self.bins.items()):
             seen += count
+            # The inverse of `record`, which gives the bin's lowest value, plus half of its width.
             shift = max((place >> 4) - 1, 0)
             middle = ((place - (shift << 4)) << shift) + ((1 << shift) - 1) / 2
             while wanted and seen >= wanted[0] * total:
@@ -115,7 +119,13 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
         """Return the cell as an answer."""
         succeeded, dead, cancelled, skipped, replayed = (self.states.get(s, 0) for s in _COUNTED)
         return Bucket(
-            *(start_ms, succeeded, dead, cancelled, skipped, replayed, self.failed_attempts),
+            start_ms=start_ms,
+            succeeded=succeeded,
+            dead=dead,
+            cancelled=cancelled,
+            skipped=skipped,
+            replayed=replayed,
+            failed_attempts=self.failed_attempts,
             fire_lag_ms=self.lag.percentiles(),
             duration_ms=self.duration.percentiles(),
             scheduled=None if self.scheduled < 0 else self.scheduled,
@@ -154,6 +164,7 @@ class Counting:
         _store(self._db, cells)
 
     def _tracked(self, time_ms: int, queue: str, task: str) -> tuple[str, str]:
+        """Return the series under which to count. Unique task names must not fill the disk."""
         day = time_ms - time_ms % _DAY_MS
         if day != self._day:
             sql = "SELECT queue, task FROM statistics WHERE (width_ms, kind, start_ms) = (?, ?, ?)"
@@ -190,7 +201,7 @@ def _cell_of(counted: Iterable[tuple[_Measures, int]], groups: list[Group]) -> C
             durations[duration_ms] = durations.get(duration_ms, 0) + count
     for histogram, values in ((cell.lag, lags), (cell.duration, durations)):
         for value, count in values.items():
-            if value >= 0:
+            if value >= 0:  # -1 stands for an execution that never ran
                 histogram.record(value, count)
     return cell
 
@@ -207,7 +218,9 @@ def _sampled(samples: Iterable[Sample], width: int) -> Iterator[tuple[CellKey, C
     for from_ms, through_ms, counts in samples:
         first = from_ms // width
         last = through_ms // width
-        buckets = {first: 0, last: 0} | ({first + 1: last - first - 2} if last > first + 1 else {})
+        buckets = {first: 0, last: 0}  # each with its `Cell.repeats`
+        if last > first + 1:
+            buckets[first + 1] = last - first - 2
         for queue, scheduled, leased, suspended, due in counts:
             for bucket, repeats in buckets.items():
                 cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended, due=due)
@@ -239,7 +252,8 @@ def names(db: sqlite3.Connection, wanted: ListNames) -> Names:
     )
     visible = in_scope(wanted.scope)
     series = [one for one in latest if wanted.queue in (None, one[0]) and visible(one[0])]
-    queues, tasks = ({one[place] for one in series} - {"", OTHER} for place in (0, 1))
+    queues = {queue for queue, _ in series} - {"", OTHER}
+    tasks = {task for _, task in series} - {"", OTHER}
     return Names(
         [name for name in tasks if wanted.text in name.lower()],
         [name for name in queues if wanted.text in name.lower()],
@@ -247,7 +261,7 @@ def names(db: sqlite3.Connection, wanted: ListNames) -> Names:
 
 
 def rewind(db: sqlite3.Connection, now_ms: int) -> None:
-    """Move the buckets that are later than `now_ms` into the present one."""
+    """Move the buckets that are later than `now_ms` into the present one: log time was set back."""
     cells: defaultdict[CellKey, Cell] = defaultdict(Cell)
     later = "FROM statistics WHERE width_ms = ? AND kind = ? AND start_ms > ?"
     for width in RESOLUTIONS:
@@ -315,12 +329,12 @@ def summarize(
 ) -> Statistics:
     """Answer a query from the stored cells and the `unwritten` samples."""
     step = query.step_ms
-    before_ms = query.before_ms + -query.before_ms % step
+    before_ms = query.before_ms + -query.before_ms % step  # rounded up to a whole step
     from_ms = max(query.from_ms - query.from_ms % step, before_ms - MAX_BUCKETS * step)
     groups: dict[str | None, dict[int, Cell]] = {} if query.group_by else {None: defaultdict(Cell)}
     visible = in_scope(query.scope)
     truncated = False
-    width = max(width for width in RESOLUTIONS if step % width == 0)
+    width = max(width for width in RESOLUTIONS if step % width == 0)  # needs the fewest cells
     partial_steps: set[int] = set()  # in which not all queues were sampled
 
     def merge(start_ms: int, queue: str, task: str, cell: Cell) -> None:
@@ -335,6 +349,7 @@ def summarize(
                 name = queue if query.group_by == "queue" else task
             cells = groups.setdefault(name, defaultdict(Cell))
             for at_ms in steps:
+                # A cell is used without a copy, unless it repeats: several steps would share it.
                 if at_ms in cells or cell.repeats:
                     cells[at_ms].add(cell)
                 else:
@@ -343,6 +358,8 @@ def summarize(
     for kind in _kinds_for(query):
         earliest_ms = from_ms - _reach_ms(kind)
         also = query.queue if kind == SERIES else OTHER
+        # A comparison with NULL is NULL, so `coalesce` skips each filter that is not given. The
+        # newest come first, so that the limit cuts off the oldest.
         found = db.execute(
             "SELECT start_ms, queue, task, cell FROM statistics WHERE width_ms = ?1 AND kind = ?2"
             " AND start_ms >= ?3 AND start_ms < ?4 AND coalesce(queue IN (?5, ?8), 1)"
