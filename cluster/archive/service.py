@@ -341,7 +341,9 @@ class ArchiveService(Archive):
             await self._wait_for(min(self.feed.index, question.through >> PLACE_BITS), SLOW_S)
             return await self.read(question, Piece)
         if self.storage.summary.gaps or self.storage.summary.adopting is not None:
-            return StatisticsPage(question.after, [], False, -1, 0, unfit=True)
+            return StatisticsPage(
+                after=question.after, cells=[], last=False, index=-1, lost_through=0, unfit=True
+            )
         await self._wait_for(self.feed.index, SLOW_S)
         return await self.read(question, StatisticsPage)
 

@@ -34,7 +34,13 @@ _REASONS = {
     "earlier_jobs": "serves earlier jobs first",
 }
 _NAMED_KEYS = 3
-_HIDDEN = LimitWait("", "", "", None, "It waits for a limit that the caller was not given")
+_HIDDEN = LimitWait(
+    name="",
+    key="",
+    reason="",
+    until_at=None,
+    text="It waits for a limit that the caller was not given",
+)
 """Stands for a limit outside the caller's API key, whose name and keys must not be revealed."""
 
 

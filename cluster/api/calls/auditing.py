@@ -92,11 +92,11 @@ class Auditor:
         emits_event = (emits_event or rule.emits_event) and (principal is not None or of_keys)
         parameters = self._request.parameters
         audited = Audited(
-            "" if principal is None else principal.name,
-            rule.action,
-            target or next(iter(parameters.values()), "") or _target_of(operation),
-            parameters.get("queue") or getattr(operation, "queue", ""),
-            operation,
+            key_name="" if principal is None else principal.name,
+            action=rule.action,
+            target=target or next(iter(parameters.values()), "") or _target_of(operation),
+            queue=parameters.get("queue") or getattr(operation, "queue", ""),
+            operation=operation,
         )
         if level >= feature_levels.AUDIT_LOG:
             return replace(audited, note=self._note(operation, is_person, emits_event))
@@ -122,13 +122,15 @@ class Auditor:
         with suppress(ValueError):
             job = job_id_in(parameters.get("job_id") or parameters.get("execution_id", ""))
         return AuditNote(
-            AuditRetention(limits.keep_audit_ms, limits.keep_audit_bytes),
-            is_person,
-            clip(" ".join(_describe(_declared_by(operation) | self._fields)), _MAX_DETAIL_CHARS),
-            job,
-            () if scope is None else scope.patterns,
-            self.rule.admins_only,
-            emits_event,
+            retention=AuditRetention(limits.keep_audit_ms, limits.keep_audit_bytes),
+            is_person=is_person,
+            detail=clip(
+                " ".join(_describe(_declared_by(operation) | self._fields)), _MAX_DETAIL_CHARS
+            ),
+            job=job,
+            queues=() if scope is None else scope.patterns,
+            admins_only=self.rule.admins_only,
+            emits_event=emits_event,
         )
 
     @cached_property

@@ -199,7 +199,13 @@ def _parse_key(body: messages.NewApiKey, digest: bytes, now_ms: int) -> ApiKey:
             )
     roles = tuple(role for role in ROLES if role in body.roles)
     scope = tuple(sorted({*body.queues, *_parse_limits(body)}))
-    return ApiKey(body.name, digest, roles, scope, _parse_expiry(body, now_ms))
+    return ApiKey(
+        name=body.name,
+        digest=digest,
+        roles=roles,
+        queues=scope,
+        expires_ms=_parse_expiry(body, now_ms),
+    )
 
 
 def _parse_limits(body: messages.NewApiKey) -> list[str]:

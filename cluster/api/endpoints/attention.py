@@ -242,7 +242,9 @@ async def _check_schedules(call: ApiCall) -> list[Finding]:
         more = f"and {size - 1:,} more are" if size > 1 else "is"
         title = f"Schedule {shown_name(first) or first.id} {more} {status}"
         severity: Severity = "warning" if status == "late" else "critical"
-        finding = Finding(severity, title, f"{cause.rstrip('.')}.", "schedules", str(first.id))
+        finding = Finding(
+            severity, title, detail=f"{cause.rstrip('.')}.", subject="schedules", id=str(first.id)
+        )
         if remedy := remedy_if_held_up(status, cause):
             stuck_in = tuple(sorted(queues_of[status, cause]))
             finding = replace(finding, detail=f"{finding.detail} {remedy}.", stuck_in=stuck_in)
@@ -267,7 +269,15 @@ def _with_waiting_runs(call: ApiCall, found: list[Finding]) -> list[Finding]:
             found[at] = replace(found[at], detail=f"{found[at].detail} {runs.describe()}.")
         else:
             title = f"Waiting runs are filling queue {runs.queue}"
-            found.append(Finding("warning", title, f"{runs.describe()}.", "queues", runs.queue))
+            found.append(
+                Finding(
+                    severity="warning",
+                    title=title,
+                    detail=f"{runs.describe()}.",
+                    subject="queues",
+                    id=runs.queue,
+                )
+            )
     return found
 
 
@@ -277,7 +287,13 @@ def _check_limits(call: ApiCall) -> Iterator[Finding]:
         names = overridden_settings(known.override) if known.declared else ()
         if names and call.may_use_limit(name):
             detail = _describe_override(names, f"limits clear {name}")
-            yield Finding("warning", f"Limit {name} is overridden", detail, "limits", name)
+            yield Finding(
+                severity="warning",
+                title=f"Limit {name} is overridden",
+                detail=detail,
+                subject="limits",
+                id=name,
+            )
 
 
 def _check_declarations(call: ApiCall) -> Iterator[Finding]:
@@ -466,4 +482,10 @@ def check_notifications(page: messages.NotificationRuleList) -> Iterator[Finding
         last = rule.last_notification
         if last is not None and last.problem:
             title = f"A notification of rule {rule.name} has not been delivered"
-            yield Finding("critical", title, last.problem, "executions", last.execution_id)
+            yield Finding(
+                severity="critical",
+                title=title,
+                detail=last.problem,
+                subject="executions",
+                id=last.execution_id,
+            )

@@ -155,13 +155,13 @@ async def list_audit(call: ApiCall) -> messages.AuditPage:
     services.require_level(feature_levels.AUDIT_LOG, "the audit log")
     target = query.text(_TARGET)
     wanted = _Filter(
-        query.text(_ACTOR),
-        (query.text(_ACTION) or "").lower(),
-        target,
-        _schedules_named(call, target) if target else frozenset(),
-        query.time_range("at"),
-        query.queue(),
-        query.job(),
+        actor=query.text(_ACTOR),
+        action=(query.text(_ACTION) or "").lower(),
+        target=target,
+        schedules=_schedules_named(call, target) if target else frozenset(),
+        span=query.time_range("at"),
+        queue=query.queue(),
+        job=query.job(),
     )
     bulk_parts = _bulk_parts(call, wanted.job)
     found: list[messages.AuditEntry] = []

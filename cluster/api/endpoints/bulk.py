@@ -355,14 +355,14 @@ def _parse_request(
     if len(text) > bulk.MAX_FILTER_CHARS:
         raise InvalidRequest.at("filter", f"longer than {bulk.MAX_FILTER_CHARS} characters")
     return bulk.BulkRequest(
-        bulk.FORCE_CANCEL if is_forced else kind,
-        text,
-        queue or "",
-        body.to_queue or "",
-        kind == bulk.CANCEL and (state == "unfinished" or state not in _WAITING),
-        call.key_name,
-        () if call.scope is None else call.scope.stored,
-        -1 if expected is None else expected,
+        kind=bulk.FORCE_CANCEL if is_forced else kind,
+        filter=text,
+        queue=queue or "",
+        to_queue=body.to_queue or "",
+        stops_running=kind == bulk.CANCEL and (state == "unfinished" or state not in _WAITING),
+        key_name=call.key_name,
+        scope=() if call.scope is None else call.scope.stored,
+        expected=-1 if expected is None else expected,
     )
 
 

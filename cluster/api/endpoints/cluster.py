@@ -344,7 +344,14 @@ async def get_node(call: ApiCall) -> messages.Replacement:
             "name", f"no node is named {messages.clip(name, 80)!r}; the nodes are {known}"
         )
     peers = {peer.name: peer for peer in replica.peers()}
-    own = PeerStatus(me, True, replica.last_index, 0.0, replica.standing, replica.incarnation)
+    own = PeerStatus(
+        name=me,
+        connected=True,
+        match_index=replica.last_index,
+        last_response_age_s=0.0,
+        standing=replica.standing,
+        incarnation=replica.incarnation,
+    )
     status = peers.get(name, own)
     voters = [me, *(peer.name for peer in peers.values() if is_live_voter(services, peer))]
     share = status.snapshot_share

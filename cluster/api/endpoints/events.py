@@ -121,11 +121,11 @@ class EventFilter(msgspec.Struct, frozen=True):
 def parse_event_filter(parameters: QueryString) -> EventFilter:
     """Parse the filter in a query. Raises InvalidRequest, naming the parameter."""
     return EventFilter(
-        parameters.queue(),
-        parameters.job(),
-        _parse_names(parameters, "type", _TYPES_MEANT),
-        _parse_names(parameters, "state", _STATES_MEANT),
-        parameters.task(),
+        queue=parameters.queue(),
+        job=parameters.job(),
+        types=_parse_names(parameters, "type", _TYPES_MEANT),
+        states=_parse_names(parameters, "state", _STATES_MEANT),
+        task=parameters.task(),
     )
 
 

@@ -125,7 +125,9 @@ async def list_executions(call: ApiCall) -> messages.ExecutionList:
     elif job is None:
         raise not_found(call, NotFound.at("job", f"no job {str(job_id)!r}; {MAY_BE_GONE}"))
     else:
-        listed, horizon_ms, history = await _executions_of(call, job, state, after, limit)
+        listed, horizon_ms, history = await _executions_of(
+            call, job, state, after=after, limit=limit
+        )
         found = [
             execution
             for execution in listed
@@ -333,7 +335,9 @@ def render_execution(call: ApiCall, execution: Execution, now_ms: int) -> messag
     """Render an execution from memory or from the archive, with its workflow step."""
     job_id = execution.job.id
     step = call.services.state.workflows.steps_by_job.get(job_id)
-    view = execution_view(call, execution, call.request.response_format, now_ms, step)
+    view = execution_view(
+        call, execution, form=call.request.response_format, now_ms=now_ms, step=step
+    )
     if waits := limit_waits(call, execution):
         view = replace(view, waiting_for_limits=waits)
     # The state does not know the step of an archived execution. The lookup has noted it in `call`.

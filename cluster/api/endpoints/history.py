@@ -183,7 +183,14 @@ async def _old_part(call: ApiCall, wanted: Filter, after: PagePosition | None, l
     found, next_after = await required(memory.search_old_letters(call, wanted, after, limit))
     positions = [memory.by_finish(one) for one in found]
     status = history_status(call, from_ms=wanted.from_ms)
-    return _Part(_OLD, found, positions, next_after, status, next_after[0] if next_after else 0)
+    return _Part(
+        _OLD,
+        found,
+        positions=positions,
+        next_after=next_after,
+        status=status,
+        reached_ms=next_after[0] if next_after else 0,
+    )
 
 
 async def _search_finished(call: ApiCall, wanted: Filter, limit: int, query: QueryString) -> _Part:
@@ -205,7 +212,14 @@ async def _search_finished(call: ApiCall, wanted: Filter, limit: int, query: Que
     found, next_after = await memory.search_finished(call, wanted, after, limit)
     status = history_status(call, problem or "this search began on a node without its archive")
     positions = [memory.by_finish(one) for one in found]
-    return _Part(_RECENT, found, positions, next_after, status, next_after[0] if next_after else 0)
+    return _Part(
+        _RECENT,
+        found,
+        positions=positions,
+        next_after=next_after,
+        status=status,
+        reached_ms=next_after[0] if next_after else 0,
+    )
 
 
 def _archived_part(call: ApiCall, wanted: Filter, page: Page) -> _Part:

@@ -280,7 +280,7 @@ async def _render_batch(
         place = number if minimal else None
         # A minimal response has gaps, so each of its results carries its place in the batch.
         if result.status in _EXISTING:
-            results.append(render_created(call, result, recurs, warnings, place))
+            results.append(render_created(call, result, recurs, warnings=warnings, place=place))
         else:
             over = batch.timetables.get(number)
             problem = create_error(services, result, _PREFIXES[number], over).problem()
@@ -482,10 +482,10 @@ async def list_jobs(call: ApiCall) -> messages.JobList:
         job_view(
             call,
             job,
-            list(machine.executions_of(job)),
-            machine.key_of(job),
-            call.request.response_format,
-            now_ms,
+            executions=list(machine.executions_of(job)),
+            key=machine.key_of(job),
+            form=call.request.response_format,
+            now_ms=now_ms,
             fires=0,
             listed=True,
         )
@@ -558,7 +558,9 @@ async def _render_job(
     now_ms = call.services.now_ms()
     form = request.response_format
     masked = prefers_masking(request)
-    view = job_view(call, job, executions, state.key_of(job), form, now_ms, masked=masked)
+    view = job_view(
+        call, job, executions, key=state.key_of(job), form=form, now_ms=now_ms, masked=masked
+    )
     all_waits = [limit_waits(call, one) for one in executions]
     for waits in all_waits:
         if waits:

@@ -208,15 +208,15 @@ def _parse_rule(call: ApiCall, name: str, body: messages.NotificationRulePut) ->
     if body.include_output and body.condition.kind != notifications.JOB_DIED:
         raise InvalidRequest.at("include_output", "allowed only with the condition job_died")
     return RuleDefinition(
-        name,
-        _parse_condition(call, body.condition),
-        _parse_job(call, body.job),
-        body.group_ms,
-        body.send_cleared,
-        body.include_output,
-        body.ui_url,
-        body.owner,
-        call.patterns or (),
+        name=name,
+        condition=_parse_condition(call, body.condition),
+        job=_parse_job(call, body.job),
+        group_ms=body.group_ms,
+        send_cleared=body.send_cleared,
+        include_output=body.include_output,
+        ui_url=body.ui_url,
+        owner=body.owner,
+        scope=call.patterns or (),
     )
 
 

@@ -142,7 +142,14 @@ async def _propose_rows(call: ApiCall, body: messages.OutboxRows) -> _Proposals:
             if isinstance(outcome, tuple):
                 change, put = changes[place] = outcome
                 job = put and put.job
-                send = operations.SendRow(row.key, body.seen_index, job, None, after, change)
+                send = operations.SendRow(
+                    key=row.key,
+                    seen_index=body.seen_index,
+                    job=job,
+                    workflow=None,
+                    after=after,
+                    schedule=change,
+                )
                 proposed[place] = call.proposer(send)
             elif after and not services.state.row_receipts.find(after):
                 outcome = services.state.row_receipts.find(row.key)  # or else it is stale
@@ -313,7 +320,9 @@ def _render(
             error = InvalidRequest.at("schedule", _SCHEDULE_REFUSALS.get(status, BEYOND_LIMITS))
         case Changed():
             queue = row.schedule.queue if row.schedule else ""
-            error = change_error(outcome, call.request, None, queue, call.services.state)
+            error = change_error(
+                outcome, request=call.request, job=None, queue=queue, state=call.services.state
+            )
         case RowReceipt():
             created = Created(CreateStatus(outcome.status), outcome.id, outcome.nominal_ms)
             recurs, warnings = (parsed.recurs, parsed.warnings) if parsed else (False, None)

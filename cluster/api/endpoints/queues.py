@@ -250,14 +250,14 @@ async def put_queue(call: ApiCall) -> HandlerResult:
     omitted = 0 if call.services.state.level >= feature_levels.ARCHIVE_LIMITS else -1
     no_quota = 0 if call.services.state.level >= feature_levels.QUEUE_QUOTAS else -1
     change = QueueChange(
-        body.state,
-        body.max_concurrency or 0,
-        body.max_concurrency_per_key or 0,
-        _parse_rate(call, body.rate_limit),
-        body.archive_keep_ms or omitted,
-        body.archive_max_bytes or omitted,
-        body.max_pending or no_quota,
-        body.max_bytes or no_quota,
+        state=body.state,
+        max_concurrency=body.max_concurrency or 0,
+        max_concurrency_per_key=body.max_concurrency_per_key or 0,
+        rate_limit=_parse_rate(call, body.rate_limit),
+        archive_keep_ms=body.archive_keep_ms or omitted,
+        archive_max_bytes=body.archive_max_bytes or omitted,
+        max_pending=body.max_pending or no_quota,
+        max_bytes=body.max_bytes or no_quota,
     )
     return await _configure(call, change)
 
@@ -277,14 +277,16 @@ async def update_queue(call: ApiCall) -> HandlerResult:
     body: messages.QueueUpdate = call.body()
     unset = msgspec.UNSET
     change = QueueChange(
-        "" if body.state is unset else body.state,
-        -1 if body.max_concurrency is unset else body.max_concurrency or 0,
-        -1 if body.max_concurrency_per_key is unset else body.max_concurrency_per_key or 0,
-        None if body.rate_limit is unset else _parse_rate(call, body.rate_limit),
-        -1 if body.archive_keep_ms is unset else body.archive_keep_ms or 0,
-        -1 if body.archive_max_bytes is unset else body.archive_max_bytes or 0,
-        -1 if body.max_pending is unset else body.max_pending or 0,
-        -1 if body.max_bytes is unset else body.max_bytes or 0,
+        state="" if body.state is unset else body.state,
+        max_concurrency=-1 if body.max_concurrency is unset else body.max_concurrency or 0,
+        max_concurrency_per_key=-1
+        if body.max_concurrency_per_key is unset
+        else body.max_concurrency_per_key or 0,
+        rate_limit=None if body.rate_limit is unset else _parse_rate(call, body.rate_limit),
+        archive_keep_ms=-1 if body.archive_keep_ms is unset else body.archive_keep_ms or 0,
+        archive_max_bytes=-1 if body.archive_max_bytes is unset else body.archive_max_bytes or 0,
+        max_pending=-1 if body.max_pending is unset else body.max_pending or 0,
+        max_bytes=-1 if body.max_bytes is unset else body.max_bytes or 0,
     )
     if body.reset:
         call.services.require_level(feature_levels.LASTING_OVERRIDES, "`reset`")

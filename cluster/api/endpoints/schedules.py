@@ -317,9 +317,20 @@ def _schedule_view(call: ApiCall, job: Job, fires: int, outcomes: int) -> messag
     executions = list(state.executions_of(job))
     form = call.request.response_format
     view = job_view(
-        call, job, executions, state.key_of(job), form, now_ms, fires=fires, listed=True
+        call,
+        job,
+        executions,
+        key=state.key_of(job),
+        form=form,
+        now_ms=now_ms,
+        fires=fires,
+        listed=True,
     )
-    past = history_views(call, recurrence, executions, outcomes + 1, now_ms) if outcomes else []
+    past = (
+        history_views(call, recurrence, executions, limit=outcomes + 1, now_ms=now_ms)
+        if outcomes
+        else []
+    )
     due_ms = next_due_ms(recurrence, now_ms) or 0
     return messages.ScheduleView(
         job_id=view.job_id,

@@ -83,7 +83,9 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
     is_own = task.owns(job)
     if is_own and task.was_put_elsewhere(job):
         return messages.SchedulePlace(name), None
-    place = messages.SchedulePlace(name, str(job.id), job.version, owner, not is_own)
+    place = messages.SchedulePlace(
+        job_name=name, job_id=str(job.id), version=job.version, owner=owner, is_taken=not is_own
+    )
     return place, job if is_own else None
 
 

@@ -349,7 +349,9 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
         copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
     parser = JobParser(call, request_id, checksummed=True)
     parsed = parser.build(copy, "", app=job.options.app)
-    pending = PendingCreate(call, request_id, parsed, parser.checksum, [*warnings, *of_run])
+    pending = PendingCreate(
+        call, request_id, parsed=parsed, checksum=parser.checksum, warnings=[*warnings, *of_run]
+    )
     await all_results([pending.future])
     return pending.finish()
 

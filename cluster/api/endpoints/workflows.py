@@ -229,7 +229,9 @@ async def get_workflow(call: ApiCall) -> HandlerResult:
         steps = _named_step(call, workflow, wanted)
         rest = None
     else:
-        steps, rest = views.steps_page(state, workflow, (number, place), limit, wanted)
+        steps, rest = views.steps_page(
+            state, workflow, start=(number, place), limit=limit, wanted=wanted
+        )
         if not workflow.subgraphs:  # it was read from the archive without its steps
             rest = (number, place)
     steps, rest = await with_results(call, steps, rest)

@@ -39,11 +39,11 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
     batch = spec.batch
     _check_jitter(plan.timetable, after_ms, prefix)
     return definitions.Options(
-        spec.concurrency_key,
-        as_set(spec.requires),
-        as_set(spec.tags),
-        expires_ms,
-        after_ms,
+        concurrency_key=spec.concurrency_key,
+        requires=as_set(spec.requires),
+        tags=as_set(spec.tags),
+        expires_ms=expires_ms,
+        expires_after_ms=after_ms,
         cleanup_timeout_ms=spec.cleanup_timeout_ms or 0,
         hold_key=spec.hold_key,
         pin=spec.pin,

@@ -176,12 +176,12 @@ class _TimetableParser:
         if former is not None and 0 in unanchored:
             warning = start_warning(former, timetable, now_ms)
         return SchedulePlan(
-            meaning,
-            _NEVER_MS if first_ms is None else first_ms,
-            0,
-            timetable if level >= SCHEDULE_RECORDS else to_level_18(timetable),
-            over,
-            warning and f"{self._field}.start: {warning}",
+            meaning=meaning,
+            first_ms=_NEVER_MS if first_ms is None else first_ms,
+            delay_ms=0,
+            timetable=timetable if level >= SCHEDULE_RECORDS else to_level_18(timetable),
+            over=over,
+            warning=warning and f"{self._field}.start: {warning}",
         )
 
     # --- parts -------------------------------------------------------------------------------

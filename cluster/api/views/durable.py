@@ -89,7 +89,9 @@ def delivered_table(
     table = execution.table
     assert table is not None
     checkpoints = [
-        worker_checkpoint(execution, one, form, _remaining_ms(one, now_ms), caller)
+        worker_checkpoint(
+            execution, one, form, remaining_ms=_remaining_ms(one, now_ms), caller=caller
+        )
         for one in table.checkpoints.values()
         if not one.name.startswith(KEPT_PREFIX)
         and (caller is None or caller.may_resume(execution, one))
@@ -155,16 +157,16 @@ def worker_checkpoint(
     """Render a checkpoint for a worker, with its value exactly as it was sent."""
     reply = reply_in(checkpoint.message) if checkpoint.kind is CheckpointKind.VALUE else None
     return messages.Checkpoint(
-        checkpoint.name,
-        KIND_NAMES[checkpoint.kind],
-        _STATUS_NAMES[checkpoint.status],
-        None if reply else render_value(checkpoint.value, form),
-        remaining_ms,
-        checkpoint.message,
-        _child_id(checkpoint),
-        _child_error(checkpoint, _is_in_another_queue(execution, checkpoint)),
-        checkpoint.call_hash,
-        checkpoint.end_ms,
+        name=checkpoint.name,
+        kind=KIND_NAMES[checkpoint.kind],
+        status=_STATUS_NAMES[checkpoint.status],
+        value=None if reply else render_value(checkpoint.value, form),
+        remaining_ms=remaining_ms,
+        message=checkpoint.message,
+        child_id=_child_id(checkpoint),
+        error=_child_error(checkpoint, _is_in_another_queue(execution, checkpoint)),
+        call_hash=checkpoint.call_hash,
+        end_ms=checkpoint.end_ms,
         acquisition=_acquisition(caller, checkpoint),
         message_id=reply[1] if reply else checkpoint.message_id,
         created_ms=0 if checkpoint.kind is CheckpointKind.VALUE else checkpoint.created_ms,

@@ -39,7 +39,9 @@ class StepContexts:
         """Render one step."""
         parents: list[messages.ParentResult] | None = None
         if subgraph.graph.parent_counts[place] <= INLINE_PARENTS:
-            found, rest = parents_page(subgraph, place, None, INLINE_PARENTS, INLINE_BYTES)
+            found, rest = parents_page(
+                subgraph, place, cursor=None, limit=INLINE_PARENTS, max_bytes=INLINE_BYTES
+            )
             size = sum([_size_of(at, position) for at, position in found])
             fits = rest is None and size <= min(INLINE_BYTES, self._free_bytes)
             if fits and (self._loads_values or not has_stored_result(found)):

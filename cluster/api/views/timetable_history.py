@@ -160,7 +160,16 @@ def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -
             "planned" if waits and not execution.resumes and execution.due_ms > now_ms else "fired"
         )
     waiting_for = waits_of(caller, execution)
-    return messages.FateView(nominal_at, nominal_at, 1, fate, reason, identity, state, waiting_for)
+    return messages.FateView(
+        nominal_at,
+        nominal_at,
+        count=1,
+        fate=fate,
+        reason=reason,
+        execution_id=identity,
+        state=state,
+        waiting_for=waiting_for,
+    )
 
 
 def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> list[Fire]:

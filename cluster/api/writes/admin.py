@@ -182,7 +182,9 @@ async def record_on_any_node(call: ApiCall) -> None:
             elif services.forward and services.state.level >= feature_levels.AUDIT_LOG:
                 body = msgspec.json.encode({"action": action, "node": node})
                 headers = {**request.headers, "content-type": _JSON, "accept": _JSON}
-                response = await services.forward(Request("POST", "/v1/audit", "", headers, body))
+                response = await services.forward(
+                    Request(method="POST", path="/v1/audit", query="", headers=headers, body=body)
+                )
                 if response.status != HTTPStatus.OK:
                     raise Unavailable(f"the leader responded with status {response.status}")
 

@@ -73,7 +73,9 @@ async def move_by_id(
     while len(verdicts) < len(named):
         try:
             start = len(verdicts)
-            verdicts += await _move_some(call, action, named[start:], start, rewind)
+            verdicts += await _move_some(
+                call, action, named=named[start:], start=start, rewind=rewind
+            )
         except (TimeballError, ConsensusError) as error:
             if verdicts:
                 raise OutcomeUnknown(f"{PARTLY_APPLIED} ({error})") from error
@@ -169,7 +171,9 @@ async def move_matching(
         await services.confirm_current()
         moved = letters_moved(services.state.counters)
         complete = services.archive.status().has_all_dead_letters
-        page = await dead_page(call, wanted, after, limit, MAX_ARCHIVED if complete else 0)
+        page = await dead_page(
+            call, wanted, after, limit=limit, archive_limit=MAX_ARCHIVED if complete else 0
+        )
         if after is None and page.history is None:
             services.require_known_queue(wanted.queue)
         handled = await _handled(call, action, [one.execution for one in page.letters])

@@ -139,11 +139,11 @@ async def _fail(
 ) -> ItemResult | Refused:
     services = call.services
     failure = operations.Failure(
-        success.job,
-        success.nominal_ms,
-        success.token,
-        ERROR_TYPE,
-        messages.clip(refusal.detail, messages.MAX_ERROR_MESSAGE),
+        job=success.job,
+        nominal_ms=success.nominal_ms,
+        token=success.token,
+        error_type=ERROR_TYPE,
+        message=messages.clip(refusal.detail, messages.MAX_ERROR_MESSAGE),
         non_retryable=isinstance(refusal, _PERMANENT),
         started_ms=success.started_ms,
         output=success.output,

@@ -77,13 +77,13 @@ def _content_of(row: Row) -> Content:
     names = names_of(row.queue, row.task, schedule, row.step[0] if row.step else 0)
     errors = filter(None, [one.error for one in execution.attempts or ()])
     return Content(
-        row.job,
-        row.nominal_ms,
-        payload,
-        job.idempotency_key,
-        job.partition_key,
-        options.concurrency_key,
-        [*names, *tags],
-        [text for error in errors for text in (error.error_type, error.message)],
-        row.queue,
+        job=row.job,
+        nominal_ms=row.nominal_ms,
+        payload=payload,
+        idempotency_key=job.idempotency_key,
+        partition_key=job.partition_key,
+        concurrency_key=options.concurrency_key,
+        names=[*names, *tags],
+        errors=[text for error in errors for text in (error.error_type, error.message)],
+        queue=row.queue,
     )

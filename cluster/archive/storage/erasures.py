@@ -33,11 +33,24 @@ _JOB_TERM = term(f"state:{JOB}")
 def rows_of(erasure: Erasure, time_ms: int) -> list[Row]:
     """Return the `ERASED` and `REDACTED` rows of an erasure."""
     rows = [
-        Row(0, ERASED, job, nominal_ms or JOB_NOMINAL_MS, time_ms)
+        Row(
+            position=0,
+            state=ERASED,
+            job=job,
+            nominal_ms=nominal_ms or JOB_NOMINAL_MS,
+            finished_ms=time_ms,
+        )
         for job, nominal_ms in RECORD.iter_unpack(erasure.records)
     ]
     rows += [
-        Row(0, REDACTED, job, nominal_ms, time_ms, task=str(child))
+        Row(
+            position=0,
+            state=REDACTED,
+            job=job,
+            nominal_ms=nominal_ms,
+            finished_ms=time_ms,
+            task=str(child),
+        )
         for job, nominal_ms, child in CALL.iter_unpack(erasure.calls)
     ]
     for position, row in enumerate(rows, end_of(erasure.index) - len(rows) + 1):

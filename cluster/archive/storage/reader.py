@@ -348,7 +348,7 @@ class ArchiveReader:
         data = self._blocks.compress(encode(sorted(rows, key=by_position))) if rows else b""
         if lost is None:
             return Piece(after, through, data)
-        return Piece(after, through, data, "lost", lost.through_ms)
+        return Piece(after, through, rows=data, source="lost", lost_ms=lost.through_ms)
 
     def _rows_after(self, after: int) -> Iterator[Row]:
         for blocks in self._blocks.segments_from(after):
@@ -379,6 +379,14 @@ def _merge_groups(parts: Iterable[Any]) -> list[DeadGroup]:
             count = count + known.count
             first_ms = min(first_ms, known.first_ms)
         merged[queue, task, error_type] = DeadGroup(
-            queue, task, error_type, count, first_ms, last_ms, job, nominal_ms, ""
+            queue,
+            task,
+            error_type=error_type,
+            count=count,
+            first_ms=first_ms,
+            last_ms=last_ms,
+            latest_job=job,
+            latest_nominal_ms=nominal_ms,
+            latest_message="",
         )
     return list(merged.values())

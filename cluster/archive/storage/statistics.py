@@ -156,8 +156,8 @@ class Counting:
             for series, cell in sorted(_cells_by_series(list(same_second)).items()):
                 if cell.states:
                     queue, task = self._tracked(second * 1_000, *series)
-                    _spread(cells, cell, SERIES, second * 1_000, queue, task)
-                    _spread(cells, cell, TOTAL, second * 1_000, "", "")
+                    _spread(cells, cell, SERIES, time_ms=second * 1_000, queue=queue, task=task)
+                    _spread(cells, cell, TOTAL, time_ms=second * 1_000, queue="", task="")
         for width in RESOLUTIONS:
             for key, cell in _sampled(backlog, width):
                 cells[key].add(cell)
@@ -288,7 +288,8 @@ def expire(db: sqlite3.Connection, now_ms: int) -> bool:
 def evict(db: sqlite3.Connection) -> bool:
     """Delete the oldest of the narrowest buckets. Return False if there are none."""
     return any(
-        sum(_delete_oldest(db, width, kind, 2**62, 100) for kind in _KINDS) for width in RESOLUTIONS
+        sum(_delete_oldest(db, width, kind, before_ms=2**62, limit=100) for kind in _KINDS)
+        for width in RESOLUTIONS
     )
 
 

@@ -122,7 +122,11 @@ class Changes:
         def edit(members: Members, index: int) -> Members:
             known = members.get(name)
             if known is None:
-                return _place(members, ClusterMember(name, raft, http, False, index), index)
+                return _place(
+                    members,
+                    ClusterMember(name, raft, http=http, votes=False, added_index=index),
+                    index,
+                )
             if (known.raft, known.http) != (raft, http):
                 raise ChangeRefused(
                     f"node {name!r} is already a member, with other addresses; move it instead"

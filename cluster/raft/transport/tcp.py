@@ -186,7 +186,15 @@ class TcpNetwork:
     def hello(self, peer: str) -> Hello:
         nonce = secrets.token_bytes(NONCE_BYTES)
         changed = self._members.index > 0
-        return Hello(VERSION, self.cluster_id, self._founding(), self.name, peer, nonce, changed)
+        return Hello(
+            version=VERSION,
+            cluster_id=self.cluster_id,
+            founding=self._founding(),
+            sender=self.name,
+            receiver=peer,
+            nonce=nonce,
+            members_changed=changed,
+        )
 
     def check_hello(self, hello: Hello) -> Hello:
         if hello.version != VERSION:

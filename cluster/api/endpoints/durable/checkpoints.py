@@ -393,7 +393,13 @@ def _render_write(
     form = call.request.response_format
     checkpoint = worker_checkpoint(execution, stored, form, outcome.remaining_ms, call)
     result = messages.CheckpointResult(
-        shown_id, verdict, status, checkpoint, None, outcome.suspend, outcome.renewed
+        shown_id,
+        verdict,
+        status=status,
+        checkpoint=checkpoint,
+        problem=None,
+        suspend=outcome.suspend,
+        renewed=outcome.renewed,
     )
     state = call.services.state
     leased = state.leased.get(item.token)

@@ -312,7 +312,11 @@ async def list_checkpoints(call: ApiCall) -> messages.CheckpointList:
     elif text:
         matches = [one for one in matches if text in one.name.casefold()]
     found, cursor = _page(
-        call, f"checkpoints {order}", matches, checkpoint_bytes, order == "newest"
+        call,
+        kind=f"checkpoints {order}",
+        records=matches,
+        size_of=checkpoint_bytes,
+        backwards=order == "newest",
     )
     return messages.CheckpointList(
         checkpoints=[checkpoint_view(call, table, one, form) for one in found],

@@ -107,7 +107,11 @@ async def declare_queue(
     actual = settings_of(services, queue)[0]
     detail = _overridden(state.declarations.queues.get(queue, known).overridden_in(actual))
     return DeclarationResult(
-        queue, "changed" if known.has_limits else "created", "", change, detail
+        name=queue,
+        status="changed" if known.has_limits else "created",
+        job_id="",
+        description=change,
+        detail=detail,
     )
 
 
@@ -128,7 +132,13 @@ async def declare_limit(
     if rejection := await _change(rule, wanted, label, operation):
         return rejection
     change = _difference(known.declared or Allowance(), allowance)
-    return DeclarationResult(label, "changed" if known.declared else "created", "", change, detail)
+    return DeclarationResult(
+        name=label,
+        status="changed" if known.declared else "created",
+        job_id="",
+        description=change,
+        detail=detail,
+    )
 
 
 async def _change(

@@ -160,10 +160,10 @@ class Reconciler:
             return PreconditionFailed(schedule_rules.CHANGED_MEANWHILE)
         return change_error(
             changed,
-            self._call.request,
-            self._call.job(changed.job),
-            queue,
-            self._call.services.state,
+            request=self._call.request,
+            job=self._call.job(changed.job),
+            queue=queue,
+            state=self._call.services.state,
         )
 
     async def _owned(self, prune: messages.Prune, declared: int) -> list[DeclarationResult]:
@@ -257,7 +257,13 @@ def result_for(
     """Return a result that describes the job as it is now."""
     if job is None or job.timetable is None:
         return DeclarationResult(name, status, detail=detail)
-    return DeclarationResult(name, status, str(job.id), describe_timetable(job.timetable), detail)
+    return DeclarationResult(
+        name,
+        status,
+        job_id=str(job.id),
+        description=describe_timetable(job.timetable),
+        detail=detail,
+    )
 
 
 async def recurring_jobs(services: Services, after: str = "") -> AsyncIterator[Job]:

@@ -62,7 +62,9 @@ def _note(call: ApiCall, subject: Subject, status: str, detail: str) -> None:
         title = f"{which} declaration of {kind} {name} is not in effect"
         detail = clip(f"{detail[:1].upper()}{detail[1:]}.", 500)
         id_ = name if kind in ("queue", "limit") else None
-        finding = Finding(_SEVERITIES[status], title, detail, _PAGES[kind], id_)
+        finding = Finding(
+            severity=_SEVERITIES[status], title=title, detail=detail, subject=_PAGES[kind], id=id_
+        )
         # A key cannot put findings before the keys of a queue that it may not use.
         is_own = may_use_subject(call, subject)
         known.pop(subject, None)

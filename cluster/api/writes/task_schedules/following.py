@@ -195,12 +195,12 @@ def _put_of(
     has_moved = of_task.queue != home or (job is not None and job.queue != home)
     has_records = call.services.state.level >= feature_levels.SCHEDULE_RECORDS
     return TaskPut(
-        home,
-        tuple(sorted(set(of_task.given))),
-        "" if may_leave else declared_in,
-        name if len(name) <= MAX_NAME_CHARS else "",
-        of_task.app_queue,
-        of_task.queue if has_moved and has_records else "",
+        home=home,
+        given=tuple(sorted(set(of_task.given))),
+        declared_in="" if may_leave else declared_in,
+        name=name if len(name) <= MAX_NAME_CHARS else "",
+        app_queue=of_task.app_queue,
+        put_in=of_task.queue if has_moved and has_records else "",
     )
 
 
