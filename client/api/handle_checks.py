@@ -77,6 +77,7 @@ def explain_mistakes(*classes: type[Any]) -> None:
     """Add the warnings and hints to these classes of handles."""
     for cls in classes:
         hints.explain_attributes(cls, "a job", hints.JOB_ATTRIBUTES)
-        cls.status, cls.state = _Status(getattr(cls, "status", None)), _State(cls.state)
+        cls.status = _Status(getattr(cls, "status", None))
+        cls.state = _State(cls.state)
         for name in vars(cls).keys() & {"result", "cancel", "reschedule"}:
             setattr(cls, name, hints.explains_keywords(getattr(cls, name)))

@@ -121,7 +121,9 @@ def warn_of_moved_task(jobs: messages.Unserved) -> None:
     logging.getLogger("timeball.client").warning(
         "jobs of task %r wait in its former queue %r, where no worker takes them: move them with "
         "`timeball job move %s`",
-        *(jobs.task, jobs.queue, options),
+        jobs.task,
+        jobs.queue,
+        options,
     )
 
 

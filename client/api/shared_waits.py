@@ -126,4 +126,5 @@ class SharedWaits:
             self._unshared_until_ms = self._now_ms() + _UNSHARED_MS
             for wait in self._waits.copy():
                 self._release(wait, None)
-        self._checked_ms, self._unfinished = self._now_ms(), len(self._waits)
+        self._checked_ms = self._now_ms()
+        self._unfinished = len(self._waits)

@@ -1,4 +1,10 @@
-"""Client methods that move large values to the object store and back, and that clean it up."""
+"""Client methods that move large values to the object store and back, and that clean it up.
+
+A request has a *reference* with the value's hash in place of a large value, which is uploaded
+first. User data that looks like a reference is *escaped*. An erase may delete a value between its
+check and the request. So an erase raises the *barrier*, a number in the log, and the leader refuses
+a request whose values were checked under an older one. Its sender then uploads them again.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +65,7 @@ MAX_SEARCH_MS = 3_600_000
 _MAX_INLINE_REQUEST_BYTES = messages.MAX_BODY_BYTES - SMALL_VALUE_BYTES
 _VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
 _GIVE_UP: ContextVar[GiveUpPolicy | None] = ContextVar("timeball_store_give_up", default=None)
-"""Replaces the client's time limit for the store; see `_limited`."""
+"""Replaces the client's time limit for the store; see `_giving_up`."""
 
 
 class _Moved(NamedTuple):
@@ -210,7 +216,8 @@ class StoreCalls(BaseClient):
         limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
         by_ms = call_deadline.limit(self._policy.now_ms() + limit_ms)
         fields = references.fields_of(call.body)
-        move = partial(self._move_values, fields, call.traffic is not TrafficClass.LEASES, by_ms)
+        escapes = call.traffic is not TrafficClass.LEASES  # a worker has escaped its own values
+        move = partial(self._move_values, fields, escapes, by_ms)
         moved = await move()
         while True:
             left_ms = by_ms - self._policy.now_ms()
@@ -243,7 +250,9 @@ class StoreCalls(BaseClient):
             and not item.reply_to
         )
         by_ms = self._policy.now_ms() + self.timeout_ms
-        changed, _, objects = await self._move_values(fields, True, by_ms, is_step)
+        changed, _, objects = await self._move_values(
+            fields, escapes=True, by_ms=by_ms, is_private=is_step
+        )
         if changed is None:
             return item
         encoded = {name: _Referring(encode(value)) for name, value in changed.items()}
@@ -254,11 +263,14 @@ class StoreCalls(BaseClient):
 
     async def _as_if_stored(self, request: messages.Request) -> Any:
         """Return a request with references in place of its large values, but upload nothing."""
-        if not needs_store(body := encode_request(request)) or not (
-            store := await self._find_store()
-        ):
+        body = encode_request(request)
+        if not needs_store(body):
             return request
-        inline_bytes = _inline_bytes(store, fields := references.fields_of(body))
+        store = await self._find_store()
+        if store is None:
+            return request
+        fields = references.fields_of(body)
+        inline_bytes = _inline_bytes(store, fields)
         return Extraction(moves=True, escapes=True, inline_bytes=inline_bytes).request(fields)
 
     async def _move_values(

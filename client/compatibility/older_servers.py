@@ -210,7 +210,8 @@ def without_apps(body: bytes | None, error: TimeballError) -> bytes | None:
         return None
     request = msgpack.decode(body)
     for job in (request, *(request.get("jobs") or ())):
-        headers = call.get("headers") if is_call(call := job.get("payload")) else None
+        call = job.get("payload")
+        headers = call.get("headers") if is_call(call) else None
         if isinstance(headers, dict) and headers.pop(APP_HEADER, None) and not headers:
             del call["headers"]
             if (rule := job.get("idempotency")) and rule.get("ignore_headers"):

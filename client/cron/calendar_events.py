@@ -47,8 +47,11 @@ def _equivalent(event: re.Match[str]) -> str:
     if "*" not in (day, weekdays):  # systemd requires both, and cron either
         if day not in _WEEKS or not weekdays.isalpha():
             return ""
-        day, weekdays = "*", weekdays + _WEEKS[day]
-    expression = " ".join([second] * (second != "0") + [minute, hour, day, month, weekdays])
+        weekdays += _WEEKS[day]
+        day = "*"
+    expression = f"{minute} {hour} {day} {month} {weekdays}"
+    if second != "0":
+        expression = f"{second} {expression}"
     try:
         parse_fields(expression, second="0")
     except TimetableError:

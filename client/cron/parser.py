@@ -64,7 +64,8 @@ class CronFields(NamedTuple):
     months: tuple[int, ...]
     days_of_week: DaysOfWeek
     both_days: bool
-    """Whether a day must match both day fields: one of them begins with `*` or is `?`."""
+    """Whether a day must match both day fields: one of them begins with `*` or is `?`. Otherwise
+    either field suffices, as in Vixie cron."""
     is_wildcard: bool
     """Whether second, minute or hour begins with `*`."""
 
@@ -157,6 +158,7 @@ def _days_of_month(text: str) -> DaysOfMonth:
 
 
 def _days_of_week(text: str) -> DaysOfWeek:
+    """Parse the field. Both 0 and 7 are Sunday, hence each `% 7`."""
     field = _DAY_OF_WEEK
     numbers: set[int] = set()
     nth: set[tuple[int, int]] = set()
@@ -191,7 +193,12 @@ def _span(field: _Field, item: str) -> range:
     else:
         first, dash, last = span.partition("-")
         low = _value(field, first)
-        high = _value(field, last) if dash else (field.high if slash else low)
+        if dash:
+            high = _value(field, last)
+        elif slash:  # `a/n` runs from a to the end of the field
+            high = field.high
+        else:
+            high = low
         if low > high:
             raise expression_error(
                 f"{field.name}: the range {span} runs backwards; split it into "
@@ -200,6 +207,7 @@ def _span(field: _Field, item: str) -> range:
     if not slash:
         return range(low, high + 1)
     step = _number(field, step_text)
+    # A longer step would select only the first value: `*/90` does not mean every 90 minutes.
     if not 1 <= step <= max(1, high - low):
         raise expression_error(
             f"{field.name}: the step of {item} is out of range; "

@@ -77,6 +77,13 @@ def _expression(frequency: str, by: dict[str, str], time: tuple[str, str]) -> st
     return expression
 
 
+def _day_of_month(day: int) -> str:
+    """Spell a BYMONTHDAY for cron. -1 is the last day (`L`), so -2 is `L-1`."""
+    if day > 0:
+        return str(day)
+    return "L" if day == -1 else f"L{day + 1}"
+
+
 def _days(frequency: str, by: dict[str, str], month: str) -> tuple[str, str]:
     """Return both day fields, and remove the parts that they express from `by`."""
     is_monthly = frequency == "MONTHLY" or (frequency == "YEARLY" and month != "*")
@@ -84,8 +91,7 @@ def _days(frequency: str, by: dict[str, str], month: str) -> tuple[str, str]:
         if "BYMONTHDAY" not in by and frequency not in (*_SHORT, "DAILY"):
             raise ValueError("the day is that of DTSTART")
         days = map(int, by.pop("BYMONTHDAY").split(",")) if "BYMONTHDAY" in by else ()
-        items = (str(day) if day > 0 else "L" if day == -1 else f"L{day + 1}" for day in days)
-        return ",".join(items) or "*", "*"
+        return ",".join(map(_day_of_month, days)) or "*", "*"
     weekdays = by.pop("BYDAY")
     if frequency == "MONTHLY" and "BYSETPOS" in by:
         position = by.pop("BYSETPOS")

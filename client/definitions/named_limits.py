@@ -1,4 +1,9 @@
-"""`Limit`: a named limit in code, and how a call gives it a key and a cost."""
+"""`Limit`: a named limit in code, and how a call gives it a key and a cost.
+
+The caller computes both, and sends them beside the payload as a `LimitUse`. Lists and logs mask a
+task's sensitive arguments, but show keys and costs as they are. So a key or a cost that repeats
+such an argument is refused. A `Masker` has a call's sensitive values, and recognises them.
+"""
 
 from __future__ import annotations
 
@@ -78,8 +83,11 @@ class Limit:
         self._cost: float | _FromCall = 1
 
     def __repr__(self) -> str:
-        key = getattr(self._key, "text", self._key)
-        shown = "" if key is None else f" {'key' if key is self._key else 'per'} {key!r}"
+        shown = ""
+        if isinstance(self._key, _FromCall):
+            shown = f" per {self._key.text!r}"
+        elif self._key is not None:
+            shown = f" key {self._key!r}"
         return f"<limit {self.name!r}{shown}, cost {getattr(self._cost, 'text', self._cost)}>"
 
     def per(self, argument: str | Callable[..., object], /) -> Limit:
@@ -178,10 +186,16 @@ class Limit:
         key = self._key
         cost = self._cost
         if any(isinstance(each, _FromCall) and not each.is_path for each in (key, cost)):
+            # A node can follow a path, but cannot run a Python function.
             return TaskLimit(self.name, sensitive=self.sensitive, computed=True)
-        key, key_from = ("", key.text) if isinstance(key, _FromCall) else (key or "", "")
-        cost, cost_from = (1, cost.text) if isinstance(cost, _FromCall) else (_rounded(cost), "")
-        return TaskLimit(self.name, key, cost, key_from, cost_from, self.sensitive)
+        return TaskLimit(
+            name=self.name,
+            key="" if isinstance(key, _FromCall) else key or "",
+            cost=1 if isinstance(cost, _FromCall) else _rounded(cost),
+            key_from=key.text if isinstance(key, _FromCall) else "",
+            cost_from=cost.text if isinstance(cost, _FromCall) else "",
+            sensitive=self.sensitive,
+        )
 
     @property
     def _cost_argument(self) -> str | None:
@@ -255,11 +269,12 @@ class Limit:
         else:
             text = self._part(value)
         encoded = text.encode(errors="surrogatepass")
-        if text and self.sensitive:
+        if text and self.sensitive:  # the empty key, of jobs without one, stays empty
             return hashlib.sha256(encoded).hexdigest()
         readable = text.encode(errors="replace").decode()
         if readable == text and len(text) <= MAX_LIMIT_KEY:
             return text
+        # The digest keeps apart the keys that differ only after the cut, or in a lone surrogate.
         return f"{readable[: MAX_LIMIT_KEY - 33]}#{hashlib.sha256(encoded).hexdigest()[:32]}"
 
     def _part(self, value: object) -> str:
@@ -269,7 +284,7 @@ class Limit:
             return ""
         if isinstance(value, str):
             return str.__str__(value)
-        if isinstance(value, bool):
+        if isinstance(value, bool):  # before the integers, which include it
             return "true" if value else "false"
         if isinstance(value, numbers.Integral):
             return str(int(value))

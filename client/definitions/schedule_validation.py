@@ -39,7 +39,8 @@ def validate_schedule(schedule: Schedule) -> list[str]:
     Raises:
         InvalidRequest: A put would be refused. Its `errors` have the field and the reason.
     """
-    hints = [f"schedule.{hint}"] if (hint := month_day_hint(schedule)) else []
+    hint = month_day_hint(schedule)
+    hints = [f"schedule.{hint}"] if hint else []
     request = normalized(SchedulePreview(schedule=schedule))
     document = msgspec.to_builtins(request, enc_hook=repr)
     try:
@@ -57,7 +58,8 @@ def validate_schedule(schedule: Schedule) -> list[str]:
     for field, part in parts.items():
         if expression := getattr(part, "expression", None):
             _check_expression(expression, f"{field}.expression")
-        if (zone := getattr(part, "time_zone", None)) and (names := _zone_names()):
+        zone = getattr(part, "time_zone", None)
+        if zone and (names := _zone_names()):
             canonical_zone(zone, f"{field}.time_zone", names)
     return list(dict.fromkeys(hints + warnings_for(request)))
 

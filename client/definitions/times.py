@@ -53,7 +53,7 @@ def duration_ms(value: Duration | float | None, field: str) -> int:
     """
     if isinstance(value, timedelta):
         whole, rest = divmod(value, _MILLISECOND)  # `timedelta.max` cannot be negated
-        return whole + bool(rest)
+        return whole + 1 if rest else whole
     if isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value):
         return math.ceil(value)
     raise TypeError(f"{field}: expected milliseconds or a timedelta, got {value!r}")
@@ -150,14 +150,14 @@ def normalized(message: T, prefix: str = "") -> T:
 
 def all_normalized(messages: Sequence[T]) -> Sequence[T]:
     """Apply `normalized` to each. Most batches need no change, which is checked field by field."""
-    if len(kinds := set(map(type, messages))) == 1:
-        for name, convert, default in _time_fields(kinds.pop()):
-            others = [x for x in map(attrgetter(name), messages) if x is not default]
-            if not all(map(_is_wire_form, others, repeat(convert))):
-                break
-        else:
-            return messages
-    return list(map(normalized, messages))
+    kinds = set(map(type, messages))
+    if len(kinds) != 1:
+        return list(map(normalized, messages))
+    for name, convert, default in _time_fields(kinds.pop()):
+        others = [x for x in map(attrgetter(name), messages) if x is not default]
+        if not all(map(_is_wire_form, others, repeat(convert))):
+            return list(map(normalized, messages))
+    return messages
 
 
 def _is_wire_form(value: Any, convert: _Convert) -> bool:

@@ -189,7 +189,8 @@ class _EveryOrInterval(PlainDurations):
             given = {name: keywords.pop(name, None) for name in INTERVAL_OPTIONS}
             options = {k: v for k, v in given.items() if v is not None and v is not False}
             if "months" in options and "time_zone" not in options:
-                first = (args[1:] and args[1]) or keywords.get("anchor") or keywords.get("start")
+                anchor = args[1] if len(args) > 1 else None
+                first = anchor or keywords.get("anchor") or keywords.get("start")
                 zone = first.tzinfo if isinstance(first, datetime) else None
                 options["time_zone"] = getattr(zone, "key", getattr(zone, "zone", None))
             return PlainDurations.__call__(

@@ -142,9 +142,9 @@ def explain_encoding(value: Any, encode: Callable[[Any], bytes]) -> tuple[str, s
                 path = path + step
                 value = part
                 break
-        else:
+        else:  # all its parts can be encoded, so the fault is in this value itself
             break
-    else:
+    else:  # there is no innermost part, so only the outermost field is named
         return path.split(".")[1][:MAX_FIELD] if "." in path else "", _TOO_DEEP
     if isinstance(value, str):
         detail = "a string contains a lone surrogate, which is not valid Unicode; send bytes"

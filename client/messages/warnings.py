@@ -30,7 +30,8 @@ _DAY_NUMBER = re.compile(r"(?<![#/0-9])[0-9]+")
 
 def warnings_for(request: Request, prefix: str = "") -> list[str]:
     """Return the warnings about a request, each as ``field: what is suspicious``."""
-    found = [prefix + hint] if (hint := month_day_hint(request)) else []
+    hint = month_day_hint(request)
+    found = [prefix + hint] if hint else []
     for name in request.__struct_fields__:
         if name not in INSTANT_FIELDS and name not in SCHEDULE_FIELDS and name != "expression":
             continue
@@ -39,9 +40,11 @@ def warnings_for(request: Request, prefix: str = "") -> list[str]:
             field = f"{prefix}{name}[{index}]" if isinstance(value, list) else prefix + name
             if isinstance(item, Request):
                 found += warnings_for(item, f"{field}.")
-            elif (isinstance(item, int) and (hint := epoch_seconds_hint(item))) or (
-                name == "expression" and (hint := expression_hint(item, field))
-            ):
+                continue
+            hint = epoch_seconds_hint(item) if isinstance(item, int) else ""
+            if not hint and name == "expression":
+                hint = expression_hint(item, field)
+            if hint:
                 found.append(f"{field}: {hint}")
     return found
 

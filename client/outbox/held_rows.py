@@ -36,7 +36,7 @@ def treat_as_committed(
     databases: Iterable[Database], rows: Sequence[table.NewRow], is_open: Callable[[], bool]
 ) -> None:
     """Treat rows as committed in these databases, for as long as their transaction `is_open`."""
-    for guard in guards.ACTIVE[-1:]:
+    for guard in guards.ACTIVE[-1:]:  # the innermost, from a copy that no other thread can empty
         named = {each.name: each for each in databases}
         link = next(filter(None, map(_link_of, named.values())), None) or _in_memory()
         for statement in table.inserts(link.dialect, rows):

@@ -170,9 +170,9 @@ class Outbox:
 
 def as_outboxes(given: Outbox | Sequence[Outbox] | None) -> tuple[Outbox, ...]:
     """Check the `outbox` argument of an app. Raises TypeError."""
-    outboxes = (
-        () if given is None else tuple(given) if isinstance(given, list | tuple) else (given,)
-    )
+    if given is None:
+        return ()
+    outboxes = tuple(given) if isinstance(given, list | tuple) else (given,)
     for each in outboxes:
         if not isinstance(each, Outbox):
             raise TypeError(f"expected Outbox(database), got {type(each).__name__}")

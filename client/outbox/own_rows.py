@@ -88,7 +88,9 @@ class _OwnRows:
             self._paused_until_s = time.monotonic() + _FAILED_S
             log.info(
                 "this process leaves its rows in the outbox of %s to the relay for %g s: %s",
-                *(self._database.name, _FAILED_S, describe(error)),
+                self._database.name,
+                _FAILED_S,
+                describe(error),
             )
         finally:
             self.has_ended = True

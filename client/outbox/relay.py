@@ -127,17 +127,20 @@ class Relay:
             if refused := table.count("refused"):
                 log.warning(
                     "the outbox of %s has %d refused rows; see `timeball outbox list`",
-                    *(self._database.name, refused),
+                    self._database.name,
+                    refused,
                 )
 
     def _failed(self, error: Exception) -> None:
         self._retry_s = min(max(2 * self._retry_s, _MIN_RETRY_S), _MAX_RETRY_S)
         kind = type(error).__name__
         if kind != self._error or time.monotonic() >= self._logged_s + _REPEAT_LOG_S:
-            self._error, self._logged_s = kind, time.monotonic()
+            self._error = kind
+            self._logged_s = time.monotonic()
             log.error(
                 "cannot relay the outbox of %s, and keeps trying: %s",
-                *(self._database.name, describe(error)),
+                self._database.name,
+                describe(error),
             )
 
     def _recovered(self) -> None:

@@ -182,7 +182,10 @@ class Sender:
                     log.error(
                         "the cluster refused outbox row %s (%r in queue %r): %s; the row is kept, "
                         "see `timeball outbox list`",
-                        *(row.key, row.name, row.queue, error),
+                        row.key,
+                        row.name,
+                        row.queue,
+                        error,
                     )
                 else:
                     waiting[row.queue] = error
@@ -214,8 +217,11 @@ def _without_of_task(rows: Sequence[NewRow], error: errors.TimeballError) -> lis
 
 def _created_id(row: StoredRow) -> str:
     """Return the id of a row's job or workflow; "" if it has created neither."""
-    job, workflow = (row.result.job, row.result.workflow) if row.result else (None, None)
-    return job.job_id if job else workflow.workflow_id if workflow else ""
+    if not row.result:
+        return ""
+    if row.result.job:
+        return row.result.job.job_id
+    return row.result.workflow.workflow_id if row.result.workflow else ""
 
 
 def describe(error: Exception) -> str:

@@ -61,7 +61,8 @@ class Sources:
         result = self
         if any(self._sources.get(name) for name in new):
             result = Sources()
-            result._specs, result._installed = dict(self._specs), set(self._installed)
+            result._specs = dict(self._specs)
+            result._installed = set(self._installed)
             result._sources = {x: each for x, each in self._sources.copy().items() if x in loaded}
         for name in new:
             result._specs[name] = specs[name]
@@ -126,7 +127,8 @@ def _read(name: str, packages: frozenset[str] | set[str]) -> Source | None:
         return None
     with suppress(ImportError, OSError, ValueError):
         if variables := _variables(sys.modules.get(name)):
-            file, loader = variables.get("__file__"), variables.get("__loader__")
+            file = variables.get("__file__")
+            loader = variables.get("__loader__")
             package = getattr(variables.get("__spec__"), "parent", "")
             is_package = "__path__" in variables
         elif (spec := _find(name)) is not None:
@@ -152,7 +154,11 @@ def _find(name: str) -> ModuleSpec | None:
     if not (parent := name.rpartition(".")[0]):
         return importlib.util.find_spec(name)
     outer = _variables(sys.modules.get(parent)).get("__spec__") or _find(parent)
-    for directory in (outer and outer.submodule_search_locations) or ():
-        if (finder := pkgutil.get_importer(directory)) and (spec := finder.find_spec(name)):
+    if not outer:
+        return None
+    for directory in outer.submodule_search_locations or ():
+        finder = pkgutil.get_importer(directory)
+        spec = finder.find_spec(name) if finder else None
+        if spec:
             return spec
     return None

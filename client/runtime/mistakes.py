@@ -57,7 +57,7 @@ def reporting_to_test(*, has_workers: bool = False) -> Iterator[None]:
 
 def report_to_test(text: str) -> None:
     """In a pytest fixture, also issue a mistake that is otherwise only logged. Never raises."""
-    for test in _tests[-1:]:
+    for test in _tests[-1:]:  # the innermost, from a copy that no other thread can empty
         try:
             warn_of_mistake(text)
         except UsageWarning as error:

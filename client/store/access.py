@@ -285,17 +285,20 @@ class StoreAccess:
                     now_ms = policy.now_ms()
                 for ended in [each for each in attempts if each.future.done()]:
                     attempts.remove(ended)
-                    if not isinstance(error := ended.future.exception(), OSError):
+                    error = ended.future.exception()
+                    if not isinstance(error, OSError):
                         self._health.set(operation, "")
                         return ended.future.result().pop()
-                    cause, problem = error, f"the store {self.store.name} failed: {error}"
+                    cause = error
+                    problem = f"the store {self.store.name} failed: {error}"
                     if isinstance(error, PermissionError) and not self._give_up.retries_refusals:
                         raise StoreUnavailable(problem) from cause
                     is_outage |= now_ms - began_ms >= _OUTAGE_MS
                     self._report(operation, problem, is_outage)
                     if ended is latest:
                         retry_ms = now_ms + max(policy.backoff.draw_ms(failures, policy.rng), 1)
-                        latest, failures = None, failures + 1
+                        latest = None
+                        failures += 1
                 made = sum(each.steps for each in attempts)
                 if made != steps or latest is None or not latest.steps:
                     steps = made
@@ -307,7 +310,8 @@ class StoreAccess:
                     problem += f"no visible progress for {stall_ms / 1_000:.1f} s"
                     self._report(operation, problem, is_outage)
                     _threads.get().set_aside(latest)
-                    latest, stall_ms = None, 2 * stall_ms
+                    latest = None
+                    stall_ms *= 2
                 self._give_up.check(is_outage or operation in self._health.problems)
         finally:
             for each in attempts:

@@ -117,7 +117,10 @@ def configured_store() -> Store | None:
     """Return the store of an app, or else that of the environment. Raises ValueError."""
     if _of_apps:
         return open_store(next(iter(_of_apps.values())))
+    text = os.environ.get(STORE_VARIABLE)
+    if not text:
+        return None
     try:
-        return open_store(text) if (text := os.environ.get(STORE_VARIABLE)) else None
+        return open_store(text)
     except ValueError as error:
         raise ValueError(f"{STORE_VARIABLE}: {error}") from None

@@ -33,6 +33,7 @@ _LITERAL = STORED_MARK + b"="
 """Starts a `$stored` that holds its value itself: data that would look like a reference."""
 _DIGEST_BYTES = 32
 _MIN_ARGUMENT_BYTES = 256
+"""A smaller argument is not moved to make room for others: its reference would save little."""
 _MAX_ARGUMENTS_BYTES = MAX_PAYLOAD_BYTES - 2 * SMALL_VALUE_BYTES
 """Leaves room in a payload for the types, the headers and the names of its arguments."""
 _OBJECTS = ("job", "workflow", "schedule", "message")
@@ -129,7 +130,10 @@ class Extraction:
         return changed
 
     def _nested(self, raw: Raw) -> Any:
-        return self.request(fields) if needs_store(raw) and (fields := fields_of(raw)) else raw
+        if not needs_store(raw):
+            return raw
+        fields = fields_of(raw)
+        return self.request(fields) if fields else raw
 
     def _payload(self, raw: Raw, paths: list[list[str]]) -> Any:
         call: dict[str, Any] = fields_of(raw)
@@ -149,18 +153,20 @@ class Extraction:
         """Move the largest arguments until the others fit, in a payload with `groups` of them."""
         changed: dict[Any, Any] = dict(args)
         if "call" in args and _is_django_call(call := fields_of(args["call"])):
-            positional = self._arguments(dict(enumerate(_items_of(call["args"]))), [], 2)
-            named = self._arguments(fields_of(call["kwargs"]), [], 2)
+            positional = self._arguments(dict(enumerate(_items_of(call["args"]))), [], groups=2)
+            named = self._arguments(fields_of(call["kwargs"]), [], groups=2)
             return changed | {"call": call | {"args": list(positional.values()), "kwargs": named}}
         left = sum(map(len, args.values()))
         room = min(self._inline_bytes, _MAX_ARGUMENTS_BYTES // groups)
+        # The name breaks ties, so that the order of the keywords does not change the payload.
         for name, raw in sorted(args.items(), key=lambda item: (-len(item[1]), item[0])):
             # What debouncing compares must not depend on the other arguments.
             may_move = [name] not in paths and name != "$inputs" and len(raw) > _MIN_ARGUMENT_BYTES
             is_moved = len(raw) > room or (may_move and left > room)
             inner = [path[1:] for path in paths if path[0] == name]
             changed[name] = self._value(f"args.{name}", raw, inner, is_moved)
-            left -= len(raw) if is_moved else 0
+            if is_moved:
+                left -= len(raw)
         return changed
 
     def _value(
@@ -177,7 +183,8 @@ class Extraction:
         if not self._moves:
             return raw
         data = memoryview(raw)
-        self.objects[digest := hashlib.sha256(data).digest()] = data
+        digest = hashlib.sha256(data).digest()
+        self.objects[digest] = data
         reference = {STORED_KEY: STORED_MARK + digest, STORED_SIZE_KEY: len(raw)}
         return _parts(raw, paths or []) | reference
 
@@ -188,8 +195,11 @@ def _is_encoded_reference(raw: Raw) -> bool:
 
 
 def _parts(raw: Raw, paths: list[list[str]]) -> dict[str, Any]:
+    """Return the fields of a value that these paths lead to, nested as they are in it."""
     parts: dict[str, Any] = {}
-    for name, inner in fields_of(raw).items() if any(paths) else ():
+    if not any(paths):
+        return parts
+    for name, inner in fields_of(raw).items():
         if below := [path[1:] for path in paths if path[:1] == [name]]:
             parts[name] = _parts(inner, below) if all(below) else inner
     return parts

@@ -158,7 +158,8 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
                 f"app {name!r}: the version must be a string that makes {VERSION_RULE}; "
                 f"got {version!r}"
             )
-        for setting in defaults.keys() & _CONNECTION:
+        if misplaced := defaults.keys() & _CONNECTION:
+            setting = misplaced.pop()
             raise TypeError(f"app {name!r} has no {setting}: pass it to timeball.client.configure")
         refuse_keywords(f"app {name!r}", defaults, CONSTRUCTOR_KEYWORDS["App"])
         if isinstance(include, str):
@@ -428,8 +429,8 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             ValueError: `size` or `wait` is out of range, or the name is taken.
         """
         batch, paths = checked_batch(size, wait, per)
-        for option in options.keys() & {"schedule", "batch"}:
-            raise TypeError(f"a batch task takes no {option}: its jobs each need an item")
+        if refused := options.keys() & {"schedule", "batch"}:
+            raise TypeError(f"a batch task takes no {refused.pop()}: its jobs each need an item")
         given = with_ms_names(options, TaskKeywords.__annotations__)
         make = partial(BatchTask, batch=batch, per=paths)
         return cast("BatchDecorator", partial(self._define, name, aliases, given, make=make))

@@ -163,7 +163,10 @@ class BatchTask(Task[[T], R]):
         for job, result in zip(live, results, strict=True):
             if job.follow_ups is not None and not isinstance(result, BaseException):
                 try:
-                    job.follow_ups.finish_blocking() if blocking else await job.follow_ups.finish()
+                    if blocking:
+                        job.follow_ups.finish_blocking()
+                    else:
+                        await job.follow_ups.finish()
                 except Exception as error:  # noqa: BLE001 (the other jobs must not run again)
                     outcomes[job.token] = error
                     continue
@@ -319,9 +322,12 @@ def checked_batch(size: object, wait: object, per: object) -> tuple[Batch, tuple
         raise ValueError(f"the size of a batch must be 1 to {MAX_BATCH}, got {size!r}")
     if not isinstance(wait, timedelta):
         raise TypeError(f"the wait of a batch takes a timedelta, got {wait!r}")
-    if not 0 <= (wait_ms := wait // timedelta(milliseconds=1)) <= MAX_DELAY_MS:
+    wait_ms = wait // timedelta(milliseconds=1)
+    if not 0 <= wait_ms <= MAX_DELAY_MS:
         raise ValueError(f"the wait of a batch is out of range, got {wait!r}")
-    paths = tuple(per) if isinstance(per, list | tuple) else () if per is None else (per,)
+    if per is None:
+        return Batch(size, wait_ms), ()
+    paths = tuple(per) if isinstance(per, list | tuple) else (per,)
     if not all(isinstance(path, str) and path for path in paths):
         raise TypeError(f'per takes names of fields of the item, such as "index"; got {per!r}')
     return Batch(size, wait_ms), paths

@@ -49,7 +49,8 @@ class CallShape:
     def _flat(self, bound: inspect.BoundArguments) -> dict[str, Any]:
         sent = bound.arguments
         others = sent.pop(self.others, {})
-        for name in others.keys() & self.signature.parameters.keys() - {self.others}:
+        if clashing := others.keys() & (self.signature.parameters.keys() - {self.others}):
+            name = clashing.pop()
             raise TypeError(
                 f"the keyword {name!r} is also the name of a parameter that takes positional "
                 "arguments; pass those as in a call, or rename that parameter"

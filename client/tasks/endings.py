@@ -95,7 +95,8 @@ def reaction_of(task: Any) -> Reaction:
     if not ending_parameter(task._parameters):
         raise TypeError(f"{what}: it must take one argument, as in def ended(ending: Ending)")
     given = {name: value for name, value in task.options.items() if value is not None}
-    for name in sorted(given.keys() & _REFUSED):
+    if refused := given.keys() & _REFUSED:
+        name = min(refused)
         raise TypeError(f"{what}: it runs once for each ending, at once, so remove its {name}")
     limits = as_limits(given.get("limits"))
     try:

@@ -162,7 +162,10 @@ class WaitingSender:
             # A warning, because a script that has not set up logging shows nothing lower.
             _log.warning(
                 "%s: submitted %d of %d jobs, and waiting for room (%s)",
-                *(self._task, self._submitted, self._total, problem.detail),
+                self._task,
+                self._submitted,
+                self._total,
+                problem.detail,
             )
         pause_ms = min(max(self._stalled_ms, _MIN_PAUSE_MS), _MAX_PAUSE_MS)
         guards.before_wait()

@@ -81,7 +81,8 @@ def limits_of_call(
     limits = as_limits(limits)
     arguments = {k: v for k, v in {**parameters.defaults, **sent}.items() if k not in later}
     for limit in limits:
-        for name in set(later).intersection(getattr(limit, "arguments", ())):
+        if unknown := set(later).intersection(getattr(limit, "arguments", ())):
+            name = unknown.pop()
             raise TypeError(
                 f"limit {limit.name!r} uses the argument {name!r}, which is another step's output "
                 "and so not known yet; use with_options(limits=...), or run.acquire in the task"

@@ -169,7 +169,8 @@ def checked_options(
     `others` are the caller's own keywords, which the error for an unknown one lists too.
     """
     caller = f"task {task!r}"
-    for name in options.keys() & DECORATOR_ONLY:
+    if misplaced := options.keys() & DECORATOR_ONLY:
+        name = misplaced.pop()
         raise TypeError(f"{caller}: {name} applies to all of its jobs; set it in the decorator")
     options = with_ms_names(options, CreateKeywords.__annotations__)
     options = {k: v for k, v in options.items() if v is not None or k not in _IN_EVERY_JOB}

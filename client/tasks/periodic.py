@@ -93,7 +93,9 @@ class PeriodicTasks:
         )
 
     def _module_name(self, module: str) -> str:
-        return (self._names_script and importable_name(module)) or module
+        if self._names_script:
+            return importable_name(module) or module
+        return module
 
     def _own_modules(
         self, tasks: Sequence[Task[..., Any]], modules: Sequence[str]

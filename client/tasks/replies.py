@@ -104,9 +104,11 @@ def reply_of(
 
 
 async def _ask(handle: Any, reply_type: Any, wait: timedelta | None, **message: Any) -> Any:
-    call, kind = handle._call, type_of(reply_type)  # a bad one must fail before the send
+    call = handle._call
+    kind = type_of(reply_type)  # a bad one must fail before the send
     wait_ms = duration_ms(wait_limit(None, wait), "wait")
-    if wait_ms and isinstance(client := vars(handle).get("client"), SyncClient):
+    client = vars(handle).get("client")
+    if wait_ms and isinstance(client, SyncClient):
         # Before the send, or each retry would leave a request.
         client._check_wait("wait_for_reply", {"wait_ms": wait_ms})
     sent: MessageSent = await call("send_request", **message)

@@ -394,12 +394,12 @@ async def _delete(client: Client, task: Any, name: str) -> bool:
             return found.place.ended_job_id
         if found.place.ended_job_id:
             return _ENDED + found.place.ended_job_id
-        if not found.place.job_id and "queue" not in task._given_options:
-            for other in found.schedules[:1]:
-                warn_of_mistake(
-                    f"{task.name}: this deletes nothing, because the schedule was put in another "
-                    f"queue; write with_options(queue={other.queue!r}).delete_schedule(...)"
-                )
+        if not found.place.job_id and "queue" not in task._given_options and found.schedules:
+            other = found.schedules[0]
+            warn_of_mistake(
+                f"{task.name}: this deletes nothing, because the schedule was put in another "
+                f"queue; write with_options(queue={other.queue!r}).delete_schedule(...)"
+            )
         return found.place.job_id
 
     async def cancel(job_id: str) -> bool:

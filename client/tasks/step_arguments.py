@@ -211,9 +211,8 @@ class _Argument:
         kind = self._parameters.type_of(self._name)
         if not self._is_list:
             return kind
-        return (
-            None if (item := self._parameters.item_type_of(self._name)) is None else ValueType(item)
-        )
+        item = self._parameters.item_type_of(self._name)
+        return None if item is None else ValueType(item)
 
 
 def _listed(chosen: ParentResult | list[ParentResult]) -> list[ParentResult]:

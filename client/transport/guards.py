@@ -118,7 +118,7 @@ def before_wait() -> None:
 
 def note_outbox(*, is_relayed: bool) -> None:
     """Set `Guard.has_unrelayed_rows` of the innermost guard, if there is one."""
-    for guard in ACTIVE[-1:]:
+    for guard in ACTIVE[-1:]:  # a copy, because another thread may empty the list
         guard.has_unrelayed_rows = not is_relayed
 
 

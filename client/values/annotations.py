@@ -53,6 +53,7 @@ def resolve(function: Callable[..., Any], annotation: Any) -> Any:
     module = inspect.getmodule(function)
     names = getattr(function, "__globals__", vars(module) if module else {})
     parameters = {each.__name__: each for each in getattr(function, "__type_params__", ())}
+    # One annotation is evaluated alone, so that another's undefined name does not fail it.
     holder = SimpleNamespace(__annotations__={"it": annotation})
     kind = get_type_hints(holder, names, parameters or None, include_extras=True)["it"]
     return Any if kind is object else kind
@@ -126,7 +127,9 @@ def parts(kind: Any, *, of_models: bool = False) -> Sequence[Any]:
 
     The fields of Pydantic models are left out, unless `of_models` is set.
     """
-    return (_cached_parts if is_hashable(kind) and not of_models else _parts)(kind, of_models)
+    if is_hashable(kind) and not of_models:
+        return _cached_parts(kind, of_models)
+    return _parts(kind, of_models)
 
 
 def is_hashable(kind: Any) -> bool:
@@ -141,19 +144,19 @@ def is_hashable(kind: Any) -> bool:
 def _parts(kind: Any, of_models: bool) -> Sequence[Any]:
     found = [kind]
     seen = set[Any]()
-    for part in found:
+    for part in found:  # it grows meanwhile; each type is added once, so a recursive one ends
         origin = get_origin(part)
         inner: Any
         if (expanded := expand(part)) is not part:
             inner = [expanded]
         elif origin is Annotated:
-            inner = get_args(part)[:1]
+            inner = get_args(part)[:1]  # the rest is metadata
         elif of_models and pydantic_models.is_model_class(part):
             inner = [field.annotation for field in part.model_fields.values()]
         elif (fields := fields_of(part)) is not None:
             inner = fields.values()
         else:
-            inner = () if origin is Literal else get_args(part)
+            inner = () if origin is Literal else get_args(part)  # a literal has values, not types
         for each in inner:
             if is_hashable(each):
                 is_new = each not in seen and each != kind

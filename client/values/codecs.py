@@ -59,6 +59,7 @@ def register(codec: Codec) -> None:
             f"{what} differs from that of app {other.app!r}, and the apps of a process share "
             "their codecs; give both the same functions"
         )
+    # That task's decoder is built already, and would go on ignoring the codec.
     if other is None and any(cls in each.__mro__ and not find(each) for each in list(_in_use)):
         raise ValueError(f"{what} comes after a task that uses it; call app.codec before that")
     _by_class[cls] = codec
@@ -68,6 +69,7 @@ def register(codec: Codec) -> None:
 
 
 def _code_of(codec: Codec) -> list[object]:
+    """Compare code and not functions: a factory of apps makes new ones from the same code."""
     return [getattr(each, "__code__", each) for each in (codec.encode, codec.decode)]
 
 
@@ -81,9 +83,10 @@ def note_use(kinds: Iterable[Any]) -> None:
 def find(kind: Any) -> Codec | None:
     """Return the codec of a class or of its nearest base. numpy's arrays have one built in."""
     bases = getattr(get_origin(kind) or kind, "__mro__", ())
-    for base in bases if _by_class else ():
-        if (codec := _by_class.get(base)) is not None:
-            return codec
+    if _by_class:
+        for base in bases:
+            if (codec := _by_class.get(base)) is not None:
+                return codec
     return _of_arrays() if numpy_values.is_array_class(get_origin(kind) or kind) else None
 
 
@@ -100,6 +103,7 @@ def named(name: str) -> Codec:
     qualname = name.partition(":")[2]
     similar = [each for each in _by_class.values() if each.cls.__qualname__ == qualname]
     found = [each for each in similar if each.name == name] or similar
+    # Namesakes in different modules are ambiguous. With one full name, the latest definition wins.
     if not found or found[0].name != found[-1].name:
         raise ValueError(
             f"this process has no codec for {name}; import the module that calls app.codec for it"

@@ -117,12 +117,13 @@ def hash_of_job(queue: str, payload: Any) -> int:
 
 def inputs_of_job(payload: Any) -> list[Any]:
     """Return a job's arguments, without the time of the enqueue that a Django task's has."""
-    return [
-        (each[0], {**each[1], "enqueued_at": None})
-        if type(each) is tuple and type(each[1]) is dict and "enqueued_at" in each[1]
-        else each
-        for each in _arguments_of(payload)
-    ]
+    inputs = []
+    for each in _arguments_of(payload):
+        if type(each) is tuple and type(each[1]) is dict and "enqueued_at" in each[1]:
+            inputs.append((each[0], {**each[1], "enqueued_at": None}))
+        else:
+            inputs.append(each)
+    return inputs
 
 
 def _arguments_of(payload: Any) -> list[Any]:
@@ -150,14 +151,15 @@ def exact_hash_of(arguments: Iterable[object]) -> int:
 
 def _left_out(values: Iterable[Any], budget: list[int], depth: int) -> list[Sequence[str]]:
     """For each value, describe the parts that could be sent, in the same order in every process."""
-    return [
-        ()
-        if type(x) in _AS_NUMBERS or (type(x) is str and x[4:5] != "-")
-        else [str(x)]
-        if type(x) is float
-        else _left_out_of(x, budget, depth)
-        for x in values
-    ]
+    found: list[Sequence[str]] = []
+    for value in values:
+        if type(value) in _AS_NUMBERS or (type(value) is str and value[4:5] != "-"):
+            found.append(())
+        elif type(value) is float:
+            found.append([str(value)])
+        else:
+            found.append(_left_out_of(value, budget, depth))
+    return found
 
 
 def _left_out_of(value: Any, budget: list[int], depth: int) -> list[str]:
@@ -172,11 +174,12 @@ def _left_out_of(value: Any, budget: list[int], depth: int) -> list[str]:
     if (fields := fields_of_record(value)) is not None:
         parts = _keys_and_values(fields)
         _spend(budget, len(parts) // 2, depth + 1)
-        return sorted([
-            f"{key if isinstance(key := parts[at - at % 2], str | int) else ''}:{text}"
-            for at, texts in enumerate(_left_out(parts, budget, depth + 2))
-            for text in texts
-        ])  # fmt: skip
+        named = []
+        for at, texts in enumerate(_left_out(parts, budget, depth + 2)):
+            for text in texts:
+                key = parts[at - at % 2]  # keys and values alternate
+                named.append(f"{key if isinstance(key, str | int) else ''}:{text}")
+        return sorted(named)
     encoded = encode_extension(value)
     return [] if encoded is INSIDE else [repr(encoded)]
 
@@ -190,16 +193,17 @@ def _describe_argument(value: object) -> str:
 
 def _describe(values: Sequence[Any], budget: list[int], depth: int) -> list[str]:
     _spend(budget, len(values), depth)
-    return [
-        f"s{len(x)}:{x}"
-        if type(x) is str and x[4:5] != "-"
-        else str(x)
-        if type(x) in _AS_NUMBERS
-        else _LEFT_OUT
-        if type(x) is float
-        else _describe_one(x, budget, depth)
-        for x in values
-    ]
+    texts = []
+    for value in values:
+        if type(value) is str and value[4:5] != "-":
+            texts.append(f"s{len(value)}:{value}")
+        elif type(value) in _AS_NUMBERS:
+            texts.append(str(value))
+        elif type(value) is float:
+            texts.append(_LEFT_OUT)
+        else:
+            texts.append(_describe_one(value, budget, depth))
+    return texts
 
 
 def _describe_one(value: Any, budget: list[int], depth: int) -> str:

@@ -1,4 +1,15 @@
-"""Converts values to the form in which they travel and back, and finds what that would change."""
+"""Converts values to the form in which they travel and back, and finds what that would change.
+
+A value must arrive equal to what was sent, or its sender gets an error. So the sender decodes its
+own encoding as the receiver will, and compares the two (`find_hints`).
+
+    plain    a value as it travels: only the types of JSON, so that any language can read it
+    hint     a type's name and the path of a part, where the annotation alone would not restore it.
+             `["tuple", "point"]` turns the argument `point` from a list into a tuple again.
+    choices  the members of a union by name, for a value that more than one of them would accept
+    codec    an application's pair of functions for a class of its own; numpy's has no `app`
+    Altered  the error for a value that would not arrive as it is
+"""
 
 from __future__ import annotations
 
@@ -104,6 +115,7 @@ def _encode_with(codec: Codec, value: Any) -> Any:
         hints = find_hints("result", encoded, plain, {})
     except Altered as altered:
         raise Altered(f"{what} must encode it as built-in types: {altered.detail}") from None
+    # Data that only looks like a value with hints is wrapped too, or its reader would unwrap it.
     if hints or split_result(plain)[1] is not None:
         return {TYPES_KEY: {"hints": hints}, "value": plain}
     return plain
@@ -139,8 +151,10 @@ def _encode_other(value: Any) -> Any:
         return int.__int__(value) if isinstance(value, int) else float.__float__(value)
     if isinstance(value, date):
         return encode_time(value)
-    if hasattr(value, "casefold") and (value == (text := str(value))) is True:
-        return str.__str__(text)  # a lazy text, such as a translation
+    if hasattr(value, "casefold"):  # a lazy text, such as a translation
+        text = str(value)
+        if (value == text) is True:
+            return str.__str__(text)
     if type(value).__module__ == "timeball.client.workflows.steps":  # which imports `Client`
         raise Altered(
             f"{value!r} cannot be sent here; give task.step(...) a step's `output` as a whole "
@@ -162,7 +176,7 @@ _pack = msgspec.msgpack.Encoder(enc_hook=_encode_other).encode
 
 def to_builtins(value: Any, kept: tuple[type, ...] = (), str_keys: bool = True) -> Any:
     """Return a value as the types of JSON and those in `kept`."""
-    if codecs.hidden:
+    if codecs.hidden:  # msgspec would encode these classes itself, without asking for their codecs
         value = rewrite(value, _encode_hidden)
     return msgspec.to_builtins(value, str_keys=str_keys, builtin_types=kept, enc_hook=_encode_other)
 
@@ -270,7 +284,8 @@ def decode_other(kind: type, value: Any) -> Any:
         return msgspec.convert(value, standard_class(kind))
     if pydantic_models.is_model_class(kind):
         return pydantic_models.load(kind, value, remove_tags)
-    if numpy_values.is_scalar_class(kind := get_origin(kind) or kind):
+    kind = get_origin(kind) or kind
+    if numpy_values.is_scalar_class(kind):
         if isinstance(value, dict):
             return decode_with(codecs.named("numpy:ndarray"), value)[()]
         return numpy_values.to_scalar(kind, value)
@@ -323,7 +338,7 @@ def _check_storable(plain: Any, depth: int) -> None:
         raise Altered(f"{plain} cannot be stored; send None or a string instead")
     if isinstance(plain, dict | list):
         if depth > MAX_DEPTH:
-            raise RecursionError
+            raise RecursionError  # `to_plain` gives it the same text as a value with a cycle
         for inner in plain.values() if isinstance(plain, dict) else plain:
             if type(inner) not in _EXACT:
                 _check_storable(inner, depth + 1)
@@ -366,9 +381,10 @@ def _compare(
             raise Altered(f"{len(sent)} items would arrive as {len(decoded)}", path)
         for index, (item, inner) in enumerate(zip(sent, decoded, strict=True)):
             _compare(item, inner, (*path, index), hints, choices)
-        for name, base in _CONTAINERS.items() if kind is not type(decoded) else ():
-            if isinstance(sent, base) and not isinstance(decoded, base):
-                hints.append([name, *path])
+        if kind is not type(decoded):  # after the items' hints, which cannot index a set
+            for name, base in _CONTAINERS.items():
+                if isinstance(sent, base) and not isinstance(decoded, base):
+                    hints.append([name, *path])
     elif kind is type(decoded) and pydantic_models.is_model_class(kind):
         for name in kind.model_fields:
             _compare(getattr(sent, name), getattr(decoded, name), (*path, name), hints, choices)
@@ -384,7 +400,8 @@ def _compare(
                 inner = getattr(decoded, name)
                 _compare(getattr(sent, name), inner, (*path, name), hints, choices)
     elif not is_equal(sent, decoded, have_equal_parts):
-        for name in _hints_for(sent, kind) if isinstance(decoded, str) else ():
+        candidates = _hints_for(sent, kind) if isinstance(decoded, str) else ()
+        for name in candidates:
             try:
                 if is_equal(sent, _retyped(decoded, name, choices), have_equal_parts):
                     hints.append([name, *path])
@@ -522,7 +539,7 @@ def _restore(value: Any, path: Sequence[Any], name: str, choices: Mapping[str, t
     if isinstance(value, dict | list):
         key = list(value)[step] if isinstance(value, dict) and isinstance(step, int) else step
         value[key] = _restore(value[key], rest, name, choices)
-    elif step not in (_field_names(type(value)) or ()):
+    elif step not in (_field_names(type(value)) or ()):  # a stored hint may reach only fields
         raise LookupError(step)
     else:
         set_field(value, step, _restore(getattr(value, step), rest, name, choices))

@@ -178,23 +178,31 @@ class _Omitter:
         names = frozenset(fields)
         copy = {} if cls is dict else _Fields()
         tables = _encoded_defaults(_classes.get(names, ())) if cls is dict else [_defaults_of(cls)]
-        number = self._records = self._records + 1
+        self._records += 1
+        number = self._records
         for name, value in fields.items():
             is_chosen = tables and (self._chosen is None or (names, name) in self._chosen)
-            for table in tables if is_chosen else ():
-                if name in table and (
-                    self._computed
-                    if (default := table[name]) is _COMPUTED
-                    else type(value) is type(default) and (value == default) is True
-                ):
-                    self.omitted.setdefault((names, name), []).append((number, value))
-                    break
+            if is_chosen and self._has_default(name, value, tables):
+                self.omitted.setdefault((names, name), []).append((number, value))
             else:
                 kept = value if type(value) in _SCALARS else self._copy(value)
                 copy[name if type(name) is str else self._copy(name)] = kept
                 if name in _HINT_KEYS and type(value) is list and value:
                     self._with_hints.append((copy, name))
         return copy
+
+    def _has_default(self, name: Any, value: Any, tables: Sequence[Mapping[Any, Any]]) -> bool:
+        """Whether a field has its default in any of the classes that the record may be of."""
+        for table in tables:
+            if name not in table:
+                continue
+            default = table[name]
+            if default is _COMPUTED:
+                if self._computed:
+                    return True
+            elif type(value) is type(default) and (value == default) is True:  # not an array
+                return True
+        return False
 
     def _adjusted(self, hint: Any) -> list[Any]:
         """A type hint lists the fields of a model that were not set, and so the new ones too."""

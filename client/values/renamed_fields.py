@@ -50,7 +50,7 @@ class FieldCheck:
                 log.warning("%s", text)
             else:
                 context.warn(text)
-            return
+            return  # only the first finding is reported
 
     def _find(self, plain: Any, value: Any) -> Iterator[tuple[str, list[str], list[str]]]:
         pairs: Any = ()
@@ -101,7 +101,8 @@ def _stored_names(kind: type) -> dict[str, str] | None:
         }
     if issubclass(kind, msgspec.Struct):
         return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
-    return None if (names := attributes_of(kind)) is None else {name: name for name in names}
+    names = attributes_of(kind)
+    return None if names is None else {name: name for name in names}
 
 
 def _other_stored_names(record: Any) -> Collection[str | None]:

@@ -54,7 +54,7 @@ def rewrite(value: Any, replace: Replace, kind: Any = Any) -> Any:
         return [part(index, inner) for index, inner in enumerate(value)]
     if (names := attributes_of(type(value))) is None:
         return value
-    record = copy.copy(value)
+    record = copy.copy(value)  # the caller's own object must stay as it is
     for name in names:
         if hasattr(value, name):
             set_field(record, name, part(name, getattr(value, name)))
@@ -62,6 +62,7 @@ def rewrite(value: Any, replace: Replace, kind: Any = Any) -> Any:
 
 
 def _key(key: Any, replace: Replace) -> Any:
+    """Return a key's replacement, but only one that can be a key in stored data."""
     replaced = replace(key, Any)
     return replaced if isinstance(replaced, str | int) else key
 
@@ -85,12 +86,16 @@ def alternatives(kind: Any) -> list[Any]:
 
 def _types_of_parts(kind: Any, value: Any) -> Callable[[Any], Any]:
     """Return a function from a key, index or field of `value` to its annotation, or to `Any`."""
-    for each in () if kind is Any else alternatives(kind):
-        cls, args = get_origin(each) or each, get_args(each)
+    if kind is Any:
+        return lambda _: Any
+    for each in alternatives(kind):
+        cls = get_origin(each) or each
+        args = get_args(each)
         if not isinstance(cls, type):
             continue
         if (fields := fields_of(each)) is not None:
             if isinstance(value, dict if issubclass(cls, dict) else cls):
+                # A named tuple's parts come by index, and those of other records by name.
                 types: dict[Any, Any] = dict(enumerate(fields.values())) | fields
                 return lambda step: types.get(step, Any)
         elif args and isinstance(value, dict) == (cls in MAPPINGS):

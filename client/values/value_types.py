@@ -224,11 +224,14 @@ def decodes_alike(one: Any, other: Any) -> bool:
 
 def _essence(kind: Any) -> list[Any]:
     families: dict[Any, type] = {**dict.fromkeys(LISTS, list), **dict.fromkeys(MAPPINGS, dict)}
-    return [
-        (families[origin], get_args(each)) if (origin := get_origin(each)) in families else each
-        for each in members(kind)
-        if each is not NoneType
-    ]
+    essence: list[Any] = []
+    for each in members(kind):
+        origin = get_origin(each)
+        if origin in families:
+            essence.append((families[origin], get_args(each)))
+        elif each is not NoneType:
+            essence.append(each)
+    return essence
 
 
 def item_type(kind: Any) -> Any:
@@ -266,7 +269,8 @@ def compare_result(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
         try:
             decoded = kind.decode(plain)
         except ValueError as error:  # a later step may accept what its own annotation does not
-            decoded, mismatch = plain, f"result: {error}"
+            decoded = plain
+            mismatch = f"result: {error}"
         return ResultTypes(find_hints("result", result, decoded, kind.choices) or ())
     except Altered as altered:
         return ResultTypes(altered=mismatch or f"{altered.field}: {altered.detail}")

@@ -9,7 +9,8 @@ from typing import Any, Protocol
 
 from timeball.client.transport import guards
 
-_ACTIVE, _IN_TRANSACTION = 1, 2
+_ACTIVE = 1
+_IN_TRANSACTION = 2
 """Values of libpq's `PQtransactionStatus`."""
 
 

@@ -25,8 +25,8 @@ if sys.platform == "win32":
     _CONNECT_S = 0.25
     """Loopback connects at once, unless the backlog is full: Windows then retries for seconds."""
     _SECRET_WAIT_S = 10.0
-    _SOCKET_OF_WSL, _SOCKET_UNDER_WINE = 1920, 433
-    """ERROR_CANT_ACCESS_FILE and ERROR_NO_SUCH_DEVICE."""
+    _SOCKET_OF_WSL = 1920  # ERROR_CANT_ACCESS_FILE
+    _SOCKET_UNDER_WINE = 433  # ERROR_NO_SUCH_DEVICE
 
     class Listener(socket.socket):
         """A listening socket with the lock of its file."""
