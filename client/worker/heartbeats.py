@@ -5,7 +5,7 @@ a third of its duration, so a short job needs none, and two may fail before the 
 
 A lease's *deadline* is its end or its attempt's timeout, whichever is first. It is counted from the
 moment at which the claim or heartbeat was sent. The cluster counts from later, so a worker that is
-cut off interrupts its handler before another worker gets the job. A lease ends early in two ways:
+cut off interrupts its handler before another worker gets the job. A lease is gone in two ways:
 
     lost      the cluster has said so; the handler's outcome is not reported
     lapsed    it has only run out here; the cluster accepts an outcome until it leases the job again

@@ -289,7 +289,7 @@ class Reporter:
         failure = self.failure_of(lease, error)
         self._log_failure(lease, failure, error)
         self.notifier.notify(lease, error)
-        # The output is read again, for the line that was just logged and what hooks have added.
+        # The output is read again, for the line that was just logged and what the notifier adds.
         output = self.output(lease, has_failed=True)
         self._failures.put(lease, replace(failure, output=output, **lease.context.annotations()))
 
