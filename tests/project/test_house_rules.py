@@ -48,6 +48,23 @@ def test_deterministic_modules_do_not_use_the_system_clock_or_global_randomness(
     ] == []
 
 
+def is_parallel_assignment(node: ast.AST) -> bool:
+    """Find `a, b = x, y`, but no exchange such as `a, b = b, a` or `old, items = items, []`."""
+    match node:
+        case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+            return set(map(ast.unparse, targets)).isdisjoint(map(ast.unparse, values))
+    return False
+
+
+def test_source_makes_one_assignment_on_a_line_except_to_exchange_values() -> None:
+    assert [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in SOURCES
+        for node in ast.walk(ast.parse(path.read_text()))
+        if is_parallel_assignment(node)
+    ] == []
+
+
 def test_private_pysyncobj_names_are_used_in_only_one_module() -> None:
     touching = {str(p.relative_to(ROOT)) for p in SOURCES if "_SyncObj__" in p.read_text()}
     assert touching == {"cluster/raft/core/pysyncobj_adapter.py"}
