@@ -24,7 +24,7 @@ BUDGET = Path(__file__).with_name("budget.toml")
 TOLERANCE_PCT = 2
 RULE = "Raising the budget takes a commit that says why."
 HEADER = f"""\
-# Instructions per execution: of a worker, and of a leader under five loads (see measure.py).
+# Instructions per execution: of a worker, and of a leader under six loads (see measure.py).
 # `make cost` fails if one is exceeded by more than {TOLERANCE_PCT} %.
 # `make record-cost` writes this file. {RULE}
 """

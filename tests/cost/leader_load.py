@@ -15,9 +15,11 @@ from typing import Any
 import msgspec
 
 from timeball.bench.load.generators import submissions
+from timeball.bench.load.generators.fleet import FleetWorker
 from timeball.bench.load.generators.submitter import Submitter
 from timeball.bench.load.generators.worker import LoadWorker
 from timeball.bench.load.plan import LIMIT, Plan
+from timeball.bench.load.records import WorkerRecord
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.config import Address, LimitsSection, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
@@ -110,6 +112,8 @@ async def run(
     clock: Any = SimpleNamespace(time_ns=lambda: virtual.now_ms * 1_000_000)
     submissions.time = clock  # by which it sends; real time hardly passes here
     loop = asyncio.get_running_loop()
+    if plan.fleet is not None:
+        return await _run_fleet(node, plan, virtual.now_ms, meter)
     worker = LoadWorker(plan, 0, [Line(node) for _ in range(8)], loop.call_later)
     for _ in range(32):
         worker.poll(Line(node))
@@ -124,4 +128,18 @@ async def run(
     await asyncio.sleep(2 * plan.ahead_ms / 1000)  # of virtual time: all is due by then
     await worker.finish()
     assert submitter.acknowledged == worker.log.settled == executions
+    return meter() - began
+
+
+async def _run_fleet(node: Node, plan: Plan, start_ms: int, meter: Callable[[], int]) -> int:
+    log = WorkerRecord()
+    for number in range(plan.fleet.workers):
+        FleetWorker(plan, f"w{number}", log, lambda: Line(node)).claim()
+    lines = [Line(node) for _ in range(400)]
+    submitter = Submitter(plan, 0, start_ms, lines, asyncio.get_running_loop().call_later)
+    configure_gc()
+    began = meter()
+    await submitter.submit_all()
+    await asyncio.sleep(4 * plan.fleet.job_ms / 1000)  # of virtual time: all is reported by then
+    assert submitter.acknowledged == log.settled == plan.total
     return meter() - began

@@ -34,6 +34,7 @@ LOADS = {
     "limited": (8_000, leader(40_000, 400, 200, limit_keys=100_000)),
     "steady": (8_000, leader(10_000, 100, 500)),
     "single": (2_000, leader(5_000, 1, 1)),
+    "fleet": (8_000, leader(10_000, 1, 1, ahead_ms=0, fleet={})),
     "schedules": (4_000, leader(0, 400, 200, mode="preloaded", recurring=True)),
 }
 """The number of executions of each load, and the function that runs them."""
