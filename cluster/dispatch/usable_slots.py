@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from itertools import islice
 from math import ceil
 from typing import Final
 
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
+from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.worker_registry import UNKNOWN
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
@@ -105,12 +107,17 @@ class SlotCount:
             return True
         return any(map(takes, scheduler.limits.gates.delayed(queue, self._now_ms)))
 
+    @cached_property
+    def _profiles_of_version(self) -> list[Profile]:
+        profiles = (*self._roster.current, *self._roster.stored)
+        return [one for one in profiles if self._version in one.versions]
+
     def _version_takes(self, needs: Needs) -> bool:
         """A version that has had no worker in the queue is taken to have every task and tag."""
         roster = self._roster
         version = self._version
-        if known := [x for x in (*roster.current, *roster.stored) if version in x.versions]:
-            return bool(roster.able(needs, known))
+        if self._profiles_of_version:
+            return roster.any_takes(needs, self._profiles_of_version)
         if _needs_version(needs):
             return VERSION_TAG + version in needs[0]
         return version not in self._state.draining_versions
@@ -118,7 +125,7 @@ class SlotCount:
     def _fleet_takes(self, needs: Needs) -> bool:
         """More workers would be like the current ones or, without active ones, like the last."""
         roster = self._roster
-        if roster.able(needs, roster.current):
+        if roster.any_takes(needs, roster.current):
             return True
         if _needs_version(needs) or roster.current - roster.draining:
             return False
@@ -133,7 +140,7 @@ class SlotCount:
         if sets is None or _needs_version(needs):
             return False
         waited_ms = self._now_ms - sets.oldest_due_of(*needs)
-        if waited_ms < _ABSENT_FLEET_MS and roster.able(needs, roster.active):
+        if waited_ms < _ABSENT_FLEET_MS and roster.any_takes(needs, roster.active):
             return True
         if roster.current:
             return False

@@ -161,7 +161,7 @@ class Roster:
             if task in self.shared_tasks and self._is_owner(app, own):
                 needs = tuple(sorted({*tags, APP_TAG + app})), task
             leftover = needs[0], task + LEFTOVER
-            if task and not self.able(needs, self.active) and self.able(leftover, self.replaced):
+            if task and self.any_takes(leftover, self.replaced) and not self.any_takes(needs, self.active):
                 needs = leftover
             if len(self._needs) < _MAX_CACHED:
                 self._needs[own, app] = needs
@@ -190,9 +190,13 @@ class Roster:
         """Return those of the profiles that take an execution."""
         return [one for one in profiles if self.takes(one, needs)]
 
+    def any_takes(self, needs: Needs, profiles: Iterable[Profile]) -> bool:
+        """Return whether one of the profiles takes an execution. There may be thousands."""
+        return any(self.takes(one, needs) for one in profiles)
+
     def mismatch(self, needs: Needs, profiles: Collection[Profile]) -> Mismatch | None:
         """Return the first condition that leaves none of the profiles; None if one is able."""
-        if any(self.takes(one, needs) for one in profiles):
+        if self.any_takes(needs, profiles):
             return None
         requires = set(needs[0])
         task = needs[1].removesuffix(LEFTOVER)

@@ -91,6 +91,23 @@ async def test_no_request_costs_more_beside_many_workers():
     assert {name: (few[name], cost) for name, cost in many.items() if cost > 1.1 * few[name]} == {}
 
 
+@virtual
+async def test_scrape_does_not_try_each_task_with_each_worker_that_has_a_tag_of_its_own():
+    nodes, costs = await AuthNodes().start(), []
+    for number in range(500):
+        await nodes.admin("PUT", f"/v1/workers/w{number}", description(f"host:{number}"))
+    scrape = (await nodes.serving()).group.services.scrape_metrics
+    for tasks in (TASKS[:1], TASKS):
+        jobs = [{"queue": "q", "task": task} for task in tasks]
+        await nodes.admin("POST", "/v1/jobs/batch", {"jobs": jobs})
+        await asyncio.sleep(5)
+        with counted_lines() as count:
+            await scrape()
+            await nodes.admin("GET", "/v1/queues/q/slots?version=shop@1")
+        costs.append(count[0])
+    assert costs[1] <= 1.2 * costs[0]
+
+
 @pytest.mark.parametrize("has_own_tag", [False, True])
 @virtual
 async def test_new_leader_takes_the_last_first_claims_as_cheaply_as_the_first(has_own_tag):
