@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
+from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
 from timeball.client.messages import Severity, clip, outage_warning
@@ -60,6 +61,8 @@ _LIMIT_CAUSES = {
     named_limits.PAUSED: Cause.LIMIT_PAUSED,
     named_limits.HELD: Cause.LIMIT_HELD,
 }
+
+_Takes = Callable[[Profile], bool]
 
 
 class Delay(NamedTuple):
@@ -198,7 +201,7 @@ class Diagnosis:
         needs = self._scheduler.ready.unpinned_needs(queue, own, options.app)
         if options.workflow is not None or (mismatch := rosters.mismatch(queue, needs)) is None:
             return None
-        if expects_scaler and (roster := rosters.of(queue)).able(needs, roster.active):
+        if expects_scaler and (roster := rosters.of(queue)).any_takes(needs, roster.active):
             return None
         return self._of_mismatch(queue, mismatch, NOTICEABLE_MS)
 
@@ -341,13 +344,14 @@ class Diagnosis:
         roster = self._scheduler.rosters.in_effect(queue)
         workers = self._latest_claims(queue)
         if (mismatch := roster.mismatch(needs, workers)) is None:
-            return at_limit or self._of_workers(queue, roster.able(needs, workers), waited_ms)
+            return at_limit or self._of_workers(queue, lambda x: roster.takes(x, needs), waited_ms)
         # A scaler starts no workers for jobs that a limit stops.
         if at_limit is not None and mismatch.reason in ("no_worker", "version"):
             return at_limit
         delay = self._of_mismatch(queue, mismatch, waited_ms)
-        # A worker with a long lease may not be listed.
-        return self._of_workers(queue, [], waited_ms) if delay.cause is Cause.NO_WORKER else delay
+        if delay.cause is Cause.NO_WORKER:  # a worker with a long lease may not be listed
+            return self._of_workers(queue, None, waited_ms)
+        return delay
 
     def _of_mismatch(self, queue: str, mismatch: Mismatch, waited_ms: int) -> Delay:
         reason, task, detail = mismatch
@@ -364,47 +368,62 @@ class Diagnosis:
             limit = f"limit of {self._settings(queue).max_concurrency} running"
             limiter = self._scheduler.limits.limiter(queue)
             is_starting = limiter is not None and limiter.bound > 0
-            if not is_starting and (stalled_ms := self._stalled_ms(queue, [], waited_ms)):
+            if not is_starting and (stalled_ms := self._stalled_ms(queue, None, waited_ms)):
                 return Delay(Cause.WORKERS_STALLED, stalled_ms, f"At its {limit}")
             return Delay(Cause.QUEUE_LIMIT, waited_ms, limit)
         if "rate_limit" in reasons:
             return Delay(Cause.QUEUE_LIMIT, waited_ms, "rate limit", is_at_rate=True)
         return None
 
-    def _of_workers(self, queue: str, able: list[Profile], waited_ms: int) -> Delay:
-        """Judge executions that these workers would take. One with a free slot keeps claiming."""
-        now_ms = self._scheduler.workers.monotonic_ms()
+    def _of_workers(self, queue: str, takes: _Takes | None, waited_ms: int) -> Delay:
+        """Judge executions that a listed worker `takes`, or (None) that none does.
+
+        A worker with a free slot keeps claiming, so only the latest claim matters.
+        """
         counts = self._state.queues[queue]
-        claims_ms = self._latest_claims(queue)
-        times_ms = [claims_ms[profile] for profile in able]
-        silent_ms = min([waited_ms, *(now_ms - x for x in times_ms if x is not None)])
+        silent_ms = waited_ms
+        if takes is not None:
+            claims_ms = self._latest_claims(queue)
+            claimed_ms = claims_ms[next(filter(takes, claims_ms))]
+            if claimed_ms is not None:
+                silent_ms = min(waited_ms, self._scheduler.workers.monotonic_ms() - claimed_ms)
         is_idle = not (counts.leased or self._scheduler.claims.waiters.depth(queue))
-        if is_idle and (silent_ms >= NOTICEABLE_MS or not able):
+        if is_idle and (silent_ms >= NOTICEABLE_MS or takes is None):
             return Delay(Cause.NO_WORKER, silent_ms)
-        if stalled_ms := self._stalled_ms(queue, able, silent_ms):
+        if stalled_ms := self._stalled_ms(queue, takes, silent_ms):
             return Delay(Cause.WORKERS_STALLED, stalled_ms, Cause.WORKERS_BUSY.text)
         return Delay(Cause.WORKERS_BUSY, waited_ms)
 
     def _latest_claims(self, queue: str) -> dict[Profile, int | None]:
-        """Return when the workers of each profile last claimed, without the quiet ones."""
+        """Return when the workers of each profile last claimed, without the quiet ones.
+
+        The latest is first, so that a search stops early if each worker has a tag of its own.
+        """
         if queue not in self._workers:
             entries = self._scheduler.workers.one_per_profile(queue, self._state.instructions)
-            entries.sort(key=lambda one: one.claimed_ms or 0)  # `UNKNOWN` may equal another profile
-            self._workers[queue] = {one.profile: one.claimed_ms for one in entries}
+            entries.sort(key=lambda one: one.claimed_ms or 0, reverse=True)
+            claims_ms: dict[Profile, int | None] = {}
+            for one in entries:
+                claims_ms.setdefault(one.profile, one.claimed_ms)  # `UNKNOWN` may equal another
+            self._workers[queue] = claims_ms
         return self._workers[queue]
 
-    def _stalled_ms(self, queue: str, workers: list[Profile], max_ms: int) -> int:
-        """Return for how long these workers (none: all) have started nothing; 0 if not for long."""
+    def _stalled_ms(self, queue: str, takes: _Takes | None, max_ms: int) -> int:
+        """Return for how long these workers (None: all) have started nothing; 0 if not for long."""
         if max_ms < STALLED_MS or not self._finds_stalls:
             return 0
-        starts = self._latest_starts.get(queue, {})
-        latest_ms = max((starts.get(profile, 0) for profile in workers or starts), default=0)
-        stalled_ms = min(self._now_ms - latest_ms, max_ms)
-        return stalled_ms if latest_ms and stalled_ms >= STALLED_MS else 0
+        for profile, started_ms in self._latest_starts.get(queue, ()):
+            if takes is None or (profile is not None and takes(profile)):
+                stalled_ms = min(self._now_ms - started_ms, max_ms)
+                return stalled_ms if stalled_ms >= STALLED_MS else 0
+        return 0
 
     @cached_property
-    def _latest_starts(self) -> dict[str, dict[Profile | None, int]]:
-        """The time of the newest lease, by queue and profile. None: its worker is gone or quiet."""
+    def _latest_starts(self) -> dict[str, list[tuple[Profile | None, int]]]:
+        """By queue, each profile with the time of its newest lease, the latest first.
+
+        The profile is None if the worker is gone or quiet.
+        """
         found: dict[str, dict[Profile | None, int]] = {}
         for execution in self._state.leased.values():
             queue = execution.job.queue
@@ -416,7 +435,10 @@ class Diagnosis:
             starts = found.setdefault(queue, {})
             starts[profile] = max(starts.get(profile, 0), attempt.claimed_ms)
         self.examined += len(self._state.leased) // 10
-        return found
+        return {
+            queue: sorted(starts.items(), key=itemgetter(1), reverse=True)
+            for queue, starts in found.items()
+        }
 
     def _settings(self, queue: str) -> QueueSettings:
         configured = self._state.configured.get(queue)

@@ -161,7 +161,8 @@ class Roster:
             if task in self.shared_tasks and self._is_owner(app, own):
                 needs = tuple(sorted({*tags, APP_TAG + app})), task
             leftover = needs[0], task + LEFTOVER
-            if task and self.any_takes(leftover, self.replaced) and not self.any_takes(needs, self.active):
+            has_taker = self.any_takes(needs, self.active)
+            if task and not has_taker and self.able(leftover, self.replaced):
                 needs = leftover
             if len(self._needs) < _MAX_CACHED:
                 self._needs[own, app] = needs

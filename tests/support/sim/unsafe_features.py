@@ -206,7 +206,7 @@ FEATURE_BUGS = (
         "any-job-is-a-leftover",
         "A draining version gets no unpinned job that an active one can take.",
         "cluster/dispatch/claims/roster.py::Roster.needs",
-        " and not self.able(needs, self.active)",
+        " and not has_taker",
         "",
     ),
     Mutant(
