@@ -329,7 +329,6 @@ def render_created(
     merged = created.status is _MERGED
     is_accepted = merged or created.status is _CREATED
     execution_id = encode_execution_id(job_id, nominal_ms)
-    problem = None
     lacks: tuple[str, ...] = () if stored is None else queue_lacks(services, stored)
     # By position, because keywords cost time in a struct that is built for every job.
     return _JobCreated(
@@ -337,7 +336,7 @@ def render_created(
         job_id,
         execution_id,
         fires,
-        problem,
+        None,  # no problem
         place,
         warnings or [],
         merged,
