@@ -54,6 +54,8 @@ class Rosters:
         """The queues whose due executions may not require the tags of their apps yet."""
         self._known: dict[str, dict[str | None, list[Profile]]] = {}
         """By queue and tag; None has all profiles of the queue."""
+        self._with_unknown: set[str] = set()
+        """The queues that had an `UNKNOWN` worker when they were last listed in `_known`."""
         self._built: dict[str, tuple[Sequence[Profile], Roster]] = {}
         """By queue, the latest roster and the registry's profiles that it was built from."""
         self._harmless: dict[str, set[tuple[frozenset[str], Tasks]]] = {}
@@ -82,6 +84,10 @@ class Rosters:
             current = self._workers.profiles(queue)
             roster = self.of(queue)
             by_tag = self._known[queue] = {}
+            if self._workers.has_profile(queue, UNKNOWN):
+                self._with_unknown.add(queue)
+            else:
+                self._with_unknown.discard(queue)
             for profile in {*current, *roster.active, *roster.draining}:
                 _add_by_tag(by_tag, profile)
         return by_tag.get(tag, ())
@@ -116,7 +122,9 @@ class Rosters:
         self._workers.set_profile(presence, profile)
         if self._is_harmless(queue, profile):
             # To list all profiles again for each arrival would take the square of the fleet.
-            if is_new and queue in self._known:
+            if self._lists_gone_workers(queue):
+                del self._known[queue]
+            elif is_new and queue in self._known:
                 _add_by_tag(self._known[queue], profile)
             return
         self._known.pop(queue, None)
@@ -125,6 +133,19 @@ class Rosters:
                 self._refresh(queue)
         elif profile.app_names:
             self._refresh(queue)
+
+    def _lists_gone_workers(self, queue: str) -> bool:
+        """Whether `_known` has many profiles that no worker has any more, or a needless `UNKNOWN`.
+
+        That one takes any task, so it would hide every missing worker.
+        """
+        by_tag = self._known.get(queue)
+        if by_tag is None:
+            return False
+        if queue in self._with_unknown and not self._workers.has_profile(queue, UNKNOWN):
+            return True
+        most = self._workers.count_profiles(queue) + MAX_PROFILES_PER_QUEUE
+        return len(by_tag.get(None, ())) > 2 * most
 
     def _is_harmless(self, queue: str, profile: Profile) -> bool:
         """Each worker of a fleet may have a tag of its own, and they all come to a new leader."""

@@ -201,7 +201,7 @@ class WorkerRegistry:
     def has_profile(self, queue: str, profile: Profile) -> bool:
         """Return whether one of a queue's current entries has this profile."""
         groups = self._groups.get(queue)
-        group = None if groups is None else groups.get(profile)
+        group = None if groups is None else groups.get(_group_key(profile))
         if group is None:
             return False
         now_ms = self.monotonic_ms()
@@ -209,6 +209,10 @@ class WorkerRegistry:
             if presence.until_ms > now_ms:
                 return True
         return False
+
+    def count_profiles(self, queue: str) -> int:
+        """Return how many profiles a queue's entries have, including some that have expired."""
+        return len(self._groups.get(queue, ()))
 
     def profiles(self, queue: str) -> Sequence[Profile]:
         """Return the profiles of a queue's current entries, which may include `UNKNOWN`.

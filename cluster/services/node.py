@@ -111,7 +111,7 @@ class Services:
     propose: Propose
     """Submits one operation to the log. Awaiting the future returns its result or raises."""
     congested: Callable[[], bool]
-    """Whether to reject new jobs: proposals wait too long, or the loop is overrun."""
+    """Whether to reject new jobs: too many proposals wait, or they wait too long."""
     serving: Callable[[], bool]
     """Whether this node is the active leader."""
     take_snapshot: Callable[[], int]

@@ -67,6 +67,28 @@ async def test_workers_that_run_side_by_side_do_not_keep_replacing_each_others_p
     assert await describe(world, "new", "blog", code="new")
 
 
+async def test_known_profiles_do_not_grow_with_the_workers_that_have_come_and_gone(world):
+    workers, rosters = world.dispatcher.workers(), world.dispatcher.rosters()
+    await describe(world, "w", "blog", stays=True)
+    for number in range(500):
+        entry = workers.heard(f"w{number}", "q", 0)
+        rosters.set_profile(
+            entry, Profile(SEND, frozenset({f"host:{number}"}), frozenset({"blog"}))
+        )
+        assert rosters.known("q", f"host:{number}")
+        workers.remove(entry)
+    assert len(rosters.known("q")) < 50
+    assert not rosters.known("q", "host:100")
+
+
+async def test_worker_that_began_with_a_heartbeat_is_no_longer_taken_to_have_every_task(world):
+    await describe(world, "a", "blog", stays=True)
+    world.dispatcher.workers().heard("b", "q", 0)
+    assert {one.tasks for one in world.dispatcher.rosters().known("q")} == {SEND, None}
+    await describe(world, "b", "blog", stays=True)
+    assert {one.tasks for one in world.dispatcher.rosters().known("q")} == {SEND}
+
+
 async def test_draining_version_does_not_offer_its_plain_task_names(world):
     await world.write(op.DrainVersion("blog@1", True))
     profile = Profile(SEND, frozenset({"version:blog@1"}))
