@@ -1,8 +1,8 @@
 """`Client`, the asynchronous client. It creates jobs, and inherits the methods of each resource.
 
 `SyncClient` runs these same coroutines over a blocking transport. A plain `create` passes the
-middleware, is encoded in `_create_one`, and is sent alone by `BaseClient._create`. Only creates
-that overlap in time go to a *batcher*, which lets them share one request.
+middleware, is encoded in `_create_one`, and is sent alone by `BaseClient._create`. Creates that
+overlap in time, or all with `gather_creates_ms`, go to a *batcher*, which lets them share requests.
 
 `@facts.changes` marks a write, so that a durable task's replay gets its stored result instead of
 making it again. The creates opt out of one deadline for the whole method (`one_deadline`), because
@@ -270,7 +270,7 @@ class Client(
             created = await self._create("/v1/jobs", messages.JobCreated, body, request_id)
         else:
             may_share = (
-                # The only call in progress has nothing to wait for.
+                # Without `gather_creates_ms`, the only call in progress has nothing to wait for.
                 (self._gathers or bool(self._creating))
                 # A task's blocking call is watched, and raises if that task is interrupted. This
                 # must not end a request that others share.

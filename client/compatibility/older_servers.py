@@ -41,7 +41,7 @@ the current request, and reacts to the response.
 | 0.21.0 | `POST /v1/waits/check` | polls for each wait | `api.shared_waits` |
 | 0.21.0 | `stopping` in a heartbeat | omits it | `NewerField` in `worker.heartbeats` |
 | 0.22.0 | `own_queues` in a worker's description | omits them | `worker.registration` |
-| 0.22.0 | `GET /v1/queues/{queue}/other-fleet` | assumes that there is none | `tasks.results` |
+| 0.22.0 | `GET /v1/queues/{queue}/other-fleet` | assumes that there is none | `tasks.job_lookups` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """
