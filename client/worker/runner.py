@@ -78,7 +78,7 @@ class HandlerRunner:
         environment: SlotEnvironment,
         transfers: Transfers,
     ) -> None:
-        # Under middleware a lease is routed inside the chain, which then sees routing errors too.
+        # `Slots` itself calls the handler of a lease that it has routed, bypassing any middleware.
         self.slots = Slots(concurrency, None if middleware else route, self._launch, environment)
         self._calls = BatchCalls(self.slots, environment, transfers)
         self.before_replay: Callable[[ExecutionContext], Awaitable[None]] | None = None

@@ -85,7 +85,7 @@ class SlotEnvironment:
 class Slots:
     """Passes buffered leases to `launch` as slots become free.
 
-    `route` is None if middleware must see a lease, or its routing error, first.
+    `route` is None if middleware must see each lease first.
 
     A thread whose handler has ended takes the next lease, its *successor*, without waiting for the
     event loop. So threads change `buffer` and `running` too, and the thread that removes a lease

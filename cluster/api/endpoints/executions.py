@@ -146,8 +146,8 @@ async def list_executions(call: ApiCall) -> messages.ExecutionList:
     if len(found) < whole:
         next_after = (found[-1].job.id, found[-1].nominal_ms)
     if state is not None:
-        # `scheduled`, `retry` and `suspended` are one state in the log, so the query has found all
-        # three. The cursor is fixed already: a page may be short, or empty, and have a next one.
+        # `scheduled`, `retry`, `suspended` and `paused` are one state in the log, which the query
+        # has found. The cursor is fixed already: a short or empty page may have a next one.
         found = [execution for execution in found if has_state(execution, state)]
     cursor = encode_cursor("executions", next_after) if next_after else None
     return render_page(call, found, cursor, history)

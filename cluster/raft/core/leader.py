@@ -328,7 +328,11 @@ class Leadership:
         return self.majority(heard)
 
     def may_be_deposed(self, now: float) -> bool:
-        """Return whether a majority has been silent for long enough to elect another leader."""
+        """Return whether a majority has been silent for long enough to elect another leader.
+
+        That is sooner than this node steps down. A worker's heartbeat extends its lease outside
+        the log, so in between it would get time that a new leader does not honour.
+        """
         since = now - BROKEN_LINK_MIN_S
         return not self.majority(lambda peer: self._progress[peer].last_response > since)
 
