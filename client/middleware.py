@@ -62,10 +62,12 @@ async def call_through(
         CURRENT.set(context)
         earlier = context.follow_ups and context.follow_ups.copy()
         if context.durable is not None:
+            # If middleware calls the handler again, its durable calls must replay from the top.
             context.durable.rewind()
         try:
             result = await handle(context)
         except BaseException as error:
+            # Middleware may swallow the error, whose frames would keep the job's values alive.
             free_later(context, error, call_through)
             context.follow_ups = earlier  # middleware may call the handler again
             if context.durable and (hidden := context.durable.error_to_report(error)) is not error:

@@ -75,6 +75,7 @@ async def trace_handler(context: ExecutionContext, call_next: Handle) -> object:
         ):
             headers: dict[str, str] = {}
             propagate.inject(headers)
+            # Context variables do not reach a handler's process, so the span travels as headers.
             token = PROCESS_SCOPE.set(partial(_attached, headers))
             try:
                 return await call_next(context)
@@ -155,4 +156,5 @@ def _span(
             span.set_status(trace.StatusCode.ERROR, f"{failure.error_type}: {failure.message}")
         else:
             return
+    # It is raised outside the span's block, so that the SDK does not record it as well.
     raise remote

@@ -76,6 +76,8 @@ class ProxiedCalls:
         except Exception as error:  # noqa: BLE001 (the handler gets it)
             self._send(ClientReply(call.number, _pickled(error)))
         else:
+            # At a deadline, the worker leaves `on_failure` to the clean-up if the job has a
+            # checkpoint. A write to its streams creates none.
             if request.action == "checkpoint" and request.args[0].name != STREAMS_CHECKPOINT:
                 self.has_sent_checkpoint = True
             self._in_flight.add(future)

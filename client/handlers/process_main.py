@@ -249,6 +249,7 @@ class _Child:
             except BaseException as error:
                 if os.getpid() != self._pid:  # a child that the handler forked is exiting
                     raise
+                # An error and its frames form a cycle, which would keep the job's values alive.
                 free_later(context, error)
                 ended = unwrap_snooze(error)
             outcome = _outcome(ended, context)
@@ -265,6 +266,7 @@ class _Child:
                 self._send(Update(context.token, _add_notes, (notes,)))
             follow_ups = context.follow_ups.encoded if context.follow_ups else None
             last = (context.packed_progress, context.warnings)
+            # The pool kills a process that has children left, which ends those too.
             self._send(Finished(outcome, process_tree.has_children(), follow_ups, *last))
 
     def _send(self, message: Finished | Imported | Update | ClientCall) -> None:
@@ -317,9 +319,11 @@ class _Child:
 
     def _interrupt(self, message: Interrupt) -> None:
         context = self._context
+        # An interrupt may cross the `Finished` of its handler in the pipe.
         if context is None or context.token != message.token:
             return
         if message.lost:
+            # The worker cannot see this process's stack, which the report of a timeout shows.
             self._send(Update(context.token, _set_stack, (stack_of(context),)))
             if message.has_lapsed:
                 context.lapse(message.lost)

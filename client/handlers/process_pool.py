@@ -257,6 +257,7 @@ class _Process:
             ours.close()
             raise ProcessDied(f"the handler's process could not be started: {error}") from error
         finally:
+            # While the worker holds this end, the death of the process would not end the pipe.
             theirs.close()
 
     def is_alive(self) -> bool:
@@ -294,6 +295,7 @@ class _Process:
         finally:
             importing.close()
             calls.cancel()
+            # A killed process sends no notes, but the hooks must know whether a clean-up follows.
             if calls.has_sent_checkpoint:
                 context.notes[CHECKPOINT_NOTE] = True
         return message
@@ -320,6 +322,8 @@ class _Process:
 
     def _receive(self) -> Any:
         message = self._pipe.recv()
+        # The kill ends the handler's programs too. A handler that ignores their exit codes then
+        # returns, and its job would be recorded as a success.
         if self._killed:
             raise EOFError
         return message
@@ -330,6 +334,7 @@ class _Process:
 
     def _interrupt(self, context: ExecutionContext, loop: asyncio.AbstractEventLoop) -> None:
         lost = str(context.loss) if context.loss is not None else ""
+        # Only Linux can list the descendants, so elsewhere the handler is assumed to have some.
         if lost and (sys.platform != "linux" or process_tree.descendants(self._pid)):
             context.forfeit()  # the handler may return because its programs are terminated
         cancelled = bool(context.cancelled)

@@ -118,6 +118,7 @@ def descendants(root: int, spared: Collection[int] = ()) -> set[int]:
     pending = [root]
     for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError, ValueError):
+            # The name in parentheses may itself contain spaces and ")".
             _, parent, _, session = (path / "stat").read_bytes().rpartition(b")")[2].split()[:4]
             children[int(parent)].append(int(path.name))
             if int(session) == root:
@@ -140,6 +141,7 @@ def reap_orphans() -> None:
         return
     names = ("CHLD", "TERM", "INT", "HUP", "QUIT", "USR1", "USR2")
     signals = {signal.Signals[f"SIG{name}"] for name in names}
+    # They are blocked before the fork, so that none is lost before the parent's `sigwait`.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     if worker := os.fork():
         _reap(worker, signals)

@@ -222,6 +222,7 @@ class ReadLog:
         if answer and (answer.is_final or (number is not None and number <= answer.asked)):
             return answer.value
         if answer and read.is_constant:
+            # The stored yes would make a loop that waits for the job to vanish poll for ever.
             if read.kind is bool and self._was_polling(read.id):
                 raise NotFound(str(error)) from None  # `is_own` takes `JobExpired` for a yes
             return answer.value
@@ -235,6 +236,8 @@ class ReadLog:
 
     def _is_new(self, read: Read, number: int | None) -> bool:
         """Whether the task looks up a job that it knew by its id, and replays no read."""
+        # A task may read `job.result()` both before and after a long wait. But a lookup by id must
+        # learn that the job is gone: a loop may wait for that, or the job was erased.
         if BY_HANDLE.get() or read.what == "row" or not self.knows(read.id):
             return False
         if number is None:
@@ -365,12 +368,15 @@ class ReadLog:
                 keys |= dict.fromkeys(self._records.pop(name))
             answers = {key: self._latest[key] for key in keys}
             parts = list(_split(answers))
+            # An erase must find the runs that have copied a job, but a node cannot read a record in
+            # an object store. So the ids go into a small record too.
             if _size(answers) > _INLINE_BYTES and (index := learned.index_of(answers)):
                 self._latest |= index
                 parts.append(index)
             records = {new_name(): part for part in parts}
             self._records |= records
             *_, last = records
+            # Only the last record drops the old ones, so no answer is lost between the writes.
             return [
                 (name, learned.packed(x), dropped if name == last else [])
                 for name, x in records.items()

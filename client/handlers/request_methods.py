@@ -81,6 +81,7 @@ class RequestMethods(HasDurableState):
         Raises:
             ReceiveTimeout: None arrived within `timeout`.
         """
+        # Here and below, the boolean that the durable state gets is `blocking`.
         return self.start_durable().receive_request(False, name, value_type, timeout)
 
     @overload

@@ -187,6 +187,7 @@ def claim(context: ExecutionContext, name: str) -> bool:
 
 def claim_failure(context: ExecutionContext, final: bool) -> HookKind | None:
     """Return the hooks that are still to be called for a failed attempt, if any."""
+    # The replay of a deploy check is no attempt, so no hook may announce its failure.
     if DRY_NOTE in context.notes:
         return None
     kind: HookKind = "on_failure" if final else "on_retry"
@@ -216,6 +217,7 @@ def _has_steps(context: ExecutionContext) -> bool:
 def deadline_error(context: ExecutionContext) -> ExecutionCancelled | None:
     """For a run that has not succeeded, return an error if its job now ends for its deadline."""
     may_clean_up = context.notes.get(OVERDUE_NOTE)
+    # A job without checkpoints gets no clean-up, so its `on_failure` is due now.
     if may_clean_up is None or (may_clean_up and _has_steps(context)):  # the clean-up ends the job
         return None
     return ExecutionCancelled("the job did not finish by its deadline")
@@ -276,6 +278,7 @@ def closing_hooks(
         kind = claim_failure(context, is_final(run.error, context))
         if kind is not None:
             yield from ((kind, hook) for hook in hooks.of_run.get(kind, ()))
+    # The worker calls `after_run` for a process that was killed before it got here.
     claim(context, "after_run")  # from the worker only: middleware may run the task again
     yield from (("after_run", hook) for hook in hooks.of_run.get("after_run", ()))
 
@@ -300,6 +303,7 @@ def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
     if context.cleaning_up and is_cancellation(error):
         return False
     access = context.worker_access
+    # A handler that fails only because its program is ending uses no attempt.
     return access is None or not access.is_caused_by_exit(error)
 
 

@@ -74,6 +74,8 @@ def is_unavailable(error: BaseException) -> bool:
 
 def is_turned_away(error: BaseException) -> bool:
     """Like `is_unavailable`, without the errors that the content of a request often causes."""
+    # The search for a batch's bad items may give up early only after these. After a timeout or a
+    # 500 it halves the batch to the end, so that good items do not die.
     return _comes_from(error, (401, 502, 503), (ConnectionError, gaierror))
 
 

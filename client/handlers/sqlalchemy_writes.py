@@ -47,6 +47,8 @@ class SqlAlchemyWrites:
     """
 
     def __init__(self, *, is_alone: bool) -> None:
+        # Concurrent calls may take turns on one session, as on Flask's, and must not be blamed for
+        # each other's changes.
         earlier = _open_sessions() if is_alone else []
         self._unsent = {each: (each.get_transaction(), _unsent(each)) for each in earlier}
         """By session: its transaction, and the changes that it had before the block."""

@@ -68,6 +68,7 @@ class TaskPolicy:
         listed = {each.__name__ for each in self.strict_retry_on}
         if listed & {"Exception", "BaseException"}:
             return retry
+        # The cluster compares error types by name, and knows nothing of `retry_on`.
         known = retry.non_retryable_errors
         final = [name for name in _ENDED_FROM_OUTSIDE if name not in listed and name not in known]
         return replace(retry, non_retryable_errors=(*known, *final))

@@ -42,6 +42,7 @@ def time_out(context: ExecutionContext, task: asyncio.Task[None] | None, why: st
         error = AttemptTimedOut(f"{context.execution_id}, token {context.token}: {why}")
         error.why = why
         error.stack = stack_of(context, task)
+        # These threads outlive the cancellation, and the lease must not end while they run.
         error.threads = tuple(future for _, future in _threads_of(context) if future is not None)
         context.lose(error)
 

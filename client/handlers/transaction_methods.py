@@ -13,6 +13,8 @@ KEY_PREFIX_NOTE = "prefix of transaction keys"
 """In the notes of a context on a test cluster; see `testing.transaction_keys`."""
 
 
+# Execution ids repeat in every test. Without a prefix, tests that share a database would skip their
+# writes and get an earlier test's value.
 def call_with_key_prefix(prefix: str, handler: Callable[[Any], T], context: Any) -> T:
     """Call a handler in another process, which does not get the notes of its worker."""
     context.notes[KEY_PREFIX_NOTE] = prefix
@@ -60,6 +62,7 @@ class TransactionMethods(HasDurableState):
         Raises:
             TransactionInDoubt: The database is unreachable, or lacks the table.
         """
+        # The first argument is `blocking`.
         return self.start_durable().transaction(False, name, database, function, args, kwargs)
 
 

@@ -35,6 +35,7 @@ def enter_blocking(stack: ExitStack | AsyncExitStack, hooks: Sequence[Hook], run
     for hook in hooks:
         block = _Block(hook, run)
         stack.enter_context(_InEventLoop(block) if block.is_async else block)
+    # It is pushed last and so runs first, and every hook sees its error.
     stack.push(partial(_fail_if_lost, run))
 
 
@@ -87,6 +88,7 @@ class _Block:
 
     def _note(self, error: object) -> None:
         if error is not None:
+            # A hook may read `run.error` after its `yield`, to choose between commit and rollback.
             self._run.result = None
             self._run.error = error
 

@@ -161,6 +161,8 @@ class _Batch:
         headers = self._reserved | own | headers
         if isinstance(job.schedule, Recurring):  # each run is a trace of its own
             headers = {name: value for name, value in headers.items() if name not in TRACE_HEADERS}
+        # A repeat with the same idempotency key may have another trace or other inherited headers,
+        # and must still count as a duplicate.
         return ignoring_headers(replace(job, payload=replace(job.payload, headers=headers)))
 
 

@@ -77,6 +77,7 @@ class Hooks:
             if kind == "before_enqueue":
                 self.before_enqueue = hooks
             else:
+                # An app's hooks surround a task's, so its `after_run` comes last.
                 self.of_run[kind] = hooks[::-1] if kind == "after_run" else hooks
 
 
@@ -125,6 +126,7 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
     if result is None or not inspect.isawaitable(result):
         return
     loop = _worker_loop() if in_worker_loop else None
+    # A loop that has stopped would never run the hook. A test's paused loop does resume.
     if loop is not None and not can_wait_for(loop):
         loop = None
     if django_project.is_ready() and current_loop() is None:

@@ -35,6 +35,7 @@ class NewApiKey(Request, frozen=True, kw_only=True, omit_defaults=True):
     """The named limits that a key with `queues` may use, in the same form. Default: none."""
     expires_at: Instant | None = None
     expires_after_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
+    # The node checks this pattern itself and does not quote the text, which may be the key.
     sha256: Annotated[str, Meta(extra_json_schema={"pattern": SHA256_HEX})] | None = None
 
 

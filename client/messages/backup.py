@@ -55,6 +55,7 @@ class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The number of jobs in it, including finished ones that are still retained."""
     archive: bool = False
     """Whether it includes that node's archive of finished executions."""
+    # A restored cluster does not refuse these nodes' certificates, so a restore warns of them.
     removed: tuple[str, ...] = ()
     """The names of the nodes that were ever removed from the cluster."""
 
@@ -83,6 +84,7 @@ class BackupEncoder:
 
     def end(self) -> bytes:
         """Return the last frame."""
+        # The checksum covers this frame's own header, so that is hashed first.
         return self._hashed(_FRAME.pack(END, 0, self._hash.digest_size)) + self._hash.digest()
 
     def _hashed(self, data: bytes) -> bytes:

@@ -52,6 +52,7 @@ MAX_UNREAD_MESSAGES = 1_000
 """Maximum number of messages that wait for one execution to receive them."""
 
 
+# For any other id, a node searches the earlier jobs of the message's key for a repeat.
 RANDOM_ID_PREFIX = "random:"
 """Starts a message id that a client has made up, and repeats only in its own retries."""
 

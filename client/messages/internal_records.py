@@ -78,6 +78,8 @@ def is_internal(name: str) -> bool:
 
 def has_progress(names: Iterable[str]) -> bool:
     """Whether a job has a record besides those that precede its first step."""
+    # A cancelled job is replayed for its clean-up only if this is true. With only these records, a
+    # handler that makes no durable call would do all of its work in that replay.
     return any(
         name != CONTINUED_CHECKPOINT and not name.startswith((CODE, LEARNED)) for name in names
     )

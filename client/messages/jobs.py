@@ -129,6 +129,7 @@ class NewJob(LaterJobOptions, frozen=True, omit_defaults=True):
     `debounce` has no schedule and no expiry.
     """
 
+    # The node reads these fields by position (`cluster/api/parsing/jobs.py`), so keep their order.
     queue: NamedQueue = "default"
     payload: Any = None
     schedule: Schedule | None = None

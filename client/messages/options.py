@@ -67,6 +67,8 @@ class ReactingTask(Protocol):
     def _as_reaction(self) -> Reaction: ...
 
 
+# Every default here and in `LaterJobOptions` must be false: the node tests `any()` of these fields
+# to see whether a job states an option (`cluster/api/parsing/jobs.py`).
 class JobOptions(Request, frozen=True, kw_only=True):
     """Optional settings of one-time and recurring jobs.
 

@@ -74,10 +74,13 @@ class WindowExcluded(Request, frozen=True, tag_field="type", tag="window"):
         def __init__(self, expression: str, time_zone: str | tzinfo | None = None) -> None: ...
 
 
+# `decode` makes a new string object, whereas Python shares equal literals. A task's declared
+# schedule takes an unstated overlap as "skip", so that its runs do not pile up.
 UNSTATED_OVERLAP = cast("Overlap", b"allow".decode())
 """The default of `overlap`. It equals "allow", but `is` tells it from one that a caller wrote."""
 UNSTATED_ZONE = b"UTC".decode()
 """The same for the `time_zone` of a cron rule, which an `App` may then supply."""
+# Older clients cannot decode this value, so no response has it in `overlap`.
 _BUFFER_ALL_IN_REQUESTS = Meta(extra_json_schema={"x-request-only": ["buffer_all"]})
 _UNSTATED_CATCH_UP = cast("CatchUp", b"one".decode())
 
@@ -333,6 +336,8 @@ SENT_BUFFER_ALL = b"buffer_all".decode()
 
 def use_exact_schedule(view: Any) -> None:
     """Make a decoded response's `schedule` the exact one."""
+    # A node builds the same views, and must send them unchanged for older clients. It gives
+    # `exact_schedule` as a dict and `exact_overlap` as `SENT_BUFFER_ALL`, which these tests skip.
     if type(getattr(view, "exact_schedule", None)) is Interval:
         force_setattr(view, "schedule", view.exact_schedule)
     if view.exact_overlap and view.exact_overlap is not SENT_BUFFER_ALL:

@@ -24,6 +24,7 @@ PREFER_STORED: Final = "values=stored"
 STORED_KEY: Final = "$stored"
 STORED_SIZE_KEY: Final = "$bytes"
 STORED_MARK: Final = b"\x00timeball:value"
+# A node searches encoded values for these bytes, which spares it decoding them.
 ENCODED_REFERENCE: Final = b"\xa7$stored\xc4\x2f" + STORED_MARK
 """Part of a reference in MessagePack. No text and no value from JSON can contain it."""
 CANNOT_LOAD: Final = (

@@ -146,7 +146,9 @@ class TaskJobPreview(Answer, frozen=True):
 
 def batch_key(values: list[Any], is_sensitive: bool) -> str:
     """Return the key of the batches of the jobs with these values. Raises TypeError."""
+    # The node uses this too, so that a call by name shares its batch with a call from Python.
     key = values[0] if len(values) == 1 else None
+    # A text that starts with "[" is encoded too, or it could equal the key of other values.
     if type(key) is not str or key.startswith("[") or not key.isprintable():
         key = json.encode(values, order="deterministic").decode()
     is_hashed = is_sensitive or len(key) > _MAX_PLAIN_BATCH_KEY

@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo
 from timeball.client.messages.base import Request
 from timeball.client.messages.schedules import Every, Interval
 
+# The client also converts the datetimes in these fields (`definitions/times.py`).
 INSTANT_FIELDS = frozenset(
     {"time", "times", "start", "until", "anchor", "after", "expires_at"}
     | {f"{what}_{side}" for what in ("created", "due", "died") for side in ("after", "before")}

@@ -21,6 +21,7 @@ STEP_NAME = r"\A[A-Za-z0-9_][A-Za-z0-9_.:-]{0,127}\Z"
 When = Literal["success", "failure", "always"]
 """Whether a step runs if all its parents succeeded, if one failed, or whatever happened."""
 WorkflowState = Literal["running", "succeeded", "failed", "cancelled"]
+# The state stores these by position (`cluster/state/model/workflows.py`), so keep their order.
 StepState = Literal["waiting", "scheduled", "running", "succeeded", "dead", "cancelled", "skipped"]
 """`scheduled` includes the wait for a retry, and `running` includes a lease that has not begun."""
 STEP_STATES: tuple[StepState, ...] = get_args(StepState)

@@ -223,6 +223,7 @@ class LimitedCall:
             else:
                 stack.enter_context(sleeps.redirected(self._sleep))
                 watch = self._watch
+            # By this name, `handlers.threads` tells the thread from those of the handler.
             threading.Thread(target=watch, name="soft-timeout", daemon=True).start()
             try:
                 try:

@@ -49,6 +49,7 @@ def _get_time_attribute(name: str) -> Any:
 
 def _time_hooks() -> dict[str, object]:
     """Return what makes `time` look as it does now, once it has no `sleep` of its own."""
+    # The names are listed now and not at import, because freezegun adds one.
     names = dir(time)
     return {
         "__getattr__": _get_time_attribute,
@@ -66,6 +67,7 @@ def redirected(sleep: Callable[[float], None]) -> Iterator[None]:
         _sleeps[thread] = sleep
         if vars(time).get("sleep") is real_sleep:
             vars(time).update(_time_hooks())
+            # Python calls a module's `__getattr__` only for a name that the module lacks.
             del time.sleep
         _rebind(real_sleep, _PROXY)
     try:
