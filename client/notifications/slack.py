@@ -58,6 +58,7 @@ class SlackPoster:
             ):
                 reply = await response.content.read(100)
         except (aiohttp.ClientError, OSError) as error:
+            # The error's own text may quote the URL. The number of a TLS error is not an errno.
             is_errno = isinstance(error, OSError) and not isinstance(error, aiohttp.ClientSSLError)
             number = getattr(error, "errno", None) if is_errno else None
             why = os.strerror(number) if number and number > 0 else type(error).__name__
@@ -65,6 +66,7 @@ class SlackPoster:
         header = response.headers.get("Retry-After", "")
         outcome_of(
             response.status,
+            # Only a bare error code is quoted, because any other body may repeat the URL.
             reply if _ERROR_CODE.fullmatch(reply) else b"",
             cut=False,
             retry_after_ms=retry_after(header, wall_ms(), _RETRY_AFTER_MS),

@@ -158,6 +158,7 @@ class Outbox:
                 row = rows.find(key.removeprefix(ID_PREFIX))
                 if row is not None and row.state == "refused":
                     change(rows, row.key)
+                    # `retry` leaves the change of a schedule as it is.
                     if rows.find(row.key) != row:
                         changed.append(key)
         return changed

@@ -87,6 +87,8 @@ class Relay:
         sender = Sender(table, client)
         while not self._stopped.is_set():
             try:
+                # A send needs a log index from before its read. This also keeps a relay that cannot
+                # reach the cluster from taking the lease.
                 sender.refresh()
                 self._serve(link, table, sender)
             except TimeballError as error:
@@ -99,6 +101,7 @@ class Relay:
         tend_s = yield_until_s = busy_s = 0.0
         min_poll_s, max_poll_s = _POLL_S[link.dialect]
         while not self._stopped.is_set():
+            # The cluster holds a row's receipt until its release, and can hold only so many.
             if (time_s := time.monotonic()) >= tend_s or sender.unreleased >= _MAX_UNRELEASED:
                 # A relay whose API key lacks a queue works on, but leaves the lease to any other.
                 if not table.take_lease(self._name, "" if time_s < yield_until_s else self._name):

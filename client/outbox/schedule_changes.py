@@ -53,6 +53,7 @@ async def takes_schedule_rows(client: Client) -> bool:
     try:
         return (await client.send_outbox_rows([], seen_index=0)).takes_schedules
     except errors.TimeballError as error:
+        # A `Conflict` means that the cluster's feature level has no outbox yet.
         if isinstance(error, errors.Conflict) or lacks_route(error):
             return False
         raise

@@ -74,6 +74,8 @@ class Sender:
         rows = choose(self._table.pending(paused[-_MAX_PAUSED_QUEUES:], _REQUEST_BYTES))
         if rows:
             self.lacks_permission = False
+            # Every part gets this same index. With a newer one, the cluster could not tell that
+            # another relay has sent and released the rows since, and might create them twice.
             self._send(rows, seen_index)
         return bool(rows)
 
@@ -81,6 +83,8 @@ class Sender:
         """Let the cluster forget the rows that are marked as sent, by whichever relay."""
         keys = self._table.keys("sent")
         while keys:
+            # Only keys that were read as `sent` may be released: no relay reads those as pending
+            # again. `done` comes second, so that the next relay repeats a release that failed.
             self._seen_index = self._client.release_outbox_rows(keys).applied_index
             self._table.move(keys, "sent", "done")
             keys = self._table.keys("sent") if len(keys) == BATCH else []
@@ -114,6 +118,7 @@ class Sender:
         self, rows: Sequence[NewRow], seen_index: int, parts: Parts[NewRow]
     ) -> Sequence[RowResult] | None:
         """Make one request. Return None if its rows have been split into further `parts`."""
+        # A row has no body if another relay has sent it since it was listed.
         encoded: list[Any] = [
             {"key": row.key, row.kind: msgspec.Raw(row.body) if row.body else None} for row in rows
         ]
@@ -146,6 +151,8 @@ class Sender:
         """Return the rows' refusals, or None if they get another try in further `parts`."""
         if isinstance(error, errors.PermissionDenied):
             self.lacks_permission = True
+            # One queue that the API key may not use fails the whole request. Its rows stay pending,
+            # because another relay's key may have it.
             if len(queues := dict.fromkeys(row.queue for row in rows)) > 1:
                 parts.send_next(*([row for row in rows if row.queue == q] for q in queues))
                 return None

@@ -307,6 +307,7 @@ class OutboxTable:
                 " ON CONFLICT DO NOTHING"
             )
             known = ("", 0)
+        # Another machine's clock wrote that time. If it is far ahead, it must not hold the lease.
         if known[0] not in ("", name) and abs(time_ms - known[1]) < LEASE_MS:
             return False
         self._execute(

@@ -66,6 +66,7 @@ def schedule_row(change: ScheduleChange) -> NewRow:
 
 
 def _new_key() -> str:
+    # The cluster keeps one receipt per key, so it must be unique among the rows of all databases.
     return os.urandom(16).hex()
 
 
@@ -78,6 +79,7 @@ def _decode(body: bytes, kind: type[T]) -> T:
 
 def check_size(payload: Any, field: str) -> None:
     """Raise `TooLarge` for a payload that could not be sent later."""
+    # A row holds a large value itself, and the relay moves it to the object store.
     if (size := len(encode(payload))) > messages.MAX_PAYLOAD_BYTES and not _has_store():
         detail = f"has {size} bytes; at most {messages.MAX_PAYLOAD_BYTES} fit"
         raise TooLarge.at(field, f"{detail}; for larger values, {HOW_TO_SET}")
@@ -95,6 +97,7 @@ def _check(job: NewJob, prefix: str) -> None:
     rule = job.idempotency
     debounce = job.debounce
     is_timed = job.schedule or job.expires_at or job.expires_after_ms
+    # These repeat the node's checks. A row that only the node refuses has already been committed.
     faults = (
         (not re.match(messages.QUEUE_NAME, job.queue), "queue", f"expected {messages.NAME_RULE}"),
         (rule is not None and not job.idempotency_key, "idempotency", "requires `idempotency_key`"),
@@ -127,4 +130,5 @@ def _check(job: NewJob, prefix: str) -> None:
 
 
 def _storable(name: Any) -> str:
+    # PostgreSQL's text cannot hold a NUL, and the column has 255 characters.
     return str(name).replace("\0", "")[:255]

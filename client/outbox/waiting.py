@@ -107,6 +107,7 @@ def _poll(database: Database, link: Link, key: str, wait_ms: int | None) -> Stor
             break
         if waited_s >= check_s:
             check_s += UNRELAYED_MS / 1_000
+            # A relay renews its lease every second, so none has run since this wait began.
             if now_ms() - (table.relay() or ("", 0))[1] > waited_s * 1_000:
                 log.warning(NO_RELAY, database.name)
         running.sleep(pause_s)

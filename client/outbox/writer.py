@@ -83,6 +83,7 @@ class Writer(Forwarder):
     def __init__(
         self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
     ) -> None:
+        # Django's backend gives the id of a task's result as the key.
         self._key = key
         self._connection = connection
         self._databases = databases
@@ -153,6 +154,7 @@ class Writer(Forwarder):
             relay = await _active_relay(connection, dialect, outbox)
             if dialect == "postgresql" and self._current is not None:
                 cluster = self._current.connection_settings
+                # This process may talk to another cluster than the one that the rows are for.
                 if relay.endswith(name_suffix(cluster)):
                     send_at_commit(outbox, database, cluster, await connection.driver(), keys)
         return [ID_PREFIX + key for key in keys]

@@ -169,6 +169,7 @@ def result_of(output: bytes, dropped: int = 0) -> object:
             return None
         try:
             value = msgspec.json.decode(output)
+            # Every cluster accepts a result of this size. MessagePack can be longer than JSON.
             if len(msgspec.msgpack.encode(value)) <= SMALL_VALUE_BYTES:
                 return value
         except (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError):
@@ -179,6 +180,7 @@ def result_of(output: bytes, dropped: int = 0) -> object:
 def _text(output: bytes, dropped: int) -> str:
     text = output.decode("utf-8", "replace").removesuffix("\n")
     encoded = text.encode()
+    # Each invalid byte has become three, so the text may be longer than the output.
     excess = max(0, len(encoded) - MAX_OUTPUT_BYTES)
     kept = encoded[excess:].decode("utf-8", "ignore")
     missing = dropped + excess

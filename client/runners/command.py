@@ -123,6 +123,7 @@ class CommandExecutor:
             raise CommandTimedOut(_with_stderr(how, child)) from None
         except asyncio.CancelledError:
             stops = not (context.lost.is_set() or context.cancelled.is_set())
+            # A stopping worker waits only briefly for its handlers, and the kill must come first.
             await child.end(min(self._grace_ms, STOP_GRACE_MS) if stops else self._grace_ms)
             raise
 
@@ -183,6 +184,7 @@ class CommandRunner(CommandExecutor):
         variables = {**_inherited_environment(), **self._extra_env, **environment(delivery)}
         if self._scripts:  # a script that cannot find `timeball` would skip its waits
             variables["PATH"] = variables.get("PATH", os.defpath) + os.pathsep + self._scripts
+        # The shell's `read` fails on a line without its newline.
         stdin = payload_json(delivery.payload) + b"\n"
         with closing(ScriptCalls(context)) as calls:
             variables[CHANNEL_VARIABLE] = address_of(calls.descriptor)

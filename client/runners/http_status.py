@@ -83,6 +83,7 @@ def retry_after(header: str, wall_ms: int, default_ms: int) -> int:
     """Parse `Retry-After` (seconds or a date) into milliseconds; `default_ms` if it is invalid."""
     text = header.strip()
     if text.isascii() and text.isdigit():
+        # Nine digits exceed the cap already, and `int` refuses a text of thousands.
         return min(int(text.lstrip("0")[:9] or 0) * 1_000, MAX_RETRY_AFTER_MS)
     try:
         until = parsedate_to_datetime(text)  # the asctime form names no zone, and is in GMT too

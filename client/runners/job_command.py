@@ -64,6 +64,7 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
         except msgspec.ValidationError:
             return None
         encode = msgspec.msgpack.encode
+        # An export writes such a job as a `command`, and must read back the same payload.
         return command if encode(command.payload()) == encode(payload) else None
 
     def payload(self) -> dict[str, Any]:
@@ -128,6 +129,7 @@ class JobCommandRunner(CommandExecutor):
                 f" {USER_TAG}{job.user}, and a worker needs --run-as {job.user}"
             )
         env = {"SHELL": SHELL, "PATH": PATH, "HOME": account.pw_dir, **job.env}
+        # These come last, so that a job cannot claim another user's name or another execution.
         env |= {"LOGNAME": account.pw_name, "USER": account.pw_name, **environment(delivery)}
         has_home = Path(env["HOME"]).is_dir()  # a system account such as `nobody` may have none
         if not has_home and "HOME" in job.env:

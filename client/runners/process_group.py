@@ -126,6 +126,7 @@ class ProcessGroup:
     async def end(self, grace_ms: int) -> None:
         """Stop the group with SIGTERM, and with SIGKILL after `grace_ms`."""
         self._signal(signal.SIGTERM)
+        # A stopped process handles SIGTERM only once it continues.
         self._signal(signal.SIGCONT)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_ms / 1_000):

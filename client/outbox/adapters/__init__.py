@@ -26,6 +26,7 @@ _FORWARDED = ("rollback", "commit", "execute", "cursor", "get_bind", "in_transac
 def borrow(connection: object) -> Borrowed:
     """Wrap a connection or session of the application. Raises TypeError for anything else."""
     inner = connection if isinstance(connection, str) else _unwrapped(connection)
+    # A string is the alias of a Django database.
     adapter = _module("django") if isinstance(inner, str) else _adapter_of(inner)
     borrowed: Borrowed | None = adapter and adapter.borrow(inner)
     if borrowed is None:

@@ -102,6 +102,7 @@ class _Connection(Borrowed):
 
     async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:
         def send() -> None:
+            # A commit must not raise inside a test's `unreachable()`, just as in a real outage.
             guards.when_reachable(lambda: relay(shared(self._alias)))
 
         await self._run(partial(_after_commit, self._alias, send))
@@ -137,6 +138,7 @@ def shared(alias: str) -> Link:
 def _connect(alias: str) -> Link:
     check_vendor(alias)
     if any(getattr(block, "_from_testcase", False) for block in connections[alias].atomic_blocks):
+        # A `TestCase` never commits, so another connection would not see its rows.
         return shared(alias)
     connection = connections.create_connection(alias)
     # Not from the project's pool, which is sized for its requests.
@@ -149,6 +151,7 @@ def _connect(alias: str) -> Link:
         try:
             return _execute(connection, sql, parameters)
         finally:
+            # With DEBUG, Django keeps each query until a request begins, and a relay has none.
             connection.queries_log.clear()
 
     if connection.vendor == "sqlite":
@@ -229,6 +232,7 @@ async def _choose_in_thread() -> str | None:
 
 def _chosen(alias: str | None, transactions: list[BaseDatabaseWrapper]) -> str | None:
     others = [each.alias for each in transactions if each.alias != alias]
+    # A project that has set the setting to [] has accepted the risk, and gets no warning.
     if others and (aliases() or not hasattr(settings, SETTING)):
         warn_of_mistake(_unprotected(others[0], alias))
     return alias

@@ -69,6 +69,8 @@ def _parse(conninfo: str, **more: Any) -> dict[str, Any]:
         given = conninfo_to_dict(conninfo, **more)
         host = str(given.get("host", ""))
         port = str(given.get("port", ""))
+        # A password with an unescaped "@" or "/" ends up in the host or the port, which the
+        # database's name would then show in logs.
         if not re.match(r"[^/@][^/,]*@", host) and re.fullmatch(r"[\d,\s]*", port):
             return given
     raise ValueError(
@@ -79,6 +81,7 @@ def _parse(conninfo: str, **more: Any) -> dict[str, Any]:
 
 def adopt(connection: psycopg.Connection[Any]) -> Link:
     """Take over a new connection."""
+    # psycopg refuses to change `autocommit` in a transaction, which its creator may have begun.
     connection.commit()
     connection.autocommit = True
     return postgresql_link(partial(_execute, connection), connection.close, connection)
@@ -87,5 +90,6 @@ def adopt(connection: psycopg.Connection[Any]) -> Link:
 def _execute(connection: psycopg.Connection[Any], sql: str, parameters: Sequence[Any]) -> list[Any]:
     # Not `connection.cursor()`, whose class may expect other placeholders.
     with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
+        # A pooler such as PgBouncer may pass the session on, so no statement is prepared.
         cursor.execute(sql.replace("?", "%s"), parameters, prepare=False)
         return cursor.fetchall() if returns_rows(sql) else []

@@ -56,6 +56,7 @@ class _Connection(Borrowed):
 
     async def watch_for_commit(self) -> None:
         session = self._session()
+        # A session that is bound to a connection may leave the commit to that connection's owner.
         if session is not None and not isinstance(session.bind, Connection):
             if (watch := session.info.get(_CommitWatch)) is None:
                 watch = session.info[_CommitWatch] = _CommitWatch(session)
@@ -90,6 +91,7 @@ class _CommitWatch:
         event.listen(session, "after_transaction_end", self._note_end)
 
     def _note_decision(self, session: Any) -> None:
+        # The end of a savepoint fires these events too, but decides nothing.
         self.has_rows &= session.in_nested_transaction()
 
     def _note_end(self, _session: Any, transaction: Any) -> None:

@@ -54,5 +54,6 @@ def adopt(connection: sqlite3.Connection) -> Link:
 
 def _execute(connection: sqlite3.Connection, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
     with closing(connection.cursor()) as cursor:
+        # A cursor inherits the application's row factory, and the callers need tuples.
         cursor.row_factory = None
         return cursor.execute(sql, parameters).fetchall()
