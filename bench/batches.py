@@ -64,6 +64,8 @@ def _task(directory: Path) -> Task[[Item], None]:
     def index(items: list[Item]) -> None:
         jobs = current_execution().batch
         batch = jobs[0].delivery.batch  # smaller after a kill
+        # A worker halves a failed call within the same attempt and lease. Only the token tells
+        # those smaller calls, which must not count, from the first.
         is_first = any(job.attempt == 1 and job.token not in called for job in jobs)
         if is_first and batch is not None and batch.size == SIZE:
             with (directory / _CALLS_FILE).open("a") as file:
@@ -100,6 +102,7 @@ async def trial(count: int, keys: int, kills: int, runner: Runner) -> Report:
         while len([each async for each in client.workers()]) < WORKERS:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
     runner.show("Running jobs")
+    # The bad item moves by one place in each hundred, or one key could get all of them.
     items = [Item(n % keys, n % BAD_ONE_IN == n // BAD_ONE_IN % BAD_ONE_IN) for n in range(count)]
     began_s = time.monotonic()
     calls = [(item,) for item in items]

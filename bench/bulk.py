@@ -116,6 +116,7 @@ class Trial:
         """Submit the backlog, all of it due. Return how many jobs the idle queue has got."""
         jobs = self._report.jobs
         self._progress(f"Submitting {jobs:,} jobs")
+        # Each request leaves room for one idle job, so that these lie between the jobs to cancel.
         starts = range(0, jobs, MAX_BATCH - 1)
         for start in starts:
             orders = range(start, min(start + starts.step, jobs))
@@ -134,6 +135,7 @@ class Trial:
         began_s = time.monotonic()
         self._progress("Cancelling them")
         action = await client.start_bulk("cancel", queue=RUNAWAY)
+        # A bulk action applies only to the executions that existed when it started.
         await client.create_many([NewJob(queue=RUNAWAY, task="charge")] * LATE_JOBS)
         while action.state == "running" and action.changed < report.jobs // 2:
             await asyncio.sleep(_POLL_S)
@@ -148,6 +150,7 @@ class Trial:
         report.further_elections += await self._term(client) - term
 
     async def _term(self, client: Client) -> int:
+        # A strong read needs a leader, so after the kill it waits out the one expected election.
         return (await client.cluster(consistency="strong")).term
 
     async def _produce(self, client: Client) -> None:

@@ -58,6 +58,7 @@ class Throughput(msgspec.Struct):
 
 def call_repeatedly(enqueue: Callable[[int], None]) -> None:
     """Run as a caller: warm up and say so, wait for input, and print the time of each call."""
+    # A plain `enqueue` finds its cluster in this variable.
     os.environ["TIMEBALL_URLS"] = sys.argv[1]
     seconds = float(sys.argv[2])
     _time_calls(enqueue, min(seconds, _WARM_UP_S))
@@ -99,6 +100,7 @@ async def measure(callers: int, seconds: float, runner: Runner, nodes: int = 3) 
         for process in processes:
             assert process.stdout is not None
             await process.stdout.readline()
+        # The jobs of the warm-up end first. That also shows that the worker has started.
         await in_time("the worker", _until_idle(client), STEP_LIMIT_S)
         runner.show("Enqueueing")
         began = time.monotonic()
@@ -109,6 +111,7 @@ async def measure(callers: int, seconds: float, runner: Runner, nodes: int = 3) 
         cpu_s = _cpu_s(cluster) - cpu_s
     finally:
         worker.cancel()
+        # `run_timeball` kills its process when it is cancelled.
         await asyncio.wait([worker])
     jobs = len(times)
     enqueue_ms = round(1_000 * median(times), 2)

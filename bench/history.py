@@ -73,6 +73,7 @@ class Trial:
         self._execution_ids: dict[int, str] = {}
         self._progress = runner.show
         self._submitted = self._delivered = 0
+        # Memory keeps only a part of the jobs and dead letters, so the check needs the archive.
         kept = min(_IN_MEMORY, jobs // 10)
         limits = {"keep_finished": kept, "keep_dead": min(kept, dead_among(jobs) // 2)}
         self._cluster = LocalCluster.in_directory(runner.directory, limits=limits)
@@ -166,6 +167,7 @@ class Trial:
             await asyncio.gather(*(take_snapshot(session, url) for url in others))
         await cluster.restart(name, timeout_s=STEP_LIMIT_S)
         async with _client(cluster.urls) as client:
+            # A node with a new disk has no vote at first. The next kill must leave two voters.
             while (await client.replacement(name)).standing != "voter":  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
 

@@ -150,6 +150,8 @@ class Trial:
             runner.directory, names=["a"], secure=True, limits=limits
         )
         first = self._cluster.settings.node("a")
+        # Clients get all URLs at the start, so the ports are chosen now. Node `a` does not listen
+        # yet, so `free_ports` may return its two.
         ports = (port for port in free_ports(12) if port not in (first.raft.port, first.http.port))
         self._ports = {name: (next(ports), next(ports)) for name in "bcdef"}
         self._urls = self._cluster.urls
@@ -166,6 +168,7 @@ class Trial:
         process = await runner.workers(work, self._urls, LEASE_MS).add()
         periodic = await in_time("the periodic tasks", _periodic_jobs(client), LIMIT_S)
         await self._change_under_load(client)
+        # A schedule always has a waiting run, so the queues would never be idle.
         for job_id in periodic:
             await client.cancel(job_id)
         nodes = await runner.nodes(self._cluster)
@@ -214,6 +217,7 @@ class Trial:
     async def _call(self, call: Awaitable[object]) -> None:
         try:
             await call
+        # `RecordingClient.submit` raises `JobRefused`, a RuntimeError, for a refused job.
         except (TimeballError, RuntimeError) as error:
             self._failed_calls.append(f"a call failed: {error!r}")
 
@@ -245,6 +249,7 @@ class Trial:
         for name in names:
             self._show(f"Reading the history of node {name}")
             history = await self._check_node(name, run)
+        # The rules need the final executions, of which memory keeps only the latest.
         run.final.executions.extend(history)
         for finding in check(run, *_RULES).values():
             report.violations += map(str, finding.violations[:_SHOWN])
@@ -275,6 +280,7 @@ class Trial:
         report.worst_late_ms = lateness[-1][0]
         for late_ms, at_ms in lateness:
             if before := [one for one in report.changes if one.at_ms <= at_ms]:
+                # The list ascends by lateness, so the last assignment is the worst.
                 before[-1].worst_late_ms = late_ms
         if late := sum(late_ms > LATE_LIMIT_MS for late_ms, _ in lateness):
             report.violations.append(f"{late} jobs were over {LATE_LIMIT_MS} ms late")

@@ -80,6 +80,8 @@ class MockApi:
 
 def _app(margin_ms: int, session: aiohttp.ClientSession) -> App:
     app = App("partner")
+    # A limit counts starts, and the API counts arrivals. Their delays differ, so requests can
+    # arrive closer together than they started.
     period = timedelta(seconds=1, milliseconds=margin_ms)
     each = app.limit("customer", rate_limit=RateLimit(executions=PER_CUSTOMER, per=period))
     total = app.limit("total", rate_limit=RateLimit(executions=TOTAL, per=period))
@@ -139,7 +141,9 @@ async def trial(seconds: int, failovers: int, margin_ms: int, runner: Runner) ->
         while not await _are_ready(client):  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
     runner.show("Submitting jobs")
+    # No job may start before the clock does, or its request would inflate the used share.
     await client.pause_limit("total")
+    # This process only submits the task, and never runs it.
     async with aiohttp.ClientSession() as unused:
         await _submit(client, _app(margin_ms, unused), seconds)
     await client.resume_limit("total")

@@ -28,6 +28,7 @@ _REAL = "timeball_real_cluster"
 _FIXTURES = frozenset(
     {"timeball_cluster", "timeball_immediate", "timeball_recording", "timeball_sync_cluster"}
 )
+# One marker may serve tests with different fixtures, so each drops the others' options.
 _ONLY_INLINE = ("retry", "skip_delays", "raise_errors")
 _ONLY_VIRTUAL = ("patience", "patience_s")
 _LOOP_SCOPES = ("function", "class", "module", "package", "session")
@@ -84,6 +85,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
             urls = marker.args[0] if marker.args else marker.kwargs.get("urls")
             stack.enter_context(allowing(None if urls is None else parse_urls(urls)))
+        # The marker only configures a fixture. Without one, the test's jobs would go to a real
+        # cluster.
         if _forgot_its_fixture(item):
             from timeball.client.transport.guards import forbidding
 
@@ -112,6 +115,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if _has_pytest_asyncio(config):
         import pytest_asyncio
 
+        # A virtual cluster works only in the loop that started it, and a fixture's loop is fixed
+        # when it is defined. `timeball_cluster` picks the one of its test.
         for scope in _LOOP_SCOPES:
             try:
                 _register_cluster(config, scope, pytest_asyncio.fixture, loop_scope=scope)
@@ -205,5 +210,6 @@ def _options(request: pytest.FixtureRequest, without: tuple[str, ...]) -> dict[s
             )
         for app in [*marker.args, *([given.pop("app")] if "app" in given else [])]:
             given["tasks"] = [app, *given.get("tasks", ())]
+        # pytest yields the closest marker first.
         options = {**given, **options}
     return {name: value for name, value in options.items() if name not in without}

@@ -88,9 +88,11 @@ async def measure_workflows(chain: int, fan: int, rounds: int, show: Show) -> li
     small = fan // FACTOR
     delay = Ratio(f"parent to child in a chain of {chain:,}, against submit to start", [], [], 1.5)
     plain = Ratio(f"fan-out and fan-in of {fan:,}, against plain jobs", [], [], 1.5)
+    # This shares the list of `plain`, so the large fan-out runs only once in each round.
     growth = Ratio(f"fan-out and fan-in of {fan:,}, against {small:,}", plain.measured_ms, [], 15)
     async with (
         temporary_cluster() as cluster,
+        # The leader comes first, so that no time includes a follower's forwarding.
         Client([cluster.url(await cluster.leader()), *cluster.urls]) as client,
     ):
         trial = _Trial(client)

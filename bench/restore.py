@@ -81,6 +81,7 @@ class Trial:
             await asyncio.gather(*(run_timeball(*command, name) for name in NEW_NODES))
         try:
             with self._step("start", "Starting five nodes"):
+                # `start` has a fixed time limit, which a large state may exceed.
                 await new.restart(*NEW_NODES, timeout_s=STEP_LIMIT_S)
             with self._step("check", "Checking every job"):
                 await in_time("the check of every job", self._check(new), STEP_LIMIT_S)
@@ -123,6 +124,7 @@ class Trial:
         await backup
         report.backup_bytes = self._file.stat().st_size
         job_ids, tokens, _ = await _load_round(client)
+        # These were issued after the backup. The restored cluster must exceed them all the same.
         report.last_old_job_id = max(job_ids)
         report.last_old_token = max(tokens)
 
@@ -137,6 +139,7 @@ class Trial:
         report.missing_jobs = report.pending_jobs - present
         report.first_new_job_id = min(job_ids)
         report.first_new_token = min(tokens)
+        # Digests can be compared only at the same log index.
         await cluster.caught_up(timeout_s=STEP_LIMIT_S)
         report.replicas_agree = len(set(await asyncio.gather(*map(_digest, cluster.urls)))) == 1
 

@@ -77,6 +77,7 @@ async def measure(jobs: int, runner: Runner) -> RoundTrip:
         children = [await _time_child(client) for _ in range(max(jobs // CHILDREN, 1))]
     finally:
         worker.cancel()
+        # `run_timeball` kills its process when it is cancelled.
         await asyncio.wait([worker])
     stages = [*zip(*trips, strict=True), children]
     return RoundTrip(*(round(1_000 * median(times), 2) for times in stages))

@@ -112,6 +112,7 @@ def _archive(directory: Path, changes: Iterator[commands.Write]) -> int:
 
 @contextmanager
 def _without_index() -> Iterator[None]:
+    # The archive's blocks call `contents.entries_of` for the values that they add to the index.
     def no_entries(_rows: object) -> Entries:
         return Entries(b"", b"")
 
@@ -153,6 +154,7 @@ class _Sample:
 
     async def submit(self, session: aiohttp.ClientSession) -> None:
         """Create the pending jobs. That takes the log beyond the archived entries."""
+        # A node looks in its archive only for ids that an entry it has applied could have created.
         later = {"type": "after", "delay_ms": 86_400_000}
         for first in range(0, self.size // 10, _PENDING_PER_ENTRY):
             orders = range(first, min(first + _PENDING_PER_ENTRY, self.size // 10))
@@ -179,6 +181,7 @@ class _Sample:
         else:
             number = int(share * self.size)
             order = FIRST_ORDER + number
+            # An execution's id ends with its nominal time, which `succeeded` puts 9 ms in the past.
             expected = f"{_job_id(number)}-{self._now_ms - 9}"
         url = self.cluster.url("a") + _READS[read].format(id=expected, order=order)
         began = time.perf_counter()

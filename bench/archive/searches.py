@@ -99,6 +99,7 @@ def _time_ms(number: int) -> int:
 
 
 def _job_id(number: int) -> int:
+    # A node derives a job's id from the index of the entry that creates it, and its place there.
     return (number // _PER_ENTRY + 1) * NUMBERED_PER_ENTRY + number % _PER_ENTRY
 
 
@@ -132,6 +133,7 @@ def _entry(first: int) -> bytes:
         job_id = _job_id(number)
         key = "" if number % _KEYED else _key(number)
         queue = f"queue-{number % 7}"
+        # This is a MessagePack string of 62 characters: the 64 bytes of the load benchmarks.
         payload = b"\xd9\x3e%062d" % number
         job = Job(
             id=job_id,
@@ -171,6 +173,7 @@ def _last_seconds(number: int) -> commands.Summarize:
 _NO_KEYS = IdempotencyKeys()
 _READS: dict[str, Callable[[int], commands.Read]] = {
     "id": lambda n: commands.Lookup(_job_id(n), _time_ms(n) - 9),
+    # `Sample.time_ms` expects an empty result of each read whose name starts with "no ".
     "no such id": lambda n: commands.Lookup(_job_id(n) + _PER_ENTRY, 1),
     "unfiltered": lambda _: _page(),
     "queue": lambda n: _page(queue=f"queue-{n % 7}"),

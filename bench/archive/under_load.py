@@ -105,6 +105,7 @@ def _measure(cluster: LocalCluster, name: str) -> dict[str, float]:
     directory = cluster.settings.data_dir(name)
     return {
         "node_rss_mib": _rss_mib([pid]),
+        # A node writes its archive in a child process.
         "archive_rss_mib": _rss_mib(children_of(pid)),
         "archive_disk_mib": _files_mib(directory / DIRECTORY),
         "journal_and_snapshots_mib": _files_mib(directory),
@@ -118,6 +119,7 @@ def _rss_mib(pids: list[int]) -> float:
 def _files_mib(directory: Path) -> float:
     size = 0
     for path in directory.iterdir():
+        # The node still runs, and may delete a listed file.
         with contextlib.suppress(FileNotFoundError):
             size += path.stat().st_size
     return size / _MIB

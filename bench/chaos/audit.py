@@ -96,6 +96,7 @@ def _searches(
     """Yield the filters of a search, and the same as a predicate."""
     yield {"task": shop.ship.name}, lambda one: one.task == shop.ship.name
     yield {"args": {"label": "flaky"}}, lambda one: _arguments(one).get("label") == "flaky"
+    # The word is in the error with which `feature_worker` fails the numbered jobs.
     yield {"text": "fiftieth"}, lambda one: one.queue == numbered_jobs.QUEUE and one.state == "dead"
     items = [item for one in scan if (item := _arguments(one).get("item"))]
     for item in items[:: len(items) // _SEARCHED_ITEMS + 1]:
@@ -107,6 +108,7 @@ def _has_item(item: str) -> Callable[[FoundExecution], bool]:
 
 
 def _arguments(execution: FoundExecution) -> dict[str, Any]:
+    # A task's payload is an envelope with `args`. A plain job's payload is the arguments itself.
     arguments: dict[str, Any] = execution.payload.get("args", execution.payload)
     return arguments
 
@@ -150,5 +152,6 @@ def check_outcomes(
     )
     sent = [_arguments(one)["notification"] for one in scan if one.queue == NOTIFICATION_QUEUE]
     notified = sum(one.get("count", 0) for one in sent)
+    # A rule groups its events, and the last ones may still have waited when it was deleted.
     if not notified <= dead <= notified + unreported:
         finding.violated("rule", f"{dead} jobs died: {notified} notified, {unreported} unreported")

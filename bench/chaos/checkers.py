@@ -134,6 +134,7 @@ def gaps(run: Run) -> list[Gap]:
         )
         start = bisect_right(arrivals_us, injected.at_us)
         end = bisect_right(arrivals_us, recovered[injected.number])
+        # The first delivery after the recovery ends the last silence, so it is included.
         inside = arrivals_us[start : end + 1]
         silence = max(
             (later - earlier for earlier, later in itertools.pairwise([injected.at_us, *inside])),

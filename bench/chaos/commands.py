@@ -87,6 +87,7 @@ async def _rounds(
     left_s: float, seed: int, mix: Mix, kinds: list[str], keep: Path | None, show: Show
 ) -> list[RoundResult]:
     """Run rounds until the time is up or an invariant is violated."""
+    # The rounds share one sequence, so that a long run deals each deck of faults to its end.
     faults = schedule(seed, kinds)
     seeds = random.Random(seed)
     rounds: list[RoundResult] = []

@@ -32,6 +32,7 @@ class Refused(NonRetryable):
 
 async def _history_job(run: ExecutionContext) -> int:
     if (result := numbered_jobs.result_of(run.payload["number"])) is None:
+        # The audit searches the history for the word "fiftieth".
         raise Refused("every fiftieth job fails")
     return result
 
@@ -71,5 +72,6 @@ async def work(setup: WorkerSetup) -> None:
     worker.serve(numbered_jobs.QUEUE, _history_job).serve(HOARD, _hoard)
     for queue in (ITEMS, LIMITED, NOTIFICATION_QUEUE):
         worker.serve(queue, _item)
+    # The audit checks each order against the events that the shop's tasks record.
     with shop.recording(setup):
         await worker.run(grace_ms=100)

@@ -101,6 +101,7 @@ class Features:
 
     async def end_notifications(self) -> int:
         """Delete the rule, so that it creates no more jobs. Return its unreported events."""
+        # The audit allows one dead letter without a notification for each unreported event.
         (rule,) = await self._client.notification_rules(consistency="strong")
         await self._client.delete_notification_rule(RULE)
         return rule.unreported
@@ -159,6 +160,7 @@ class Features:
         commits = number % 4 != 1
 
         def write() -> None:
+            # The workers relay from this file, and one may be frozen while it holds the lock.
             with closing(sqlite3.connect(self._database, TIMEOUT_MS / 1_000)) as connection:
                 connection.execute("BEGIN IMMEDIATE")
                 self._task.using(connection).enqueue(item)
@@ -215,6 +217,7 @@ class Features:
                 )
                 ids = {one.execution_id for one in found}
                 finding.examined += 1
+                # A node that still fetches missed history says so, and may then lack the job.
                 if history == "complete" and ids != {known[wanted]}:
                     finding.violated(name, f"number={wanted} found {ids}, not {known[wanted]}")
 

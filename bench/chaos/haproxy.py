@@ -47,6 +47,7 @@ class HaProxy:
         config = self._directory / "haproxy.cfg"
         config.write_text(self._configure(settings, targets), "utf-8")
         with self._log.open("wb") as log:
+            # `-W` starts a master process, which keeps its id and reloads on SIGUSR2.
             self._process = await asyncio.create_subprocess_exec(
                 self._program, "-W", "-f", config, stdout=log, stderr=log
             )
@@ -76,6 +77,7 @@ class HaProxy:
         front_tls = back_tls = ""
         if scheme == "https":
             files = settings.tls_files(first.name)
+            # HAProxy's `crt` takes the certificate and its key from one file.
             bundle = self._directory / "haproxy.pem"
             bundle.touch(PRIVATE_MODE)
             bundle.write_bytes(files.cert_file.read_bytes() + files.key_file.read_bytes())
@@ -91,6 +93,7 @@ class HaProxy:
         lines += [f"{server} check" for server in servers.values()]
         for (name, server), port in zip(servers.items(), ports, strict=True):
             self.urls_by_node[name] = f"{scheme}://{LOOPBACK}:{port}"
+            # Sidecars, repeaters and status readers must each reach one particular node.
             lines += [f"listen only-{name}", f"bind {LOOPBACK}:{port} {front_tls}", server]
         return _DEFAULTS + "\n".join(lines) + "\n"
 

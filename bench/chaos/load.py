@@ -147,6 +147,7 @@ class Submitter:
         """Submit until acknowledged, and occasionally once more. Return the job ids."""
         request_id = self._client.name_request()
         async with waiting_for(f"a response to the create {request_id}", LAST_CREATES_S):
+            # Every repeat has the same request id. The rule `duplicate_jobs` expects no second job.
             again = True
             while again:
                 with suppress(*_UNANSWERED):
@@ -155,6 +156,7 @@ class Submitter:
                     )
                     again = self._rng.random() < REPEATED
         ids = [each.job_id for each in created]
+        # The rule `reads` follows a job's only execution, and a recurring job has many.
         if not isinstance(jobs[0].schedule, Every | Cron):
             self._remembered.extend(ids)
         return ids
@@ -222,6 +224,7 @@ async def repeater(
 
 async def _run(client: RecordingClient, claimed: Claimed, hold_s: float) -> None:
     for delivery in claimed.executions:
+        # The rule `repeats` compares the starts of all holders, including these.
         client.record_start(delivery)
     await asyncio.sleep(hold_s)
     await client.complete([Success(one.execution_id, one.token) for one in claimed.executions])
@@ -273,6 +276,7 @@ async def _read(
             if answer.status == 200:
                 (execution,) = _executions.decode(body).executions
                 state = execution.state
+            # A 404 is recorded too: the rule `reads` checks that a found job stays found.
             elif answer.status != NotFound.status:
                 return None
             return StatusRead(

@@ -31,6 +31,7 @@ from timeball.cluster.dev.timeouts import WaitTimedOut
 
 LIMITS = {"keep_finished": 200, "keep_dead": 2}
 """Memory keeps little, so that most reads and searches need the archive."""
+# The audit expects every execution, so the archive must never reach its size limit.
 ARCHIVE = {"max_bytes": 2**40}
 FULL_IDLE_S = 300.0
 """How long the last executions may take if they fill the memory."""
@@ -107,6 +108,8 @@ class MixedRound(Round):
         await self._features.relayed(load.START_S)
         parts = []
         if self.pressure is not None:
+            # This is no part of the load, because the peaks are also followed while the work
+            # drains.
             runner.callback(asyncio.create_task(self.pressure.measure()).cancel)
             parts += await self.pressure.parts(client, stop)
         for workers in (self._workers, self._feature_workers):
@@ -171,6 +174,7 @@ class MixedRound(Round):
     async def audit(self, nodes: Nodes) -> None:
         """Check each node's history and derived views, and the outcome of every feature."""
         names = self._cluster.names
+        # A late notification would be a new job, and the nodes' scans would then differ.
         unreported = await self._features.end_notifications()
         with suppress(WaitTimedOut):  # the rule `drained` has reported it
             await nodes.idle(AGREE_S)
@@ -178,6 +182,7 @@ class MixedRound(Round):
         scans = await asyncio.gather(*map(self._audit_node, names))
         compare_scans(dict(zip(names, scans, strict=True)), self._expected)
         events = read_events(self._runner.directory)
+        # One scan is enough, because `compare_scans` reports any node that differs.
         check_outcomes(scans[0], events, unreported, self._expected)
 
     async def _audit_node(self, name: str) -> list[FoundExecution]:
@@ -188,6 +193,7 @@ class MixedRound(Round):
             scan = await scan_node(name, node, queues, self._expected, since_ms=self._began_ms)
             failures = (await scrape(session, url)).get(DERIVED_FAILURES)
         derived.examined += 1
+        # None is a violation too: `scrape` returns nothing if the node does not respond.
         if failures != 0:
             derived.violated(name, f"{DERIVED_FAILURES} is {failures}")
         return scan

@@ -74,6 +74,7 @@ class Nemesis:
         while clock() < until_s:
             await self.check_nodes()
             if (fault := next(faults, None)) is None:
+                # With `--faults none` there are no faults, but the nodes are still watched.
                 await asyncio.sleep(LOOK_S)
                 continue
             await self._inject(fault, (await self._nodes.leader()).node)
@@ -122,6 +123,7 @@ class Nemesis:
                 await self._kill(fault, leader, names)
             case "kill_in_snapshot":
                 target = names[fault.pick % len(names)]
+                # This only starts the snapshot, so the kill can hit the node while it writes.
                 await self._nodes.snapshot(target)
                 await self._kill(fault, leader, [target])
             case "pause_leader" | "freeze_leader":
@@ -211,6 +213,7 @@ class Nemesis:
         self._active -= 1
         if not self._active:
             self._whole.set()
+        # Faults of `inject_at` overlap, and the nodes cannot all be ready while one is active.
         await self._whole.wait()
         self._recovering += 1
         await self._await_recovery("healed")

@@ -81,6 +81,7 @@ def schedule(seed: int, kinds: Collection[str] = KINDS.keys()) -> Iterator[Fault
     """Yield faults without end; raises KeyError for a kind that does not exist."""
     rng = random.Random(seed)
     weights = {name: KINDS[name].weight for name in kinds}
+    # The deck has the order of `KINDS`, so a seed gives the same faults however `kinds` is sorted.
     deck = [name for name in KINDS for _ in range(weights.get(name, 0))]
     numbers = itertools.count(1)
     while deck:
@@ -92,5 +93,6 @@ def schedule(seed: int, kinds: Collection[str] = KINDS.keys()) -> Iterator[Fault
                 kind=name,
                 hold_s=round(rng.uniform(kind.shortest_s, kind.longest_s), 2),
                 rest_s=round(rng.uniform(*REST_S), 2),
+                # The nemesis takes this modulo 2, 3 or 6 candidates, which all divide 60.
                 pick=rng.randrange(60),
             )

@@ -120,6 +120,7 @@ class Pressure:
         except Overloaded as error:
             refusals = [error.detail] * len(jobs)
         self.report.accepted = len(self._hoarded)
+        # A busy cluster refuses jobs too, which would not show that the budget was reached.
         self.report.refused += sum("memory budget" in refusal for refusal in refusals)
 
     async def _run_readers(self, client: Client, page: list[str], stop: asyncio.Event) -> None:
@@ -128,6 +129,7 @@ class Pressure:
             await stop.wait()
             for reader in readers:
                 reader.cancel()
+        # These jobs are due in a day, and the round waits until no queue has unfinished work.
         for job_id in page:
             await client.cancel(job_id)
 

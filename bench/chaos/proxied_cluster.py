@@ -28,6 +28,7 @@ class ProxiedCluster(LocalCluster):
         super().__init__(config)
         self.links = Links(random.SystemRandom())
         nodes = self.settings.nodes
+        # The nodes do not listen yet, so `free_ports` may return their ports.
         taken = {address.port for node in nodes for address in (node.raft, node.http)}
         needed = len(nodes) + 2 * len(nodes) * (len(nodes) - 1)
         ports = (port for port in free_ports(needed + len(taken)) if port not in taken)
@@ -47,6 +48,7 @@ class ProxiedCluster(LocalCluster):
                 self.links.add(one.name, other.name, port, address.port)
                 shown[one.name] = shown[one.name].replace(f'"{address}"', f'"{LOOPBACK}:{port}"')
         for name, own in shown.items():
+            # The configuration contains the cluster's secret.
             descriptor = os.open(self.config_of(name), os.O_WRONLY | os.O_CREAT, 0o600)
             with os.fdopen(descriptor, "w", encoding="utf-8") as file:
                 file.write(own)
@@ -76,6 +78,7 @@ class ProxiedCluster(LocalCluster):
             try:
                 await self.haproxy.start(self.settings, self.client_urls_by_name)
             except BaseException:
+                # A failed `__aenter__` gets no `__aexit__`, and the nodes already run.
                 await self.close()
                 raise
             self.client_urls_by_name = self.haproxy.urls_by_node

@@ -163,7 +163,9 @@ async def _read(
     due = 0.0
     while True:
         data = await reader.read(CHUNK_BYTES)
+        # TCP keeps the order, so a chunk never overtakes one with a longer delay.
         due = max(due, clock() + direction.draw_delay_s())
+        # The end of the stream is queued too, so a silent link also hides a close.
         await held.put((due, data))
         if not data:
             return

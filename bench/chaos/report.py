@@ -78,6 +78,7 @@ def summarise(seed: int, rounds: Sequence[RoundResult]) -> Report:
         seed=seed,
         rounds=len(rounds),
         seconds=round(sum(each.seconds for each in rounds), 1),
+        # The failover goal is only reported. Missing it does not fail the run.
         violations=sum(broken.values()),
         failover=spread(_first_fires(gap for gap in all_gaps if KINDS[gap.kind].deposes)),
         failover_goal_ms=GOAL_MS,
@@ -90,6 +91,7 @@ def summarise(seed: int, rounds: Sequence[RoundResult]) -> Report:
         examined=dict(examined),
         counts=dict(counts),
         drain_s=max(drains) if len(drains) == len(rounds) else None,
+        # A run under memory pressure has only one round.
         memory=rounds[-1].memory,
     )
 

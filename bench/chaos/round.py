@@ -111,8 +111,11 @@ class Round(ABC):
         async with runner:
             await runner.enter_async_context(cluster)
             runner.enter_context(client_credentials(cluster))
+            # The nemesis must give up quickly on a silent node, so it gets the short default
+            # timeout.
             nemesis = Nemesis(cluster, await runner.nodes(cluster), runner.recorder, runner.show)
             nodes = await runner.nodes(cluster, HEALED_ANSWER_MS)
+            # This client reads the final state directly. Those of the load go through the proxies.
             client = await runner.recording_client(cluster.urls)
             self._workers = runner.workers(worker_main.work, cluster.client_urls, self.lease_ms)
             try:
@@ -196,9 +199,11 @@ class Round(ABC):
 
 async def _recorded_part(final: FinalState, client: Client) -> FinalState:
     """Keep only the queue whose clients record what they see, and add its archived records."""
+    # The checkers would report the jobs of other queues as created by no client.
     jobs = {job.job_id: job for job in final.jobs if job.queue == RECORDED_QUEUE}
     executions = [one for one in final.executions if one.queue == RECORDED_QUEUE]
     listed = {one.execution_id for one in executions}
+    # The listings have only what memory still keeps, which is little in a mixed round.
     found = client.search_executions(queue=RECORDED_QUEUE, page_size=PAGE_SIZE)
     executions += [one async for one in found if one.execution_id not in listed]
     archived = iter({one.job_id for one in executions} - jobs.keys())

@@ -97,6 +97,7 @@ def _zombie(run: Run) -> tuple[bool, str]:
         late = next((a for a in answers if a.sent_us > woken.get(a.source, a.sent_us)), None)
         won = next((a for a in answers if a.kind == "complete" and a.verdict == "accepted"), None)
         if late is not None and won is not None:
+            # Only a report during the other worker's lease tests the fencing token.
             when = "while" if late.at_us < won.sent_us else "after"
             seen = f"{late.source} reported late, {when} {won.source} held it: {late.verdict}"
             fenced = late.verdict == "stale" and when == "while" and late.source != won.source
@@ -165,6 +166,8 @@ def _workflow(run: Run) -> tuple[bool, str]:
         if step.state != "succeeded" or not deliveries or not sent_us:
             return False, f"step {name} is {step.state}, after {len(deliveries)} deliveries"
         started_us[name] = deliveries[0].at_us
+        # The send counts, because a child may be delivered before its parent's worker has a
+        # response.
         reported_us[name] = min(sent_us)
         for parent in step.after:
             if started_us[name] < reported_us[parent]:

@@ -88,6 +88,7 @@ async def run_demo(directory: Path, show: Show) -> Outcome:
         scenario = Scenario(runner, cluster, nodes, client)
         await scenario.run()
         show("Stopping the workers, comparing the nodes")
+        # The nodes' digests are comparable only at one log index, so all writes must end first.
         await scenario.workers.end()
         final = await nodes.final_state(client, AGREE_S)
     show("Checking the recorded history")

@@ -114,6 +114,7 @@ class Scenario:
         self._show("Waiting for the poison job to die")
         dead = await self._first_dead()
         self._show("Fixing the handler and replaying the dead letter")
+        # The handlers run in other processes, and look for this file.
         self._cure.touch()
         (answer,) = await self._client.replay([dead.execution_id])
         if answer.status != "replayed":
@@ -125,12 +126,14 @@ class Scenario:
         self._show("Starting a workflow")
         workflow_id = await workload.submit_workflow(self._client)
         await self._start_of(workload.STEP)
+        # The failover is measured as a gap in deliveries, so work must be due all the time.
         await workload.submit_wave(self._client, wall_ms())
         await self._start_of(workload.WAVE)
         self._show(f"SIGKILL to the leader, {leader.node}, under load")
         self._recorder.record_signal(leader.node, "kill", led=True)
         await self._cluster.kill(leader.node)
         following = await self._nodes.leader(above_term=leader.term)
+        # Only the next leader can have answered a claim that was first sent from now on.
         killed_us = self._recorder.clock_us()
         await self.watch.event(
             "a delivery by the next leader",
@@ -171,6 +174,7 @@ class Scenario:
             lambda e: (
                 e.execution_id == execution_id
                 and e.kind == "complete"
+                # "duplicate" answers a repeat of an accepted report whose response was lost.
                 and e.verdict in ("accepted", "duplicate")
             ),
         )

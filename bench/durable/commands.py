@@ -78,6 +78,7 @@ async def steps(count: int) -> None:
 async def nap() -> float:
     """Return how late a sleep ends, in seconds."""
     run = current_execution()
+    # A replay runs the function again from the top, so the clock is read in checkpoints.
     began = await run.checkpoint("before", _now)
     await run.sleep("nap", SLEEP_S * 1_000)
     return await run.checkpoint("after", _now) - began - SLEEP_S
@@ -223,6 +224,7 @@ async def measure_sleepers(count: int, seconds: float, runner: Runner) -> Sleepe
     cluster = await runner.cluster()
     client = await runner.client(cluster.urls)
     worker = await runner.workers(work, cluster.urls, lease_ms=10_000).add()
+    # This waits for the worker, so that its start is not measured as idle load.
     await (await hibernate.submit(client, 0)).result(wait_ms=60_000)
     pids = [*map(cluster.pid, cluster.names), worker.pid]
     runner.show("Measuring the empty cluster")

@@ -98,6 +98,8 @@ def order_violations(order: int, result: str, events: list[Event]) -> list[str]:
             first = min(stored, key=lambda event: event.token)
             if any(event.value != first.value for event in stored):
                 found.append(f"the value of {name} changed")
+            # Tokens rise with each lease. Under an earlier one, the function may have run without
+            # its value being stored, which is allowed.
             if any(e.token >= first.token and e.value != first.value for e in those("ran", name)):
                 found.append(f"{name} ran again after it was stored")
     charges = those("stored", "charge")
@@ -115,6 +117,7 @@ async def inject_faults(runs: int, runner: Runner) -> Report:
     cluster = await runner.cluster()
     trial = _Trial(cluster, await runner.client(cluster.urls), runner)
     await trial.run(runs)
+    # The workers stop first, so that their files of events are complete.
     await runner.aclose()
     return judge(trial.results, trial.events(), trial.faults)
 
@@ -178,6 +181,7 @@ class _Trial:
 
     async def _inject(self, kind: str, holder: WorkerProcess, gate: Path) -> None:
         if kind == "redeploy":
+            # Order 0 then has a checkpoint of the old code, and the new code must resume it.
             await self._event("stored", 0)
         started = {event.order for event in self.events()}
         self.faults.append(Fault(kind, len(started - self.results.keys())))

@@ -60,6 +60,7 @@ async def tally() -> list[int]:
         try:
             numbers.append(await run.receive("number", int, timeout=IDLE))
         except ReceiveTimeout:
+            # This is False if a message has just arrived, which a return would leave unread.
             if await run.close_inbox():
                 return numbers
 
@@ -125,6 +126,7 @@ async def _send(number: int, report: Report, jobs: set[str]) -> None:
     message_id = str(number)
     while True:
         try:
+            # The message id makes it safe to send again after an unknown outcome.
             job = await tally.asend_or_start(key, "number", number, message_id=message_id)
         except (OutcomeUnknown, Unavailable):
             continue

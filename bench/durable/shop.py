@@ -95,6 +95,7 @@ async def _charge(order: int, name: str, gate: str) -> Charge:
     charge = Charge(uuid.uuid4().hex)
     _record("ran", order, name, charge.id)
     await asyncio.sleep(0.05)
+    # The trial creates the gate after its fault, so that the fault hits a running checkpoint.
     while gate and not await asyncio.to_thread(Path(gate).exists):  # noqa: ASYNC110
         await asyncio.sleep(0.02)
     return charge
@@ -103,6 +104,7 @@ async def _charge(order: int, name: str, gate: str) -> Charge:
 @task(queue=QUEUE, retry=RETRY)
 async def ship(order: int, charge_id: str) -> str:
     """The child of an order."""
+    # The id tells a second child, which is a violation, from a retry of the first.
     _record("shipped", order, value=current_execution().execution_id)
     return f"parcel {order}, paid by {charge_id}"
 
@@ -112,6 +114,8 @@ async def fulfil(order: int, gate: str) -> str:
     """Fulfil an order. The charge does not end before the file `gate`, if named, exists."""
     run = current_execution()
     charge = await run.checkpoint("charge", _charge, order, "charge", gate)
+    # This is outside a checkpoint on purpose: each replay records the value that it got, and
+    # `faults.order_violations` compares them.
     _record("stored", order, "charge", charge.id)
     if _setup.release > 1:
         fee = await run.checkpoint("fee", _charge, order, "fee", "")

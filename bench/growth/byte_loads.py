@@ -83,6 +83,7 @@ class ByteLoad:
         stored = self._checkpoints[held[0]["execution_id"]] = []
         for at in range(self.items):
             accepted = await self.session.report("checkpoint", held, name=f"c{at}", value=value)
+            # A full cluster may refuse a checkpoint. Only the accepted ones must survive.
             stored += [value] * len(accepted)
         await self.session.report("suspend", held, delay_ms=0)
 
@@ -120,6 +121,7 @@ class ByteLoad:
     async def _create(self, queue: str, data: Any, count: int = 0) -> None:
         jobs = [self._job(queue, data) for _ in range(count or self.items)]
         created = await self.session.request("POST", "/v1/jobs/batch", {"jobs": jobs})
+        # A batch may be accepted in part. `drain` must know those jobs, so the error comes last.
         rejection = ""
         for job, result in zip(jobs, created["results"], strict=True):
             if result["status"] == "created":

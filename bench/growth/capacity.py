@@ -84,8 +84,11 @@ async def _fill(
     except Refused as error:
         refusal = str(error)
     await cluster.caught_up()
+    # A node must be able to write its full state, and to load it again, within the same cap.
     await asyncio.gather(*(take_snapshot(http, url) for url in cluster.urls))
+    # This is read before the kill, whose election must not count.
     full = await load.session.request("GET", "/v1/cluster")
+    # The kernel's peak belongs to a process, and is lost with it.
     peak_mib = _peak_mib(cluster)
     for name in cluster.names:
         await cluster.kill(name)

@@ -47,6 +47,7 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     than 15 times as much (12 for bytes, and for the CPU time of serial-limit-keys), a leader was
     elected, or a create failed meanwhile.
     """
+    # Some dimensions keep thousands of claims open, each on its own connection.
     raise_open_files_limit()
     results = run_or_exit(partial(_measure_all, dimensions, count))
     rows = [

@@ -61,6 +61,7 @@ class Session:
 
     async def come_due_together(self, jobs: Sequence[Json], *, recurring: bool = False) -> None:
         """Create jobs with one due time, wait for it, and read what an operator reads."""
+        # The lead allows for 8 creates a millisecond, or 4 of schedules. `late` fails a slower run.
         due_ms = self.now_ms() + 500 + len(jobs) // (4 if recurring else 8)
         schedule: Json = {"type": "at", "time": due_ms}
         if recurring:

@@ -134,7 +134,9 @@ async def _fill_free_memory(session: Session) -> None:
 async def measure(dimension: str, count: int) -> Run:
     """Raises WorkloadFailed, NodeFailed or TimeoutError, possibly in an ExceptionGroup."""
     async with (
+        # Thousands of waiting claims come from one address, more than a node allows by default.
         temporary_cluster(process={"connections_per_peer": 10_000}) as cluster,
+        # aiohttp opens at most 100 connections by default.
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http,
         waiting_for(f"the workload {dimension} to end", _LIMIT_S),
     ):
@@ -163,6 +165,7 @@ async def _measure(
         return max([(await scrape(http, url)).get(metric, 0.0) for url in cluster.urls])
 
     session = session_with(http, cluster.url(await cluster.leader()))
+    # The probe bypasses `Session.request`, whose retries would hide an overload.
     probe = _Probe(cluster, session.send)
     term = await highest("timeball_raft_term")
     await _fill_free_memory(session)

@@ -112,6 +112,7 @@ async def _until_signalled(running: Coroutine[Any, Any, T]) -> T:
     """Await `running`. SIGINT, SIGTERM or SIGHUP cancels it; a second signal cuts cleanup short."""
     main = asyncio.current_task()
     assert main is not None
+    # Nodes and workers have sessions of their own, and would outlive a closed terminal.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, main.cancel)
     return await running
@@ -126,6 +127,7 @@ def run_or_exit(run: Callable[[Show], Coroutine[Any, Any, T]]) -> T:
         click.echo("Interrupted; all processes have been stopped.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except Exception as error:
+        # Task groups wrap the errors of their tasks, and several tasks may raise the same one.
         errors = list(_leaf_exceptions(error))
         if not all(isinstance(leaf, _EXPECTED_ERRORS) for leaf in errors):
             raise

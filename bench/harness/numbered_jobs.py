@@ -67,6 +67,7 @@ async def check_node(
         statistics = await client.statistics(after=since_ms, consistency="strong")
         report.history = statistics.history.state
         report.seconds_until_complete = round(time.monotonic() - began, 1)
+        # A node that was down or wiped fetches its missing history from the others.
         if report.history in ("complete", "off") or report.seconds_until_complete >= wait_s:
             break
         await asyncio.sleep(_POLL_S)
@@ -100,6 +101,7 @@ async def _difference(client: Client, number: int, execution_id: str) -> str:
         return "not found"
     submitted = job_of(number)
     result = result_of(number)
+    # Attempts that a fault has ended have other outcomes, and are allowed.
     errors = [attempt.error_type for attempt in execution.attempts if attempt.outcome == "failed"]
     found = (job.queue, job.payload, execution.task, execution.state, execution.result, errors)
     outcome = ("dead", None, [ERROR_TYPE]) if result is None else ("succeeded", result, [])

@@ -112,6 +112,7 @@ class Nodes:
                 while True:
                     queries = (self.view(name, digest=True) for name in self._clients)
                     views = [view for view in await asyncio.gather(*queries) if view is not None]
+                    # Digests can be compared only at the same log index.
                     indexes = {view.applied_index for view in views}
                     if len(views) == len(self._clients) and len(indexes) == 1:
                         break
@@ -140,6 +141,7 @@ class Nodes:
 def client_credentials(cluster: LocalCluster) -> Iterator[None]:
     """Give the clients of this process and of its children the cluster's URLs, CA and key."""
     before = dict(os.environ)
+    # A client refuses to start if both this variable and TIMEBALL_API_KEY are set.
     os.environ.pop("TIMEBALL_API_KEY_FILE", None)
     os.environ.update(cluster.client_environment, TIMEBALL_URLS=",".join(cluster.urls))
     try:

@@ -44,7 +44,9 @@ def read_usage(pid: int) -> Usage | None:
         stat = Path(f"/proc/{pid}/stat").read_text("utf-8")
     except OSError:
         return None
+    # The command's name, in parentheses, may itself contain spaces and parentheses.
     fields = stat[stat.rindex(")") + 2 :].split()
+    # These are `utime` and `stime`, fields 14 and 15 in proc(5).
     ticks = int(fields[11]) + int(fields[12])
     return Usage(ticks / TICKS_S, _memory_mib(pid, "VmRSS:"))
 
@@ -63,6 +65,7 @@ def _memory_mib(pid: int, field: str) -> float:
 
 def memory_cap(memory_mib: int) -> tuple[str, ...]:
     """Return a `LocalCluster.launcher` that limits each node's address space."""
+    # With `exec`, the node keeps the process id that the harness signals and measures.
     return ("sh", "-c", f'ulimit -v {memory_mib * 1024} && exec "$@"', "sh")
 
 
@@ -96,6 +99,7 @@ async def scrape(session: aiohttp.ClientSession, url: str) -> Samples:
         for sample in family.samples:
             bound = sample.labels.get("le")
             name = sample.name if bound is None else f"{sample.name}{{{bound}}}"
+            # The series of one metric that differ in other labels are added up.
             samples[name] = samples.get(name, 0.0) + sample.value
     return samples
 
@@ -156,6 +160,7 @@ class Buckets:
         place = self._place(100)
         if place is None:
             return None
+        # The hint is `LONGEST_STALL`, which may stem from outside the two scrapes.
         lower_s = self._cumulated[place - 1][0] if place else 0.0
         if lower_s * 1000 < hint_ms <= self._cumulated[place][0] * 1000:
             return round(hint_ms, 2)

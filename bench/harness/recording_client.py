@@ -85,12 +85,14 @@ class RecordingClient(Client):
         assert 1 <= len(jobs) <= messages.MAX_BATCH
         request_id = request_id or self.name_request()
         sent_us = self.recorder.clock_us()
+        # A create without a response may still be applied. The checkers allow for its jobs.
         self.recorder.record(CreateSent(at_us=sent_us, request_id=request_id, jobs=len(jobs)))
         if single:
             (job,) = jobs
             fields = {name: getattr(job, name) for name in job.__struct_fields__}
             results = [await self.create(**fields, request_id=request_id)]
         else:
+            # `create_many` takes no request id, and a repeat must have the same one.
             body = encode_request({"jobs": jobs, "request_id": request_id})
             batch = HttpCall("POST", "/v1/jobs/batch", messages.JobsCreated, body)
             results = (await self._call(batch)).results
@@ -172,6 +174,8 @@ class RecordingClient(Client):
                     wait_ms=max(0, delivery.due_ms - claimed.now_ms) if claimed.now_ms else 0,
                 )
             )
+            # A lease begins neither before its claim was sent nor before the due time. The rule
+            # `repeats` needs a time that it surely lasts until.
             began_us = max(sent_us, delivery.due_ms * 1000)
             until_us = began_us + promised_ms(delivery.lease_ms, delivery.timeout_ms) * 1000
             self.recorder.record(
@@ -220,6 +224,8 @@ class RecordingClient(Client):
         request: Awaitable[list[messages.Report]],
     ) -> list[messages.Report]:
         sent_us = self.recorder.clock_us()
+        # A report may be accepted although its response is lost, so it is recorded before it is
+        # sent.
         for item in items:
             self.recorder.record(
                 ReportSent(

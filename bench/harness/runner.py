@@ -68,6 +68,7 @@ class Runner(AsyncExitStack):
 
     async def nodes(self, cluster: LocalCluster, answer_ms: int = ANSWER_MS) -> Nodes:
         """Open a client for each of a cluster's current nodes."""
+        # Each node must report its own state at once, even if it is behind.
         options = {"timeout_ms": answer_ms, "read_your_writes": False}
         clients = {
             name: await self.client([cluster.url(name)], **options) for name in cluster.names
@@ -119,6 +120,7 @@ def run_trial(
 
 async def run_timeball(*arguments: str | Path, env: Mapping[str, str] | None = None) -> str:
     """Run a `timeball` command and return its output. Raises WorkloadFailed if it fails."""
+    # With `-P`, a file such as queue.py in the working directory cannot replace a module.
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-c", "from timeball.client.cli import main; main()", *arguments),
         env=env,

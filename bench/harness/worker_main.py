@@ -46,6 +46,7 @@ class Handlers:
                 raise ConnectionError(f"attempt {context.attempt}: a required service is down")
             case workload.POISON if not self._cure.exists():
                 raise Poisoned("the template of this invoice is broken")
+            # The demo kills or freezes the worker of these first attempts, so they never end.
             case workload.CRASH if context.attempt == 1:
                 await asyncio.Event().wait()
             case workload.ZOMBIE if context.attempt == 1:
@@ -55,6 +56,8 @@ class Handlers:
                 await asyncio.sleep(workload.SLOW_S)
             case workload.ZOMBIE:
                 await asyncio.sleep(workload.ZOMBIE_REPEAT_S)
+        # The rule `repeats` demands a report for this event. A worker rightly drops an outcome that
+        # is void, and a timeout could still make it so.
         if not (context.is_void() or context.delivery.timeout_ms):
             self._client.recorder.record(HandlerReturned(token=context.token))
         return {"by": self._client.recorder.source}

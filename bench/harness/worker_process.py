@@ -73,6 +73,7 @@ class WorkerProcess:
         modules = f"{main.__module__} as main, {work.__module__} as work"
         program = f"import {modules}; main.{main.__name__}(work.{work.__name__})"
         with self.log.open("ab") as log:
+            # With `-P`, a file such as queue.py in the working directory cannot replace a module.
             self._process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-c", program, *arguments),
                 stdin=asyncio.subprocess.PIPE if piped else asyncio.subprocess.DEVNULL,
@@ -111,6 +112,7 @@ class WorkerProcess:
         if not self.running:
             return
         try:
+            # A fault may have left it stopped, and it handles SIGTERM only once it continues.
             self._kill(signal.SIGCONT, signal.SIGTERM)
             async with asyncio.timeout(TERMINATE_S):
                 await self.wait()
@@ -141,6 +143,7 @@ class WorkerPool:
 
     async def add(self) -> WorkerProcess:
         """Start one more process."""
+        # No name is used twice: it names a history file, and a kill is recorded under it.
         number = len(self.by_name)
         urls = self.setup.urls
         name = f"{self.setup.name}-{number + 1}"

@@ -90,6 +90,7 @@ class Merged:
         again = 0
         planned_ms = self._plan.dues_ms(self._start_ms, delivered[0])
         for number, job, token, due_ms, planned in zip(*delivered, planned_ms, strict=True):
+            # The plan's time counts too, so a cluster that reports a wrong due time cannot hide it.
             if at_ns < max(planned, due_ms) * 1_000_000:
                 self._early += 1
             if lags_us[number] == NEVER:
@@ -115,6 +116,7 @@ class Merged:
         outcomes = submitters[0].outcomes if submitters else bytearray(total)
         for other in submitters[1:]:  # each has its own executions, and nothing for the rest
             outcomes = bytearray(map(max, outcomes, other.outcomes))
+        # A run without workers only creates jobs, so none of them counts as lost.
         unfinished = zip(outcomes, accepts, strict=True) if workers else ()
         return Account(
             acknowledged=outcomes.count(ACKNOWLEDGED),

@@ -210,6 +210,7 @@ def fleet(workers: int, slots: int, tasks: int, job_ms: int, **given: Any) -> No
         most = 1_000 * workers * slots // job_ms
         raise click.UsageError(f"these slots finish at most {most:,} jobs a second: lower --rate")
     load = Fleet(workers=workers, slots=slots, tasks=tasks, job_ms=job_ms)
+    # `--workers` counts imitations here. In `Options` it counts processes, and one runs them all.
     given |= {"fleet": load, "workers": 1, "batch": 1}
     _run("Fleet", headlines.headline, rows=headlines.fleet_summary, **given)
 
@@ -396,6 +397,7 @@ def _finish(title: str, figures: Figures, rows: Figures, json_path: Path | None)
     broken = violations(figures)
     for name in broken:
         click.echo(f"BROKEN: {name} = {figures[name]}", err=True)
+    # A missed rate depends on the machine, and does not change the exit code.
     sys.exit(EXIT_BROKEN if broken else 0)
 
 

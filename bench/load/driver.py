@@ -204,6 +204,7 @@ class Generator(WorkerProcess):
         assert process.stdin is not None
         assert process.stdout is not None
         self._commands = process.stdin
+        # `_read` also sets `_ready` if the process ends, so `check` must follow the wait.
         self._reading = asyncio.create_task(self._read(process.stdout))
         await in_time(f"the load generator {self.name} to start", self._ready.wait(), READY_S)
         self.check()
@@ -306,6 +307,7 @@ class LoadRun:
             start_ms=start_ms,
             window_ms=(first, last),
             go_ms=go_ms,
+            # A node's metrics count as the leader's only if it has led throughout.
             leader=before.node if before.term == after.term else None,
             began=began,
             ended=ended,
@@ -380,6 +382,7 @@ class LoadRun:
         while max(following_ms, wall_ms()) < end_ms:
             await _sleep_until(following_ms)
             leader = await cluster.leader()
+            # The CPU time of a process can be read only while it lives.
             usage = self._driver.usage().get(leader)
             at_us = time.time_ns() // 1000
             await cluster.kill(leader)

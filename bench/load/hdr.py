@@ -32,6 +32,8 @@ def encode(counts: Iterable[tuple[int, int]]) -> str:
             body.extend(_varint(position - index))  # a negative number skips empty counters
         body.extend(_varint(count))
         position = index + 1
+    # After the length come the index offset, the digits, the lowest and highest value, and the
+    # ratio of integer to float values.
     header = struct.pack(">IIIIQQd", _PLAIN_COOKIE, len(body), 0, DIGITS, 1, MAX_US, 1.0)
     packed = zlib.compress(header + body)
     return base64.b64encode(struct.pack(">II", _COMPRESSED_COOKIE, len(packed)) + packed).decode()

@@ -25,8 +25,10 @@ async def headline(directory: Path, options: Options, show: Show) -> Result:
     rate = options.rate
     misses = list[str]()
     broken = Counter[str]()
+    # The 0 gives the lowest rate its run, and then ends the loop.
     for step in (*STEPS_DOWN, 0):
         figures, observed = await probe(directory, options, rate, show)
+        # A guarantee that was broken at a missed rate must still fail the command.
         broken.update({name: figures[name] for name in MUST_BE_ZERO})
         if (miss := describe_miss(figures, observed, ON_TIME_MS)) is None:
             break
@@ -65,6 +67,7 @@ def fleet_summary(figures: Figures) -> Figures:
     create_ms = figures["submitters"]["create_ms"]
     leader_us = figures["cpu_us_per_execution"]["leader"]
     requests = figures["workers"]["claims"] + figures["workers"]["reports"]
+    # The 1 is the job's own enqueue.
     per_job = 1 + requests / max(figures["account"]["accepted"], 1)
     rows["CPU"] = leader_us and f"{leader_us:,.0f} µs of the leader and its archive for each job"
     rows["clients"] = (

@@ -96,6 +96,7 @@ async def probe(
     own = directory / "probe"
     own.mkdir()
     try:
+        # With `give_up`, a submitter that has fallen behind stops at the end of the window.
         at_rate = msgspec.structs.replace(options, rate=rate, give_up=True)
         return await fire_lag(own, at_rate, show_rate)
     finally:
@@ -114,6 +115,7 @@ async def peak(directory: Path, options: Options, show: Show) -> Result:
         run = await probe(directory, options, rate, show)
         why = shortfalls(run[0], options.p99_ms)
         probes.append(probe_figures(run[0], why))
+        # A guarantee that was broken at any rate must fail the command, whichever run is reported.
         broken.update({name: run[0][name] for name in MUST_BE_ZERO})
         if kept is None or not why:
             kept = run

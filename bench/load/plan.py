@@ -117,6 +117,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 def write_payload(number: int) -> str:
     """A payload that carries the number, of the size that the headline figures are given for."""
+    # The raw submitter writes the number into an encoded template, so its width must be fixed.
     return f"{number:0{NUMBER_DIGITS}d}".ljust(PAYLOAD_CHARACTERS, ".")
 
 

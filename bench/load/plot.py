@@ -33,6 +33,7 @@ def _pyplot() -> Any:
         import matplotlib
     except ImportError as error:
         raise PlotUnavailable(f"a plot {needs_extra('plot')}") from error
+    # This backend needs no display.
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
@@ -170,6 +171,7 @@ def _scale(axes: Any, lowest_ms: float, highest_ms: float) -> None:
 
 def _draw_curve(axes: Any, observed: Observed) -> None:
     lags = fire_lags(observed)
+    # A percentile is drawn only if at least one execution lies beyond it.
     shown = [p for p in CURVE if lags.count * (100 - p) >= 100]
     places = [_place(p) for p in shown]
     values = [lags.at_ms(p) for p in shown]

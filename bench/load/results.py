@@ -143,6 +143,7 @@ def node_figures(observed: Observed) -> Figures:
     """
     leader = observed.leader or ""
     before = observed.metrics_before.get(leader, {})
+    # Without a first reading, the difference would be all that the node has ever counted.
     after = observed.metrics_after.get(leader, {}) if before else {}
     wheel = Buckets(WHEEL_LAG, before, after)
     commit = Buckets(COMMIT, before, after)
@@ -160,6 +161,7 @@ def node_figures(observed: Observed) -> Figures:
 
 def sampled_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
     """Return the metrics before and after the window, for the nodes that ran throughout."""
+    # A restarted node's counters begin at zero, so their differences mean nothing.
     killed = {kill.node for kill in observed.kills}
     before = observed.metrics_before
     after = observed.metrics_after
@@ -314,6 +316,7 @@ def run_context(observed: Observed, driver: Driver) -> Figures:
             **msgspec.structs.asdict(configured.limits),
         }
     described = describe(driver.speed)
+    # `describe` reports this process, and the nodes at `--urls` may run another build.
     described["versions"]["core"] = driver.core
     if driver.cluster is None:
         described["versions"]["allocator"] = "unknown"

@@ -135,6 +135,7 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
         "urls": driver.urls,
         "secure": options.secure,
         "name": secrets.token_hex(4),
+        # Runs may share a cluster, and a worker must not get the jobs that another has left.
         "queue": f"{QUEUE}-{secrets.token_hex(3)}",
         "mode": options.mode,
         "submitters": options.submitters,
@@ -172,6 +173,8 @@ async def _submit_far_ahead(
         workers=0,
         **other,
     )
+    # The window counts from the first due time, a day ahead. So it is empty and already over, and
+    # the run ends with its last create.
     return await LoadRun(driver, plan).observe(LATER_MS, window_s=(-LATER_MS / 1000,) * 2)
 
 
@@ -197,6 +200,7 @@ async def _set_up_limit(driver: Driver, queue: str, backlog: int) -> None:
         await client.set_limit(LIMIT, key=queue, max_concurrency=1)
         job = NewJob(queue=queue, limits=(LimitUse(LIMIT, queue),))
         await client.create_many([job] * (backlog + 1))
+        # This lease is never completed, so the key stays at its limit and the backlog waits.
         await client.claim(queue=queue, worker="backlog", lease_ms=3_600_000)
 
 

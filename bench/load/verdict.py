@@ -57,6 +57,7 @@ def describe_miss(figures: Figures, observed: Observed, max_p99_ms: float = math
     p99_ms = figures["fire_lag_ms"]["p99"]
     is_short = figures["rate_achieved"] < MIN_ACHIEVED * figures["rate_requested"]
     is_late = p99_ms > max_p99_ms or (is_short and p99_ms > ON_TIME_MS)
+    # The percentiles cover only what was delivered, so a low p99 alone proves nothing.
     is_partial = figures["executions"] < MIN_ACHIEVED * len(measured(observed))
     if is_late or is_partial or figures["refused"] or figures["unanswered"]:
         return explain(figures, observed)
@@ -74,6 +75,7 @@ def explain(figures: Figures, observed: Observed) -> str:
 
 
 def _why(figures: Figures, observed: Observed) -> str:
+    # The driver reads the usage only of nodes that it has started.
     is_external = not observed.began.nodes
     stall = figures["loop_stall_ms"]
     shortage = _full_machine(figures["cores_used"], is_external)

@@ -1,7 +1,7 @@
 """Compares the timing wheel with a heap and a sorted list on the same workload.
 
 Each holds timers that are due over an hour. A fifth are cancelled, like leases that complete in
-time. The rest fire in steps of one millisecond's worth of timers.
+time. The rest fire as the clock advances over the hour in `STEPS` equal steps.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ class _Wheel:
     def advance(self, now_ms: int) -> list[int]:
         fired: list[int] = []
         while True:
+            # One call does a bounded amount of work, and may leave timers that are due.
             fired += self._wheel.advance(now_ms)
             following = self._wheel.next_expiry()
             if following is None or following > now_ms:

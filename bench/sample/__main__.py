@@ -26,6 +26,7 @@ FIRST_ORDERS = 40
 
 async def place_order(client: Client, order: int) -> None:
     """Submit the jobs of one order."""
+    # The first orders hit these numbers, because `first` is a multiple of both 400 and 500.
     card = "expired" if order % 400 in (3, 17) else "visa"
     charge = tasks.charge_card.with_options(idempotency_key=f"order-{order}")
     await charge.submit(client, order, random.randrange(500, 20_000), card)

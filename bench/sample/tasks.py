@@ -60,6 +60,7 @@ async def resize_image(path: str, widths: list[int]) -> list[str]:
     """Make thumbnails. A TIFF file fails every attempt."""
     log.info("downloading %s", path)
     await _take(0.3)
+    # The KeyError for a TIFF file is intended: it gives the web UI a dead letter to show.
     decoder = {"jpg": "libjpeg", "png": "libpng"}[path.rpartition(".")[2]]
     for done, width in enumerate(widths, start=1):
         log.info("scaling to %d pixels with %s", width, decoder)

@@ -82,6 +82,7 @@ def check_once(run: Run, finding: Finding) -> None:
     accepted: dict[str, set[int]] = defaultdict(set)
     sent: dict[str, set[int]] = defaultdict(set)
     for answer in run.of(ReportAnswered):
+        # "duplicate" answers a repeat of an accepted report whose response was lost.
         if answer.kind == "complete" and answer.verdict in ("accepted", "duplicate"):
             accepted[answer.execution_id].add(answer.token)
     for report in run.of(ReportSent):
@@ -170,6 +171,7 @@ def _sample(nominals: list[int]) -> str:
 
 def judge(run: Run) -> dict[str, Finding]:
     """Check the general invariants, those for nodes under faults, and those for schedules."""
+    # The rule `reads` is left out, because this trial has no status readers.
     return check(run) | NODE_RULES.check(run, "overcome", "ended", "complaints") | RULES.check(run)
 
 

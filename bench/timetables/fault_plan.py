@@ -71,4 +71,5 @@ def _hold_s(kind: str, rng: random.Random, spacing_s: int, pause_s: float) -> fl
     if kind == "freeze_leader":
         return pause_s
     shortest_s, longest_s = KILLED_S if kind == "kill_leader" else CUT_S
+    # Only a pause may last until the next fault, also with a short spacing.
     return round(min(rng.uniform(shortest_s, longest_s), spacing_s / 2), 2)

@@ -41,6 +41,7 @@ def timetables(label: str, count: int, until_ms: int) -> list[Schedule]:
     period_ms = PERIODS_MS[label]
     crons = _CRON[label]
     return [
+        # An anchor on a full minute in the past gives an interval the same times as cron.
         Every(period_ms, anchor=until_ms // 60_000 * 60_000 - 86_400_000, until=until_ms)
         if place % 3 == 2
         else Cron(crons[place % len(crons)], ZONES[place % len(ZONES)], until=until_ms)
@@ -81,6 +82,7 @@ def timetable_records(run: Run) -> Iterator[TimetableRecord]:
         ran = grouped(runs, lambda one: instant_ms(one.nominal_at))
         until_ms = schedule.until
         assert isinstance(until_ms, int)
+        # The client's times are used, so that a wrong `created_at` cannot hide a missing run.
         sent_ms = creation.sent_us // 1000
         acked_ms = creation.at_us // 1000
         after_ms = next(

@@ -77,6 +77,7 @@ def summarise(seed: int, done: RoundResult, run: Run) -> Report:
         coalesced=sum(record.timetable.coalesced for record in records),
         missed=sum(record.timetable.missed for record in records),
         strikes=len(injected),
+        # A fault comes 100 ms before a full second, or on one and at most slightly late.
         strikes_before=sum(event.at_us // 1000 % 1000 >= 500 for event in injected),
         longest_silence_ms=round(max(silences, default=0) / 1000, 1),
         lag=spread([lag for of_kind in lags.values() for lag in of_kind]),

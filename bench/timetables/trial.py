@@ -76,6 +76,7 @@ class TimetablesRound(Round):
         now_ms = wall_clock_us() // 1000
         until_ms = now_ms + self._length_ms
         await nemesis.inject_at(self._plan(now_ms + SETTLE_MS, until_ms))
+        # The round stops its load as soon as this returns.
         await asyncio.sleep(until_ms / 1000 - wall_clock_us() / 1e6)
 
     def judge(self, run: Run) -> dict[str, Finding]:
@@ -95,6 +96,7 @@ class TimetablesRound(Round):
 @option(
     "--spacing",
     "Seconds between faults.",
+    # These divide 60, so that a fault meets every full minute.
     click.Choice(["5", "6", "10", "12", "15", "20", "30", "60"]),
     default=str(SPACING_S),
 )

@@ -129,6 +129,7 @@ class _Load(NamedTuple):
 
 
 async def _load(page: Page, url: str) -> _Load:
+    # The UI's addresses differ only after the `#`, which alone would not load a new document.
     await page.goto("about:blank")
     await page.goto(url)
     await until_loaded(page)
@@ -161,6 +162,7 @@ async def compare_page_loads(size: int, rounds: int, directory: Path, show: Show
             url = cluster.url(await cluster.leader())
             async with Client(url, timeout_ms=120_000) as client:
                 addresses.append(await _Filler(client, each).fill(url))
+            # This puts the UI's files into the browser's cache.
             await _load(page, addresses[-1]["cluster"])
         pages = {}
         for name in addresses[0]:
@@ -230,6 +232,7 @@ async def compare_fire_lag(options: Options, rounds: int, directory: Path, show:
                 url = next(node.http_url for node in view.nodes if node.name == view.node)
                 async with _overviews(url) as statuses:
                     opened.append(await _p99_ms(driver, options, show))
+                # Overviews that failed or stopped polling would add no load, and flatter the ratio.
                 if set(statuses) != {200}:
                     raise WorkloadFailed(
                         f"the overviews got these statuses: {sorted(set(statuses))}"

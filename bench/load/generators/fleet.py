@@ -32,6 +32,7 @@ from timeball.client.worker.fetcher import FEW_OPEN_CLAIMS, MAX_OPEN_CLAIMS, MIN
 from timeball.client.worker.gathering import HOLD_S, rest_after
 from timeball.cluster.runtime.resources import raise_open_files_limit
 
+# Without `share=1`, the first claim in line would take all the jobs that it can.
 _PREFERENCES = b"Prefer: lease=reserved, share=1, apps=%b\r\n" % APP.encode()
 _GATHER_S = 0.002
 _COMMIT_S = 0.007
@@ -115,6 +116,7 @@ class FleetWorker:
         self._is_crowded = claimed.crowded
         if granted:
             self._start(claimed.executions)
+        # This follows `client/worker/fetcher.py`, which gives the reasons. Change them together.
         if not granted or self._fleet.slots == 1 or (claimed.crowded and self._is_busy):
             self._max_open = 1
         elif not self._is_busy:
@@ -165,6 +167,7 @@ class FleetWorker:
         self._post(b"/v1/executions/complete", body, MINIMAL, partial(self._reported, numbers))
 
     def _reported(self, numbers: tuple[int, ...], body: bytes) -> None:
+        # With `MINIMAL`, the response lists only the reports that were not accepted.
         others = {each.place: each.verdict for each in _decode_reports(body).results}
         self._log.reported(numbers, others)
         self.held -= len(numbers)

@@ -195,6 +195,7 @@ class Leaders:
     async def find(self) -> Address:
         """Wait for a node that leads and serves."""
         while self._current is None:
+            # All connections lose the leader at once, and one search serves them all.
             async with self._search:
                 if self._current is None:
                     self._current = await self._query_all()
@@ -300,6 +301,8 @@ class LeaderConnection:
         self._sent_at = None
         if answer is not None:
             status, body = answer
+            # A 503 means either an overload, which the generator must see, or a node that cannot
+            # serve now, which needs a search for the leader.
             if status not in UNAVAILABLE or _OVERLOADED in body:
                 then = self._then
                 self._then = None

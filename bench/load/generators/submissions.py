@@ -57,12 +57,14 @@ class Submissions(ABC):
                 await asyncio.sleep(max(wait_ns / 1e9, MIN_SLEEP_S))
             await self._wait_for_fewer_than(self._capacity)
             sent_ns = time.time_ns()
+            # A probe of too high a rate would otherwise go on submitting long after its window.
             if plan.give_up_ms and sent_ns // 1_000_000 >= self._start_ms + plan.give_up_ms:
                 break
             if planned_ns:
                 self.record.lateness_ns.append(sent_ns - planned_ns)
             numbers = plan.numbers(batch)
             dues_ms = plan.dues_ms(self._start_ms, numbers)
+            # The report uses this to tell the generator's own lag from the cluster's.
             self.record.sent_after_due += bisect_left(dues_ms, -(-sent_ns // 1_000_000))
             self._in_flight += 1
             self._submit(batch, numbers, dues_ms, sent_ns)

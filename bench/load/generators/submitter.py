@@ -86,6 +86,7 @@ class Jobs:
             )
         )
         parts = sample.replace(b"%", b"%%").replace(digits.encode(), b"%010d")
+        # The sample is so large that MessagePack gives it eight bytes, which fit any due time.
         self._template = parts.replace(DUE_SAMPLE_MS.to_bytes(8, "big"), b"%b")
         """With places for the number, the due time and the numbers of the keys."""
         self._keyed = plan.keyed
@@ -115,6 +116,7 @@ class Jobs:
         if self._limit_keys:
             columns.append([number % self._limit_keys for number in numbers])
         values = tuple(chain.from_iterable(zip(*columns, strict=True)))
+        # 0xDC starts a MessagePack array with a 16-bit length.
         return b"\xdc" + len(dues).to_bytes(2, "big") + self._template * len(dues) % values
 
 
@@ -136,6 +138,7 @@ class Submitter(Submissions):
         self._jobs = Jobs(plan)
 
     def _submit(self, batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
+        # `LeaderConnection` repeats a request whose outcome is unknown, which this id makes safe.
         request_id = f"{self._name}-{batch}"
         if self._plan.jobs_per_post == 1:
             path = b"/v1/jobs"
@@ -172,6 +175,8 @@ class Submitter(Submissions):
             return bytes([REFUSED]) * count
         outcomes = bytearray([ACKNOWLEDGED]) * count
         if self._plan.jobs_per_post > 1:
+            # With `MINIMAL`, only jobs that were not created are listed. A duplicate exists, so it
+            # counts as acknowledged.
             for result in _answer.decode(answer).results:
                 if result.status == "refused":
                     outcomes[result.place] = REFUSED

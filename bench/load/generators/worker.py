@@ -109,6 +109,7 @@ class LoadWorker:
             if self._stopping:
                 return
             self.log.claims += 1
+            # Each claim needs a new request id: a repeated one would get the same leases again.
             line.post(b"/v1/claims", b"%b%010d" % (self._claim_head, self.log.claims), answered)
 
         def answered(status: int, body: bytes) -> None:
@@ -164,9 +165,11 @@ class LoadWorker:
                 assert status in BUSY, f"complete: {status} {answer[:500]!r}"
                 self._call_later(BUSY_PAUSE_S, lambda: self._complete(line, numbers, body))
                 return
+            # With `MINIMAL`, the response lists only the reports that were not accepted.
             others = {each.place: each.verdict for each in _reports.decode(answer).results}
             self.log.reported(numbers, others)
             self._free.append(line)
+            # All reporters were busy, so completions may be waiting that no timer will send.
             if len(self._free) == 1 and self._gathering:
                 self._report()
             self._check_finished()
