@@ -329,6 +329,7 @@ class InternalError(TimeballError):
     outcome = "unknown"
 
 
+# `StoredValueLost` is not listed: the client raises it itself, when it reads the object store.
 _CLASSES: dict[str, type[TimeballError]] = {
     PROBLEM_PREFIX + kind.code: kind
     for kind in (
@@ -359,6 +360,7 @@ _CLASSES: dict[str, type[TimeballError]] = {
 
 def from_problem(problem: Problem) -> TimeballError:
     """Convert a problem document to its exception."""
+    # A newer node may send a type that this release does not know.
     kind = _CLASSES.get(problem.type, TimeballError)
     error = kind(
         problem.detail or problem.title,

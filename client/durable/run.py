@@ -128,6 +128,7 @@ class DurableRun:
         self._call_runner.admit(call, blocking)
         if blocking:
             return run_sync(self._call_runner.perform(call, blocking))
+        # The call has taken its name, so the run fails if it is never awaited; see `check`.
         self._unawaited[call.name] = None
         return CallCoroutine(
             partial(self._awaited, call), partial(self._forgotten, call.name), call
@@ -180,6 +181,7 @@ class DurableRun:
         if not blocking:
             self._check_form("patched", blocking)
         try:
+            # Two calls above this one is the task's line: `run.patched` lies between them.
             answer = self._call_runner.patches.answer(name, calling_line(2))
         except CheckpointError as error:
             self._decision.fail(error)
@@ -277,6 +279,7 @@ class DurableRun:
         """Suspend, to run again in a new generation."""
         self.refuse_in_checkpoint("restart")
         self._decision.raise_if_made()
+        # A cancelled job does not start over. Its replay is cancelled here, and cleans up.
         if self._call_runner.cleanup.is_due:
             self._call_runner.cleanup.raise_now(current_loop() is None)
         if self._waits.has_unfinished_calls or self._unawaited:
@@ -395,6 +398,7 @@ class DurableRun:
         """Return the outcome to report, given the handler's. A suspension is a `Suspended`."""
         self._decision.end()
         self._interruptions.close()
+        # For an async handler, the worker has awaited `drain`, which makes these writes.
         if current_loop() is None or self._writer.may_block_loop:
             run_sync(self._return_messages(True))
         outcome = self._table.streams.end(outcome)

@@ -62,6 +62,7 @@ _CREATE: LiteralString = f"""
 """
 """IF NOT EXISTS alone fails when two create the same table at the same moment. As one statement,
 this holds its lock in autocommit mode too."""
+# An equal token passes, so a lease can write repeatedly. Each write renews `at` for `forget`.
 _FENCE: LiteralString = """
     INSERT INTO timeball_fences AS fence (resource, token) VALUES (%s, %s)
     ON CONFLICT (resource) DO UPDATE SET token = excluded.token, at = excluded.at
@@ -314,6 +315,7 @@ def _exclusive(connection: Connection | AsyncConnection, name: str) -> Iterator[
         task = None
     me = (threading.get_ident(), task)
     owner = _owners.setdefault(id(connection), me)
+    # The tuple of a nested block equals its owner's, but only the outermost one's is identical.
     if owner != me:
         raise RuntimeError(
             f"{name}: another task or thread has a block open on this connection, and both would "

@@ -82,6 +82,7 @@ def fenced(connection: sqlite3.Connection, resource: str, token: int) -> Iterato
     try:
         with _transaction(connection):
             check(connection.execute(_FENCE, (resource, token)).rowcount, resource, token)
+            # An early commit is still fenced, so it may pass. Only the writes after it are not.
             with _guard(connection, resource, may_commit=True):
                 yield
     except _TransactionEnded as ended:
@@ -171,6 +172,8 @@ def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
             "a transaction is open on this connection: commit or roll back first "
             "(a connection with autocommit=False always has one: use another mode)"
         )
+    # This takes the write lock at once. SQL is used because `commit()` does nothing with
+    # `autocommit=True`.
     connection.execute("BEGIN IMMEDIATE")
     try:
         yield

@@ -52,10 +52,12 @@ class AttemptOutput(Tail):
 
     def __init__(self, *, of_command: bool = False) -> None:
         super().__init__(MAX_ATTEMPT_OUTPUT - len(_CUT.encode()))
+        # The reporter applies `keep_logs` only to the other outputs, which hold log records.
         self.of_command = of_command
 
     def replace(self, old: bytes, new: bytes) -> None:
         """Append `new`, and remove the last occurrence of `old`, or what is left of it."""
+        # `log_capture` replaces a record's text when a further log handler renders it differently.
         old = old[-self._limit :]
         if old and (start := self._kept.rfind(old)) >= 0:
             del self._kept[start : start + len(old)]
@@ -100,6 +102,7 @@ def pack_progress(value: object) -> bytes:
         raise ValueError(
             f"progress is {len(packed)} bytes as MessagePack; the limit is {MAX_PROGRESS_BYTES}"
         )
+    # The decoded form is what the node sees, whatever classes the value had.
     _check(msgspec.msgpack.decode(packed), _MAX_DEPTH)
     return packed
 

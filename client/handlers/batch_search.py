@@ -91,6 +91,8 @@ class BatchSearch(Generic[T]):
         self._halves_to_end |= not diagnosis.is_turned_away
         self._failures = self._failures + 1 if self._may_be_outage(diagnosis) else 0
         if not self._failures:
+            # The service has responded. Halving down to a bad item fails several times in a row,
+            # which must not be taken for an outage.
             self._tolerated = _FAILURES_WHILE_HALVING
             self._probes = _LATER_PROBES
         failed_probes = self._failures - self._tolerated - 1

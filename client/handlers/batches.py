@@ -82,6 +82,7 @@ def begin_call(call: ExecutionContext, jobs: list[ExecutionContext], is_last: bo
         own["headers"] = headers
     if marked := list(filter(names_in, payloads)):  # a job may have inherited its mark
         own["sensitive"] = names = sorted(names_in(marked[0]))
+        # The call's masker is built from its payload, so this puts all jobs' values under one name.
         own["args"] = {names[0]: list(map(arguments_in, marked))}
 
 
@@ -174,6 +175,7 @@ def end_call(call: ExecutionContext, ended: object) -> Outcomes:
             if job.retry_on is None:  # else one of its hooks has failed
                 job.retry_on = call.retry_on
         elif follow_ups is not None:
+            # The call has no completion of its own, so the first job that succeeds carries them.
             _add_follow_ups(job, follow_ups.encoded)
             follow_ups = None
         if call.warnings:
@@ -213,6 +215,7 @@ def _ended(job: ExecutionContext, outcome: msgspec.Raw | BaseException | None) -
     if outcome is None or isinstance(outcome, Snooze):
         sent = outcome
     else:
+        # An error is rendered here, because it may not survive pickling.
         sent = failed(outcome, job) if isinstance(outcome, BaseException) else bytes(outcome)
     follow_ups = job.follow_ups.encoded if job.follow_ups else None
     return _Ended(

@@ -370,6 +370,7 @@ class _WorkerSide(HasDurable):
 
     def on_interrupt(self, callback: Callable[[], object]) -> AbstractContextManager[None]:
         """Like `interrupted.calling`, for the worker."""
+        # A callback on `interrupted` would count as the handler having seen it; see `is_void`.
         return self._signal("for the worker").calling(callback)
 
     def cancel(self, may_finish: bool = False, overdue: bool = False) -> None:
@@ -540,6 +541,7 @@ class ExecutionContext(DurableMethods, _WorkerSide):
             return
         log.warning("execution %s: %s", self.execution_id, text)
         if not is_called_by_user():
+            # Timeball's own warnings are mistakes in the task, which a test should show.
             report_to_test(text)
 
     @property

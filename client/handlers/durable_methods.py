@@ -103,6 +103,8 @@ class Snooze(Suspended):
         super().__init__(self.delay_ms)
         context = EXECUTION.get(None)
         if context and context.worker_access is not None and BATCH_NOTE not in context.notes:
+            # The run learns of it now, so that it counts even if the handler catches it. A batch
+            # has no durable run, and its worker snoozes each job instead.
             context.start_durable().expect(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -161,6 +163,7 @@ class ReplayDifferences(Protocol):
     ) -> None: ...
 
 
+# `durable.run` imports this module, so its classes are described here instead of imported.
 class Durable(Protocol):
     """The durable state of one lease; see `durable.run.DurableRun`."""
 

@@ -161,6 +161,7 @@ class Enqueues:
             return await send(args, kwargs)
         if (context := calling_execution()).durable is not None:
             context.durable.raise_if_failed()
+        # A rollback may undo a write to an outbox, so a replay must not skip it.
         self.has_transactional |= is_transactional
         if is_transactional or (self.is_incomplete and not self._stored):
             return await send(args, kwargs)
@@ -176,6 +177,8 @@ class Enqueues:
                 await context.durable.before_change(blocking)
             return await send(args, kwargs)
 
+        # `Waits` does not force a suspension while this is positive, or the change would go
+        # unlogged.
         self.in_flight += 1
         self.is_used = True
         try:
@@ -230,6 +233,7 @@ class Enqueues:
 
     def _is_in_checkpoint(self) -> bool:
         inside = INSIDE.get()
+        # Changes in a checkpoint need no log, because a replay skips the whole function.
         return inside is not None and inside[0].execution_id == self._execution_id
 
     def _warn_if_repeated(self) -> None:
@@ -294,12 +298,14 @@ class Enqueues:
             if own.matches(each.canonical):
                 yield each, each.canonical.exact in (None, own.exact)
         if not self._stored.get(whole.hash):
+            # A deploy may have given an argument's class a new field.
             for form in earlier_forms(decoded):
                 yield from stored_with(hashes_of(form))
 
     def _take(self, method: str, request: bytes) -> Any:
         stored = None
         forms = (
+            # A deploy may have renamed a task, which the stored hash names as it was.
             under_all_names(msgspec.msgpack.decode(request)) if self._unmatched and request else ()
         )
         for each, is_exact in (x for form in forms for x in self._candidates(method, form)):
@@ -336,6 +342,7 @@ class Enqueues:
             self._has_gap = True
             return
         self.count += 1
+        # A large request is hashed at once, so that the log does not keep it in memory.
         is_large = len(request) > SMALL_VALUE_BYTES
         self._bytes += 0 if is_large else len(request)
         if self.count > MAX_ENQUEUES or self._bytes > MAX_REQUEST_BYTES:

@@ -19,6 +19,7 @@ ERRORS_NOTE = "errors to free"
 
 def free_later(context: ExecutionContext, error: BaseException, source: object = None) -> None:
     """Record an error for `free_frames`. Only the latest of a `source` is kept."""
+    # A handler's process leaves this note out of those that it pickles for its worker.
     context.notes.setdefault(ERRORS_NOTE, {})[source] = error
 
 

@@ -70,6 +70,7 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
 
     def get_task_factory() -> Any:
         factory = installed()
+        # An eager one stays visible, because anyio must find it; see `_TaskFactory`.
         is_hidden = isinstance(factory, _TaskFactory) and not factory.is_eager
         return factory.previous if is_hidden else factory  # type: ignore[union-attr]
 
@@ -107,6 +108,7 @@ class _TaskFactory:
         if CURRENT.get(None) is None or not asyncio.iscoroutine(coroutine):
             return self._create(loop, coroutine, options)
         parent = asyncio.current_task(loop)
+        # This comes first, because an eager factory runs the task before it returns.
         tick = next(TICKS)
         task = self._create(loop, contained := _Contained(coroutine), options)
         if parent is not None and not _is_in_finalizer():
@@ -170,6 +172,7 @@ class _Contained(Coroutine[Any, Any, Any]):
 
     def _step(self, resume: Callable[..., Any], *arguments: Any) -> Any:
         if self.family is not None:
+            # The sequencer releases the next outcome only once this count stands still.
             self.family.steps += 1
         try:
             return resume(*arguments)

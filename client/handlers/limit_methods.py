@@ -112,6 +112,8 @@ class NamedLimitMethods(HasDurableState):
                 "run.hold_limit is async, and holds nothing unless it is awaited; in a plain "
                 "function, write run.sync.hold_limit"
             )
+        # `start_durable` refuses a batch function, which may hold a limit because that stores
+        # nothing.
         holder: RunLimits = self.limit_holder()
         return holder.hold_limit(limit, until, False)
 

@@ -46,6 +46,7 @@ class DefaultHandler(logging.Handler):
     """Marks a handler that Timeball adds where the application has none."""
 
 
+# The cache makes this run once, so that the record factory is not wrapped again.
 @functools.cache
 def capture_log_records() -> None:
     """Start capturing in this process. Records outside a handler are not affected."""
@@ -136,6 +137,8 @@ class _Capture:
                     writer.formatter is not None
                     or type(writer).format is not logging.Handler.format
                 ):
+                    # `format` changes its record, as by caching `exc_text`, which later handlers
+                    # would see.
                     text = writer.format(copy.copy(record))
                     if not all(part in text for part in parts):
                         return f"{text}\n"
@@ -192,6 +195,7 @@ def mask_record(masker: Masker, record: logging.LogRecord) -> None:
         with suppress(Exception):  # what a user's exception does when it is rendered
             parts = traceback.format_exception(*record.exc_info)
             if (hidden := mask_traceback(masker, parts)) != parts:
+                # A handler could render the unmasked exception again.
                 record.exc_info = None
                 record.exc_text = "".join(hidden).rstrip("\n")
     if record.exc_text:

@@ -118,6 +118,7 @@ def is_one_of(error: BaseException, names: Collection[str]) -> bool:
 
 
 def _prefixes(kind: type) -> list[str]:
+    # A job's policy may name the class by a module from which it has since moved.
     modules = [kind.__module__, stored_module(kind)]
     if kind.__module__ in SCRIPTS:
         modules += ["__main__", importable_name(kind.__module__) or "__main__"]
@@ -142,6 +143,7 @@ def is_last_attempt(context: ExecutionContext) -> bool:
 
 def is_final(error: BaseException, context: ExecutionContext) -> bool:
     """Return whether an attempt that fails with this error is the execution's last."""
+    # The timeout of a batch uses no attempt: its jobs return in smaller batches.
     if context.delivery.batch is not None and isinstance(error, AttemptTimedOut):
         return False
     return is_last_attempt(context) or is_never_retried(error, context)
@@ -230,6 +232,7 @@ def encode_result(result: object) -> msgspec.Raw:
         elif isinstance(result, msgspec.Raw):
             return result
         else:
+            # A result that looks like a reference to the object store must not be taken for one.
             encoded = escaped(encode_request(result.stored if type(result) is Prepared else result))
     except Exception as error:  # noqa: BLE001 (encoding runs the user's code, such as properties)
         encoded = _with_hints(result.stored if type(result) is Prepared else result, error)
@@ -257,6 +260,7 @@ def _with_hints(result: object, error: Exception) -> bytes:
 
 async def check_result(result: object, context: ExecutionContext, blocking: bool) -> None:
     """Raise `ResultNotStored` before a success is announced. With `blocking` it never suspends."""
+    # Only the object store can hold a larger result, so the client checks that there is one.
     if (size := len(encode_result(result))) > MAX_PAYLOAD_BYTES:
         client = context.sync_client if blocking else context.client
         try:

@@ -44,6 +44,8 @@ class ErrorWriter:
     def queue_caught(self, raised: Raised) -> None:
         """Queue the errors that have not ended their branches."""
         for name, error in raised.caught().items():
+            # Only an error with a "state" can be rebuilt. A stored one without it fails the
+            # resumption.
             if "state" in (record := encode_error(error, self._context)):
                 self._table.add_fact(name, "value", self.hashes.get(name, 0), value=record)
 
@@ -58,6 +60,8 @@ class ErrorWriter:
         self, call: ReceiveCall, mismatch: CheckpointMismatch, blocking: bool
     ) -> None:
         """Listen for an operator's request to skip a message, without waiting for it."""
+        # A replay gets the same unfit message again. The request is a stored receive too, so every
+        # later replay skips that message.
         skip = call.skip_request()
         if (request := self._table.stored.get(skip.name)) is None:
             request = await self._waits.poll(skip, blocking)
@@ -75,6 +79,7 @@ class ErrorWriter:
             return
         record = encode_error(error, self._context)
         stored = await self._table.write_value(name, record, blocking, self.hashes.get(name, 0))
+        # The cluster has no room. The task must not go on from an unstored error, so it suspends.
         if stored is None:
             await self._waits.leave(name, blocking)
         if not is_raised(stored.value):  # the error came from its first write
@@ -82,6 +87,7 @@ class ErrorWriter:
                 CheckpointMismatch(f"checkpoint {name!r} has raised, but has a value")
             )
         if "state" not in record:
+            # `CallRunner` then makes no handover, because the resumption would fail the job.
             self.can_resume = False
             self._waits.wake_parked()  # those that wait for a handover
             log.warning(

@@ -53,6 +53,7 @@ class HandledErrors:
     def note_new(self, call: DurableCall, raised: Raised) -> None:
         """Mark a call that is not stored yet, if it reacts to such an error."""
         error = sys.exception()
+        # A wait undoes nothing, and `run.unchecked()` is how a task says that of any other call.
         if error is None or call.kind not in KINDS_WITH_EFFECTS or UNCHECKED.get():
             return
         if not (self._decision.is_made or _is_replayed(error, raised)) and self._is_only():
@@ -61,6 +62,7 @@ class HandledErrors:
     def check(self) -> None:
         """Warn if the task is about to do something new, or to end, without the marked call."""
         name = self._to_reach
+        # The replay of a cancelled job is meant to take another path.
         if name is None or name in self._table.made or self._context.cleaning_up:
             return
         self._to_reach = None

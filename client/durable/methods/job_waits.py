@@ -41,9 +41,11 @@ class JobWait(DurableCall):
         self._id = job
 
     def hash(self, inputs: Sequence[Any]) -> int:  # noqa: ARG002
+        # `CallRunner` hashes before `create` replaces a row's id, so a replay gets the same hash.
         return hash_of("wait_for", [self._id])
 
     async def create(self, blocking: bool) -> Fields:
+        # Such an id names a row of an outbox, whose job exists only once a relay has sent it.
         if self._id.startswith(ID_PREFIX):
             self._id = await self._relayed(blocking)
         return self.poll()

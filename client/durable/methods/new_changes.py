@@ -30,14 +30,17 @@ async def stop_if_unreached(
     expiring = [limit for limit in time_limits.around() if limit.must_expire()]
     if not (is_cancelled or expiring):
         return
+    # Without a task the caller cannot await, so it checks only once.
     for _ in range(1 if task is None else _MAX_CHECKS):
         if limit := next((each for each in expiring if each.is_overdue()), None):
+            # If the limit's timer covers this task, it cancels the task instead.
             if task is None or limit.applies_by_raising(task):
                 raise limit.expire_by_raising()
             await limit.until_expired()
         elif is_cancelled and not cleanup.unmade:
             if task is None:
                 cleanup.raise_now(is_thread)
+            # The other branches first replay what they can, so that their `finally` blocks run too.
             await time_limits.waits.until_cancelled(CHANGE, task, cleanup)
         elif task is not None:
             await asyncio.sleep(_CHECK_S)

@@ -268,6 +268,8 @@ class Patches:
             while self._has_passed():
                 asking = self._asking.copy()
                 is_first = min(asking, key=asking.__getitem__) is thread
+                # The other threads may have made the missing calls since the last check, so look
+                # again.
                 if is_first and not self._waits.activity.are_threads_working(asking):
                     return self._has_passed()
                 if time.monotonic() >= until_s:

@@ -148,6 +148,8 @@ class ReceiveOrder:
             is_on_other_line=earlier is not None and earlier.line != line,
             shares_line=self._first_names.setdefault(line, name) != name,
         )
+        # A receive has no arguments to hash, so this field stores its place without a further
+        # write.
         call.call_hash = place.packed()
         self._latest[name] = _Receive(call.name, branch, line, place)
         answer = self._stored.get(earlier.name) if earlier and earlier.line != line else None
@@ -336,6 +338,7 @@ class ReceiveOrder:
             else:
                 judge(what, _REMEDY)
             self._taken.pop(name, None)
+            # The replay goes on, so the items that `is_in_doubt` has held back are written.
             self._streams.release_all()
 
     def _judge_for(self, receive: str, effect: str, new_call: str) -> Callable[[str, str], None]:

@@ -91,6 +91,7 @@ class Questions:
         position = positions[call.name]
         was = place_of(stored[call.name])
         start, first_seen = self._starts.get(call.scoped_name, (-1, 0))
+        # A receive of an earlier release has stored no place, so only this run can tell.
         is_alone = is_alone and (was.is_alone or not was.previous)
         shares_line = was.shares_line or place_of(call).shares_line
         if shares_line and not is_alone and last == call.scoped_name:

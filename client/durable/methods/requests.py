@@ -74,6 +74,7 @@ class RequestCall(ReceiveCall):
     ) -> None:
         super().__init__(name, annotation, timeout_ms)
         self._context = context
+        # `run.sync.first` collects async calls, but its plain function must get a blocking request.
         self._is_blocking = blocking or COLLECTING.get()
         self._first_name = ""
         self._has_replied = False
@@ -89,6 +90,7 @@ class RequestCall(ReceiveCall):
         self, message_id: str, value: Any, annotation: Any, error: BaseException | str | None
     ) -> Any:
         context = self._context
+        # After a rejection, `self.name` starts with "$", which `start` refuses as a name.
         name = self._first_name or self.name
         if self._has_replied:
             context.warn("the task has replied twice to one request; the first reply counts")
@@ -106,6 +108,7 @@ class RequestCall(ReceiveCall):
 
     def is_rejected(self, table: CheckpointTable) -> bool:
         """Whether a stored fact has rejected this call's request."""
+        # The stored fact decides, so a replay skips the request even if its type now accepts it.
         return REJECTED + digest_of(self.name) in table.stored
 
     def queue_rejection(self, table: CheckpointTable) -> bool:
@@ -254,6 +257,7 @@ async def ask(
 
     async def send(blocking: bool) -> Fields:
         run = current_execution()
+        # This function may run again. The key stays the same, so the recipient gets one request.
         message_id = message["message_id"] or run.checkpoint_key
         keywords = {**message, "message_id": message_id, "wait_for_room": False}
         keywords["asker"] = run.execution_id, run.token

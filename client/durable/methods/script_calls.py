@@ -94,7 +94,9 @@ class ScriptCalls:
                 with self._context.unchecked() if is_unchecked else nullcontext():
                     writer.write(channel.encode_line(await self._reply(request, reader, writer)))
         except BaseException as error:  # noqa: BLE001 (the handler raises it)
+            # After `close`, the error is only the cancellation of an abandoned call.
             if self._socket.fileno() >= 0:
+                # A suspension reaches this branch as a cancellation, so the context is asked.
                 self._ending = self._ending or (Suspended() if self._context.suspending else error)
                 kill()
         finally:
@@ -142,6 +144,7 @@ class ScriptCalls:
         except StoredFailure as failure:
             return Finished(channel.EX_DATAERR, problem=str(failure))
         except (TypeError, ValueError) as error:
+            # This kills the script, which could ignore an exit code, and the job is not retried.
             raise CheckpointError(f"timeball durable: {error}") from None
 
     async def _checkpoint(
@@ -152,6 +155,7 @@ class ScriptCalls:
     ) -> Finished:
         ran = Finished(1)
 
+        # The script runs the command. It is an argument here so that it enters the call's hash.
         async def run_command(_command: str) -> Any:
             nonlocal ran
             writer.write(channel.encode_line(channel.RunCommand(self._context.checkpoint_key)))

@@ -134,6 +134,7 @@ def encode_line(message: Request | RunCommand | Finished) -> bytes:
 
 def address_of(descriptor: int) -> str:
     """Return the value of `CHANNEL_VARIABLE` for the script's end of a channel."""
+    # A process may inherit the variable without the descriptor. The inode reveals that.
     return f"{descriptor}:{os.fstat(descriptor).st_ino}"
 
 

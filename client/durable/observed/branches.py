@@ -134,6 +134,7 @@ def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
 def _task_to_record(loop: asyncio.AbstractEventLoop, callback: object) -> asyncio.Task[Any] | None:
     if CURRENT.get(None) is None or type(callback) is HandlerTimer:  # one method may call the other
         return None
+    # A replay skips a checkpoint's function, so it never sets that function's timers again.
     if INSIDE.get() or introspection.module_of(callback).startswith(_NOT_DEADLINES):
         return None
     return None if WRITING.get() else asyncio.current_task(loop)
@@ -253,4 +254,5 @@ def activity(task: Task) -> object:
         return object() if introspection.has_ready_callbacks(loop) else None
     root = root_of(task)
     family = FAMILIES.get(root)
+    # A new `object()` equals nothing, so a root that can run always counts as active.
     return family and family.steps, root.done() or introspection.awaited_by(root) or object()

@@ -81,6 +81,7 @@ def is_working(
             resting.append(future)
         elif waiter not in parked and (lock := _awaited_lock(future)) is not None:
             wanted.add(id(lock))
+            # Its timer can end the wait for the lock, whoever holds that.
             if has_timer(future):
                 return True
         else:
@@ -194,6 +195,7 @@ def _callbacks(future: Future) -> list[object]:
 
 def _coroutines(task: Task) -> Iterator[CoroutineType[Any, Any, Any]]:
     awaited: Any = task.get_coro()
+    # `_coroutine` unwraps the proxies `exits._Contained` and `calls.CallCoroutine`.
     while type(awaited := getattr(awaited, "_coroutine", awaited)) is CoroutineType:
         yield awaited
         awaited = awaited.cr_await

@@ -38,6 +38,7 @@ class Threads:
         """Record that the current thread gets the outcome of a blocking call."""
         self._callers.add(thread := threading.current_thread())
         own = HANDLER_THREADS.get(self._context, thread)
+        # The order of outcomes is stored only for async calls, so a replay cannot repeat this race.
         if own is not thread and not UNCHECKED.get() and introspection.races_threads(own):
             self._context.warn(
                 "durable calls race in threads, and a replay may see them end in another order. "
@@ -61,6 +62,7 @@ class Threads:
         pool that the handler has started. Any other may be a library's, so it counts only at first.
         """
         context = self._context
+        # An async handler has no thread of its own.
         if (own := HANDLER_THREADS.get(context)) is None:
             return False
         started = threads_of(context)

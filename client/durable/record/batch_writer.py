@@ -75,6 +75,7 @@ class CheckpointWriter:
         self._batch_size = MAX_BATCH
         self._sendable = asyncio.Event()
         self._unsettled: dict[asyncio.Future[CheckpointResult], CheckpointWrite] = {}
+        # A server before 0.11.0 rejects this field. A checkpoint without it is not compared.
         self._hashes = NewerField("call_hash", 10_000)
         self._closed = False
         self._repeated: set[asyncio.Future[CheckpointResult]] = set()
@@ -86,6 +87,7 @@ class CheckpointWriter:
         """
         if self._closed:
             raise ExecutionCancelled("the worker has stopped")
+        # The worker has given the lease up, but the cluster may still accept its finished step.
         if item.token not in self._tokens and _is_step(item):
             self._put_overdue(item)
             raise LeaseLost(f"{item.execution_id}: the lease ended before the step did")
@@ -145,6 +147,7 @@ class CheckpointWriter:
     def _overdue_settled(self, result: asyncio.Future[CheckpointResult]) -> None:
         del self.overdue[result]
         self._repeated.discard(result)
+        # A stopping worker waits for these steps as it does for its reports.
         self.on_overdue_settled()
 
     async def _send(self, batch: Sequence[_Write], parts: Parts[_Write]) -> None:
@@ -208,6 +211,7 @@ class CheckpointWriter:
 
 
 def _is_step(item: CheckpointWrite) -> bool:
+    # Only such a write holds the work of a function, which the next attempt would repeat.
     return item.kind == "value" and not is_internal(item.name)
 
 

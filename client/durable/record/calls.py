@@ -154,6 +154,7 @@ class ValueCall(DurableCall):
         super().__init__(name)
         if not callable(function):
             if inspect.iscoroutine(function):
+                # Python would otherwise also warn that it was never awaited.
                 function.close()
             raise CheckpointTypeError(
                 f"checkpoint {name!r} needs a function, got {type(function).__name__}; write "
@@ -163,6 +164,8 @@ class ValueCall(DurableCall):
         self._args = args
         self._kwargs = kwargs
         self.binding = Binding(function, args, kwargs)
+        # An SDK returns a stream for `stream=True`. That cannot be stored, so the call is refused
+        # before it is made and paid for.
         find_type = whole_return_type if kwargs.get("stream") is True else return_type
         self._type = _checked(find_type, function, f"checkpoint {name!r}")
 
@@ -195,6 +198,7 @@ class ValueCall(DurableCall):
 
     def _watch_data(self, with_shared: Callable[[], bool]) -> Callable[[object], None]:
         """Return what to call with the function's value. Only that value reaches a replay."""
+        # A call inside `run.unchecked()` has no hash, and gets no warning.
         data = self.binding.data(with_shared) if self.call_hash else {}
         before = {name: snapshot_of(each) for name, each in data.items()}
 
@@ -275,6 +279,7 @@ class DeadlineCall(DurableCall):
         self._fields = _end_of(duration, "timeout_ms", f"timeout {name!r}")
 
     def poll(self) -> Fields:
+        # Nobody may send this message, so the receive can only time out.
         return {"message": DEADLINE_MESSAGE, **self._fields}
 
 
@@ -479,6 +484,7 @@ def run_in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[An
         # This uses the task's own thread, whose connections are closed when it ends.
         return sync_to_async(run)(outcome)
     in_context = functools.partial(copy_context().run, run, outcome)
+    # The pid selects the pool, because a forked process does not inherit its threads.
     return asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), in_context)
 
 

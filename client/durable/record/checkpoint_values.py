@@ -96,6 +96,7 @@ def _return_annotation(function: Callable[..., Any]) -> Any:
     kind = resolve(function, annotation)
     kind = get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
     has_handles = any((get_origin(each) or each) in HANDLES for each in (kind, *get_args(kind)))
+    # Handles have an encoding of their own, which needs no type; see `handles`.
     return Any if has_handles else kind
 
 
@@ -112,6 +113,8 @@ def encode_value(kind: ValueType, value: Any) -> Any:
     types = compare_result(value, plain, kind)
     if types.altered:
         raise ValueError("value" + types.altered.removeprefix("result"))
+    # A user's dict with one of our keys is wrapped, or a replay would take it for an error, for
+    # handles or for a wrapped value.
     is_marked = isinstance(plain, dict) and (RAISED_KEY in plain or HANDLES_KEY in plain)
     if types == ResultTypes() and split_result(plain)[1] is None and not is_marked:
         return plain
@@ -145,6 +148,7 @@ def warn_if_sensitive(
     if masker is None or key in _warned:
         return
     if kind == "call":
+        # An argument that the child marks as sensitive is masked there too, so it is no leak.
         stored = arguments_in(masked_payload(msgspec.msgpack.decode(stored).get("payload")))
     if masker.is_repeated_in(stored):
         _warned.add(key)

@@ -54,6 +54,8 @@ class Decision:
     def suspension(self) -> Suspension | None:
         """The report to send instead of the handler's outcome, if the run suspends."""
         for snooze in self._snoozes:
+            # A `Snooze` registers itself in its constructor. Only a traceback shows that it was
+            # raised.
             if snooze.__traceback__ is not None and not (self._suspension or self.error):
                 self._suspension = self._snoozing(snooze)
         return self._suspension
@@ -121,6 +123,7 @@ class Decision:
         """See `DurableRun.free_checkpoints`."""
         self.is_freed = True
         if self._suspension is not None:
+            # The value is that of a restart, which has been reported by now.
             self._suspension = replace(self._suspension, value=None)
 
     def record(self, error: Exception) -> None:
@@ -149,6 +152,7 @@ class Decision:
         """Raise if a durable call must not go on."""
         if self._context.may_finish and not (self.has_ended or self.is_made):
             self.suspend(self.report(delay_ms=0))  # the clean-up follows, whatever the handler does
+        # An async handler suspends by a cancellation; `Suspended` is for threads.
         if not blocking and (self.has_ended or self.suspension is not None):
             raise asyncio.CancelledError("the execution suspends, or its handler has ended")
         self.raise_if_made()

@@ -147,6 +147,7 @@ class Differences:
             self._context.warn(f"{what}. {remedy}")
             return
         delivered = self._context.delivery.durable
+        # Live data changes the text in each run, so the warning is recognised by `_GOES_ON`.
         earlier_warnings = delivered.warnings if delivered else ()
         if not self._has_logged and not any(_GOES_ON in each for each in earlier_warnings):
             self._context.warn(f"{what}. {_GOES_ON}. {remedy}")
@@ -232,6 +233,7 @@ class Differences:
 
     def _store(self, prefix: str, record: str) -> None:
         if record not in ("", self._record):
+            # The first write of a name wins, so each record needs a new name.
             name = f"{prefix}{self._context.token}-{next(self._numbers)}"
             self._record = record
             self._table.add_value_fact(name, record)

@@ -61,6 +61,7 @@ class Copier:
         args = builtin_base(type(error)).__reduce__(error)[1]  # with an OSError's file name
         copied = [self._argument(each, depth) for each in args]
         attributes = self._attributes(_state_of(error), depth)
+        # psycopg reads `diag` from a result of libpq, which cannot be stored.
         if fields := psycopg_errors.diagnostics_of(error):
             diag = error.diag  # type: ignore[attr-defined]
             attributes["diag"] = self._object(diag, self._attributes(fields, depth), False)
@@ -111,11 +112,14 @@ class Copier:
             text = repr(value)
             if size <= min(_MAX_PART_BYTES, max(_MAX_BYTES - self._bytes, 100)):
                 self._bytes += size
+                # A value with a sensitive argument is not stored: a job's readers can read its
+                # checkpoints.
                 return ["plain", stored] if self._masked(text) == text else None
         return None
 
     def _response(self, response: Any, depth: int) -> list[Any]:
         """Those of requests and httpx compute most of what a task reads from them."""
+        # Asking for a body that is not read yet would consume the stream, or raise.
         is_read = isinstance(getattr(response, "_content", None), bytes)
         state = _read(response, (*_OF_RESPONSE, "url", "headers", *(_OF_BODY if is_read else ())))
         return self._object(response, self._attributes(state, depth + 1), is_request=False)
@@ -222,6 +226,8 @@ class StandIn:
         return self._class if is_usable else StandIn
 
     def __getattr__(self, name: str) -> Any:
+        # The original had this attribute. An AttributeError could be caught, as by `hasattr`, and
+        # send the replay down another path.
         if name[0] != "_" and (name in self._others or hasattr(self._class, name)):
             self._fail(f"{self._place}.{name}")
         raise AttributeError(name)

@@ -71,6 +71,7 @@ def _encode(value: object) -> object:
     if (task := task_of(value)) is not None:
         _seen[place := (task.__module__, task.__qualname__)] = task
     stored = {_KEY: type(value).__name__, "job": msgspec.to_builtins(value), "task": list(place)}
+    # A task in a script may have another module name in the process that replays it.
     return stored | script_field(place[0])
 
 
@@ -84,6 +85,7 @@ def _decode(owner: Any, value: Any) -> Any:
         home = sys.modules.get(module_here(module, name, value.get(SCRIPT_FIELD)))
         found = getattr(home, name, None)
         owner = found if isinstance(found, Task) else _seen.get((module, name))
+    # A handle without an owner is still returned. Only reading its result fails.
     read = _unknown_owner
     if isinstance(owner, Task if "job" in value else Workflow):
         read = getattr(owner, "aget_result" if is_async else "get_result")

@@ -166,6 +166,7 @@ class CodeChanges:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
         if (first := self._different.get(call.series or call.scoped_name)) is not None:
             self._report_shift(first)
+        # A call inside `run.unchecked()` has no hash, and neither has a sleep or a receive so far.
         if not call.call_hash:
             return
         table = self._table.stored
@@ -175,6 +176,7 @@ class CodeChanges:
         differs = _differs(call, earlier)
         is_exact = None
         if earlier is not None and differs:
+            # A deploy may have renamed the child's task, which the stored hash names as it was.
             forms = under_all_names(inputs) if call.kind == "call" else [inputs]
             verdicts = (self._compare_forms(call, form, earlier) for form in forms)
             is_exact = next((each for each in verdicts if each is not None), None)
@@ -251,6 +253,7 @@ class CodeChanges:
         own = canonical_hashes(inputs, partial(_hashes, call)) or Canonical(*_hashes(call, inputs))
         if own.matches(stored):
             return stored.exact in (None, own.exact)
+        # A deploy may have given an argument's class a new field, which is no other call.
         for form in earlier_forms(inputs):
             if call.hash(form) == whole.hash:
                 return whole.exact in (None, call.exact_hash(form))
@@ -359,6 +362,7 @@ def _hashes(call: DurableCall, inputs: Sequence[Any]) -> Hashes:
 def _differs(call: DurableCall, stored: Checkpoint | None) -> bool:
     if stored is None or stored.kind != call.kind:
         return False
+    # 0 is stored for an unchecked call, and by a server before 0.11.0.
     return stored.call_hash not in (0, call.call_hash)
 
 

@@ -41,6 +41,7 @@ class Place(NamedTuple):
 
     def packed(self) -> int:
         """Return the `call_hash`."""
+        # The order of the fields is the order of the stored bits, so new flags go last.
         return self.previous << _FLAG_BITS | sum(flag << bit for bit, flag in enumerate(self[1:]))
 
 
@@ -52,4 +53,5 @@ def place_of(call: Checkpoint | DurableCall) -> Place:
 
 def mark_of(name: str) -> int:
     """Return a number above 0 that stands for the name of a call."""
+    # `ascii` makes a lone surrogate encodable. `hash` would differ between processes.
     return 1 + zlib.crc32(ascii(name).encode())

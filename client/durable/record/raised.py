@@ -248,6 +248,7 @@ def encode_error(error: Exception, context: ExecutionContext) -> dict[str, Any]:
     with suppress(Exception):
         parts = msgspec.msgpack.decode(msgspec.msgpack.encode(Copier(masker).error(error)))
         copy = rebuilt(parts, "error", _not_stored, script=module)
+        # The copy is rebuilt once here, so that "state" promises an error that a replay can raise.
         if copy.__class__ is error.__class__:
             record["state"] = {_COPY: parts, "has_text": _has_same_text(copy, error)}
     return record
@@ -262,6 +263,7 @@ def _whole_state(error: Exception, masker: Masker | None) -> Any:
     )
     encoded = msgspec.msgpack.encode(state)
     text = _describe(error)
+    # `encode_error` then falls back on a copy, which is cut and masked.
     if len(encoded) > _MAX_STATE_BYTES or (masker is not None and masker.mask(text) != text):
         return None
     copy = _rebuild(msgspec.msgpack.decode(encoded), [], script=kind.__module__)

@@ -89,4 +89,5 @@ class Repeats:
         return items
 
     def _digest(self, item: bytes) -> int:
+        # The stored digests come from the cluster, so this must be the function that it uses.
         return 0 if self._is_blind else crc32(item)

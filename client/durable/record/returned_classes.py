@@ -48,6 +48,7 @@ def decode_returned(kind: ValueType, stored: Any) -> Any:
         value = _decode(stored["value"])
     except (TypeError, NameError) as error:  # a deploy has changed a class
         raise ValueError(str(error)) from None
+    # A deploy may have changed the annotation since, and the value must then fit the new one.
     return value if _allows(kind, value) else decode_value(kind, encode_value(kind, value))
 
 
@@ -66,6 +67,7 @@ def _encode(value: Any) -> dict[str, Any]:
     if is_model_class(kind):
         kind = kind.__pydantic_generic_metadata__["origin"] or kind
     name = f"{stored_module(kind)}:{kind.__qualname__}"
+    # A replay finds the class only by this name.
     if _find(name, script=kind.__module__) is not kind:
         raise ValueError(f"{name} is another class")
     named = {"class": name, **script_field(kind.__module__)}

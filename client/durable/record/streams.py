@@ -51,6 +51,7 @@ from timeball.client.values.value_types import ANY, encode_message
 T = TypeVar("T")
 
 _BATCH_BYTES = 96 * 1024
+# This is the most that a `StreamAppend` accepts.
 _MAX_DISCARDS = 100
 
 _AFTER: ContextVar[tuple[object, str]] = ContextVar("timeball_after", default=(None, ""))
@@ -95,6 +96,7 @@ class StreamWriter:
         self._with_items: set[str] = set()
         """The calls whose function or child has items."""
         if (delivered := context.delivery.durable) is not None:
+            # An older node sends no digests; see `Repeats`.
             digests = delivered.digests or [""] * len(delivered.written)
             for (source, stream, items), digest in zip(delivered.written, digests, strict=True):
                 if source.startswith("$"):
@@ -368,6 +370,7 @@ class StreamWriter:
         if self._sent > self._acknowledged or self._error is not None or not self._unsent:
             return
         unsent = self._unsent
+        # The cluster recognises a repeated append by this number.
         self._sequence = self._sequence + 1
         size = 0
         batch = StreamAppend(self._sequence)

@@ -171,6 +171,7 @@ class CheckpointTable:
                 await self._write_overdue(item, blocking)
             context.raise_if_lost()
         self.streams.discard_failed()
+        # A replay skips the function of a stored checkpoint, so its items must be stored first.
         await self.streams.flush(blocking)
         times = self.arrivals_ms.get(item.message) if item.message else None
         if times and item.until_ms is None and call.name not in self.stored:
@@ -190,8 +191,10 @@ class CheckpointTable:
         if (stored := result.checkpoint) is None:
             return await self._not_stored(call, fields, blocking, result)
         if result.verdict == "accepted" and call.kind == "value":
+            # The response to an accepted value does not repeat that value.
             stored = replace(stored, value=item.value)
         if result.renewed:
+            # The cluster now counts this attempt as the first, which `is_last_attempt` must know.
             context.notes[RENEWED_NOTE] = True
         for name in item.drop or ():
             self.stored.pop(name, None)
@@ -215,6 +218,7 @@ class CheckpointTable:
             assert context.error is not None
             raise context.error
         refusal = from_problem(result.problem)
+        # A full or draining queue may accept the write later. Any other refusal would recur.
         if not isinstance(refusal, Overloaded | QueueDraining):
             return await self._refused(call, fields, blocking, refusal)
         what = "create its child" if "job" in fields else f"store checkpoint {call.name!r}"
@@ -332,6 +336,7 @@ class CheckpointTable:
             self.add_value_fact(name, text, dropped or [name])  # as in `RecordedOrder`
 
     def _new_name(self, prefix: str) -> str:
+        # The first write of a name wins, so the token keeps it apart from those of earlier leases.
         return f"{prefix}{self._context.token}-{next(self._numbers)}"
 
     async def store_changes(self, outcome: object, is_of_step: bool, blocking: bool) -> None:

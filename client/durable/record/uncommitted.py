@@ -39,6 +39,7 @@ class SessionWatch:
     def __exit__(self, error_class: object, *_: object) -> None:
         if self._wrappers is not None:
             self._wrappers.close()
+            # If the function has raised, no value is stored that would stand for the lost writes.
             if self._has_written_in_atomic and error_class is None:
                 self._warn("a Django atomic() block", "Move atomic() into the function")
         if self._writes is not None:

@@ -81,6 +81,7 @@ def writer_of(target: ProxyTarget) -> RunWriter:
             written = target.write_checkpoint(item)
         else:  # a plain handler runs a loop of its own
             written = asyncio.wrap_future(start(item))
+        # A timer that the write sets in the handler's task must not be taken for a time limit.
         with ContextValue(WRITING, True):
             result: CheckpointResult = await written
         return result
@@ -100,6 +101,7 @@ def writer_over(perform: Callable[[Request], Any]) -> RunWriter:
     """Return the writer for a handler in a process, which uses the pipe to its worker."""
     write = partial(_write_through, perform)
     awaited = partial(asyncio.to_thread, write)
+    # The pipe blocks, and `run.write` must not, so a thread sends the items of streams.
     background = partial(_sender.get().submit, write)
     return RunWriter(
         awaited,

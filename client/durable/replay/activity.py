@@ -39,8 +39,11 @@ class BranchActivity:
         self, loop: asyncio.AbstractEventLoop, roots: set[Task], callers: set[Task]
     ) -> bool:
         """Whether any branch can make progress. `callers` have made durable calls."""
+        # Such a call is woken, but its task has not run yet.
         if any(future.done() for future in self._parked):
             return True
+        # An observed loop (the worker's) records each handler's timers, which are checked per task.
+        # Its other timers are the worker's or other jobs', and would prevent suspension for ever.
         if not is_observed(loop) and introspection.has_other_timers(loop):
             return True  # in a plain handler's own loop, any timer but ours may be a deadline
         if self.are_threads_working():
@@ -56,6 +59,8 @@ class BranchActivity:
 
     def is_working_within(self, timer: HandlerTimer, callers: set[Task]) -> bool:
         """Whether a task in the block of a time limit can make progress."""
+        # False lets a replayed time limit expire at once. Without the second check, one around a
+        # passive scope would expire only when the whole run rests.
         enclosed = {task for task in callers if branches.encloses(timer, task)} | {timer.task}
         if not branches.is_working(enclosed, self._parked):
             return False
@@ -80,6 +85,8 @@ class BranchActivity:
             *blocked,
             *(each.thread for each in parked),
         }
+        # A passive scope declares that its threads only wait, unless they have entered a nested
+        # one.
         if passive_around(scopes := self._waiting_scopes()):
             _, nested = self._scopes.divide((), scopes)
             return any(isinstance(x, threading.Thread) and x not in waiting for x in nested)

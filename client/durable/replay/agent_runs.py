@@ -78,6 +78,7 @@ class AgentRuns:
                 self._unreached.add(name)
             elif name.startswith(AFTER_AGENTS):
                 self._facts[stored.value[0]] = stored.value[1:]
+        # `agents.runs` leaves these out when it judges how far an earlier run had got.
         self.added_calls: list[str] = []
         """The new checkpoints that the only branch has made before it reached a stored receive."""
 

@@ -85,6 +85,7 @@ class CleanupPoint:
 
     def cancel_early(self, task: Task) -> None:
         """Cancel a replay that is too slow, so that at least the blocks it is in clean up."""
+        # Either shows that the task is cleaning up already, which a cancellation would cut short.
         if not (self.has_begun or self._allowed):
             self._context.warn(
                 "the replay for the clean-up was too slow and was cancelled where it was, so the "
@@ -133,6 +134,8 @@ class CleanupPoint:
         with suppress(Exception, Suspended):  # the clean-up is then cancelled at this call
             if not has_progress(list(self._table.stored)):  # there would be no clean-up
                 await self._table.write_value(CUT_SHORT, call.name, blocking)
+            # A plain function goes on in its thread and has its effect, so the clean-up needs its
+            # value.
             if (fields := fields or await call.outlast()) is not None:
                 await self._table.write(call, fields, blocking)
 

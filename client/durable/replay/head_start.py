@@ -53,12 +53,14 @@ class HeadStart:
         if not length_s < left_s < math.inf or self._table.is_settled(name):
             return []
         timeout_ms = int(1_000 * (left_s - length_s))
+        # Nobody may send this message, so the receive times out, which resumes the execution.
         self._table.add_fact(name, "receive", message=DEADLINE_MESSAGE, timeout_ms=timeout_ms)
         return [name]
 
     def _length_s(self) -> int:
         """It is rounded up, so that most runs of an execution share one record."""
         replay_s = self._outside_s + (0 if self._calls else self._writer.clock() - self._since_s)
+        # A run that resumes early waits in its worker, which a test's inline worker cannot do.
         if replay_s < _MIN_S or not self._writer.can_watch:
             return 0
         return _MARGIN_S * (math.ceil(min(replay_s, _MAX_S) / _MARGIN_S) + 1)

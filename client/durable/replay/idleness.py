@@ -106,6 +106,7 @@ class Idleness:
             elif self.is_idle or not (self.has_worked or self._is_busy()):
                 activity = "idle"
                 self.is_idle = True
+                # This stops the soft timeout, which starts again when the run returns.
                 self._context.notes[IDLE_UNTIL_NOTE] = math.inf
             self._interval_s = min(2 * self._interval_s, _MAX_S)
             self.has_worked = False
@@ -130,6 +131,8 @@ class Idleness:
                     try:
                         pause_s = _RETURN_S
                         is_late = self._writer.clock() >= by_s
+                        # "returning" waits for the concurrency limits. "active" exceeds them, so
+                        # that the wait for a slot does not make a time limit expire.
                         await self._ask("active" if is_late else "returning", blocking)
                     finally:
                         self._end_request()
@@ -169,6 +172,7 @@ class Idleness:
         item = CheckpointWrite(context.execution_id, context.token, WATCH_CHECKPOINT, watch=watch)
         result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
         self.is_evicted = activity == "idle" and result.suspend
+        # With `result.idle`, the lease still has no place in the concurrency limits.
         if activity in ("returning", "active") and not result.idle:
             if self.is_idle:
                 context.notes[IDLE_UNTIL_NOTE] = time.monotonic()

@@ -214,6 +214,7 @@ class Interruptions:
     def _queue_cancelled(self, cancelled: Sequence[DurableCall]) -> None:
         for start in range(0, len(cancelled), _NAMES_PER_VALUE):
             calls = cancelled[start : start + _NAMES_PER_VALUE]
+            # If it stayed in the table, a cancelled call would still take a message or use a limit.
             dropped = [x.name for x in calls if x.kind == "receive" or x.takes_limits]
             names = [call.name for call in calls]
             self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=dropped)
@@ -514,6 +515,7 @@ def calls_behind(stored: Checkpoint) -> list[str]:
         return list(stored.value)
     if name.startswith(ENDED_PREFIX):
         return [DEADLINE + name.removeprefix(ENDED_PREFIX)]
+    # Only the deadline of a `run.timeout` has a colon (see `time_limit_key`), and is in `made`.
     return [name] if not is_internal(name) or (name.startswith(DEADLINE) and ":" in name) else []
 
 

@@ -76,11 +76,13 @@ class RecordedOrder:
         replaced = ""
         stored = self._table.stored
         self.is_as_delivered = True
+        # Each list counts toward the limit on the number of checkpoints.
         latest = stored.get(self._latest) if len(stored) > MAX_CHECKPOINTS // 10 else None
         if latest is not None and len(latest.value) < _MERGED_PAIRS:
             pairs = [*latest.value, *pairs]
             replaced = latest.name
         for start in range(0, len(pairs), _PAIRS_PER_VALUE):
+            # Middleware may have called the handler before in this lease, with the same token.
             self._latest = next(name for name in self._names if name not in stored)
             self._add_fact(self._latest, pairs[start : start + _PAIRS_PER_VALUE], replaced)
 

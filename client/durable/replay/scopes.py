@@ -70,6 +70,8 @@ class Scopes:
             raise ValueError("the name of a scope must not be empty")
         scope = Scope(self, self.current, self.qualify(name), is_passive)
         if (loop := current_loop()) is not None and is_passive:
+            # `divide` needs the scope of each task, which a plain handler's own loop does not
+            # record.
             record_later_tasks(loop)
         self._open[scope] = current_branch()
         try:
@@ -81,11 +83,13 @@ class Scopes:
     def qualify(self, name: str) -> str:
         """Return "scope/name", or a valid name that stands for it if that is none."""
         scope = self.current
+        # `str(name)` would give "Class.MEMBER" for a member of a `(str, Enum)` class.
         path = str.__str__(name) if scope is None else f"{scope.path}/{name}"
         valid = path.encode(errors="replace").decode()
         if valid == path and len(path) <= MAX_NAME and not is_internal(path):
             return path
         digest = hashlib.sha256(path.encode(errors="surrogatepass")).hexdigest()[:_DIGEST_CHARS]
+        # Names that start with "$" are Timeball's own records.
         start = valid[:_KEPT_CHARS].lstrip("$")
         end = valid[_KEPT_CHARS:][-_KEPT_CHARS:]
         return f"{start}~{digest}~{end}"

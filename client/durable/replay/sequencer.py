@@ -128,6 +128,7 @@ class Sequencer:
 
     def passes(self, name: str, task: Task | None, is_new: bool) -> bool:
         """Release an outcome at once if nothing can race with it. None is a thread."""
+        # The order of threads is not recorded, so their outcomes never wait.
         if task is None or (self.waiting and self._loop() is not task.get_loop()):
             if name in self._ahead:
                 del self._ahead[name]
@@ -185,6 +186,7 @@ class Sequencer:
         """Record that a time limit has expired. The next release waits for the task's reaction."""
         if is_new and self.order.has_begun:
             self.order.add(fact, self._previous)
+        # The values of `_ahead` are None, so that result means that the fact had a place.
         if self._ahead.pop(fact, False) is None or (is_new and self.order.has_begun):
             self._previous = fact
         self.resume()

@@ -280,6 +280,8 @@ class TimeLimit:
             self._interruptions.declared.pop(timer)
             for handle in filter(None, (timer.handle, self._alarm)):
                 handle.cancel()
+            # As in `asyncio.timeout`, a further cancellation from outside must not become a
+            # timeout.
             if self._cancelling is not None and timer.task.uncancel() <= self._cancelling:
                 is_ours = is_ours or isinstance(error, asyncio.CancelledError)
         if is_ours and error is not None and (failure := self.owner.decision.error) is not None:
@@ -288,6 +290,7 @@ class TimeLimit:
             return
         if not (self._has_expired or self.must_expire()):
             ended = ENDED_PREFIX + self._key
+            # A replay of the block may come after the deadline, and must not expire then.
             self.owner.table.add_value_fact(ended, self.name, drop=[self.call.name])
             return
         if timer is not None and not self._has_expired:  # the replay has been faster

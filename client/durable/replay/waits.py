@@ -466,6 +466,7 @@ class Waits:
         """Act if the branches have been quiet for long enough, and schedule the next check."""
         self._branches = {task for task in self._branches if not task.done()}
         roots = branches.roots_of([*self._branches, *self._tasks_of_blocked()])
+        # An enqueue that is cut off is missing from the log, so the replay would repeat it.
         is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
         must_leave = self._leaving > 0 or self._idleness.is_evicted
         is_overdue = must_leave and checks >= _PROMPT_CHECKS and not is_enqueuing
@@ -579,6 +580,7 @@ class Waits:
         if self._table.collect_facts() or self._decision.has_written or not order.is_as_delivered:
             order.queue_facts()
         if self._table.collect_facts() and not self._table.is_refused:
+            # The end of this write calls `_watch` again, which then suspends.
             self.record(self._store_last_facts())
             return
         for future in [*roots, *self._parked]:
@@ -620,6 +622,7 @@ class Waits:
             return self._decision.report(delay_ms=FULL_QUEUE_MS if self._table.is_refused else 0)
         if self._idleness.is_evicted:
             return self._decision.report(delay_ms=_EVICTED_MS)
+        # A child for which there was no room has no checkpoint to wait for, so the run tries again.
         if all(name in self._table.stored for name in names):
             self.on_suspending()
             return self._decision.report(waiting_for=names)

@@ -60,6 +60,7 @@ class TransactionCall(ValueCall):
     def __init__(
         self, name: str, database: object, function: Any, args: Any, kwargs: Any, context: Any
     ) -> None:
+        # A string is a Django alias. Django's transactions block, so they always run in a thread.
         self._is_async = is_async(function) and not isinstance(database, str)
         self._database = database
         super().__init__(name, function, args, kwargs)
@@ -92,9 +93,11 @@ class TransactionCall(ValueCall):
         If the database cannot tell, the attempt fails even if the task catches the error.
         """
         if self._running is not None:
+            # An abandoned transaction may still be committing or rolling back.
             await asyncio.wait([self._running])
         run = self._context.start_durable()
         try:
+            # A read would not do: the write waits for a commit in flight, and bars older leases.
             fields = await self._run(partial(self._row().take, state="failed"), blocking)
         except (CheckpointError, CheckpointMismatch) as error:
             run.fail(error)
@@ -110,6 +113,8 @@ class TransactionCall(ValueCall):
         return fields
 
     def _row(self) -> Row:
+        # Only test clusters have a prefix: their execution ids repeat, and they may share a
+        # database.
         prefix = self._context.notes.get(KEY_PREFIX_NOTE, "")
         key = prefix + self._context.start_durable().key_of(self.name)
         return Row(self.name, key, self._context.token, self.call_hash)
@@ -123,6 +128,8 @@ class TransactionCall(ValueCall):
             await asyncio.wait([running])
         except BaseException:
             self._is_abandoned = True
+            # A thread cannot be cancelled. It sees `_is_abandoned` before its commit, and rolls
+            # back.
             if self._is_async and not self._is_committing:
                 running.cancel()
             raise

@@ -40,6 +40,7 @@ async def begin(database: Any, is_async: bool, stack: AsyncExitStack) -> Transac
     """Begin a transaction. The stack commits it or rolls it back, and releases its connection."""
     if isinstance(database, str) and _is_django_alias(database):
         return await _begin_django(database, stack)
+    # The libraries are optional, so attributes identify them. These are a scoped session's.
     if hasattr(database, "session_factory") and hasattr(database, "registry"):
         return await _begin_scoped(database, is_async, stack)
     if not hasattr(database, "rollback"):  # a connection may be in use by other tasks
@@ -149,6 +150,7 @@ async def _prepare_sqlalchemy(borrowed: Borrowed) -> None:
         raise CheckpointTypeError(f"{_EXPECTED}; this engine has another dialect") from None
     driver = await borrowed.driver()
     if getattr(driver, "autocommit", None) is True:
+        # The call's row and the function's writes would not commit together.
         raise CheckpointError("run.transaction needs an engine that is not in autocommit mode")
     if dialect == "sqlite" and not driver.in_transaction:  # the driver begins only at a write
         await borrowed.execute("BEGIN IMMEDIATE")
@@ -183,6 +185,7 @@ async def _begin_django(alias: str, stack: AsyncExitStack) -> Transaction:
     connection = connections[alias]
     if connection.vendor not in ("postgresql", "sqlite"):
         raise CheckpointTypeError(f"{_EXPECTED}; database {alias!r} is {connection.vendor}")
+    # The block of a Django `TestCase` is allowed, although it turns autocommit off.
     if is_in_atomic(connection) or not (connection.in_atomic_block or connection.get_autocommit()):
         raise CheckpointError(f"{_NESTED}; call it outside atomic(), with autocommit on")
     stack.enter_context(transaction.atomic(alias))

@@ -52,12 +52,14 @@ class InterruptedTransactions:
         except BaseException:
             if not (call.has_failed or self._decision.is_made or self._context.must_stop):
                 resolved: Future[None] = Future()
+                # A cancelled waiter in `wrap_future` would otherwise cancel it for all of them.
                 resolved.set_running_or_notify_cancel()
                 self._in_doubt.add(resolved)
                 resolving = self._resolve(call, resolved, blocking)
                 if blocking:
                     await resolving
                 else:
+                    # This task may be cancelled again, so the lookup runs in a task of its own.
                     self._waits.record(resolving)
                 await self.until_resolved(blocking)
             raise
@@ -67,6 +69,7 @@ class InterruptedTransactions:
     async def until_resolved(self, blocking: bool) -> None:
         """Hold back a branch that may be reacting to the same interruption."""
         if not blocking:
+            # The cancellation may have yet to reach the transaction's branch through task groups.
             for _ in range(SPREAD_STEPS):
                 await asyncio.sleep(0)
         for resolved in list(self._in_doubt):
@@ -77,6 +80,7 @@ class InterruptedTransactions:
         self._decision.raise_if_made()
 
     async def _resolve(self, call: TransactionCall, resolved: Future[None], blocking: bool) -> None:
+        # If the value cannot be stored now, the next run finds it in the row.
         delay_ms = FULL_QUEUE_MS
         try:
             with suppress(Exception, Suspended):  # the decision or the context has the error

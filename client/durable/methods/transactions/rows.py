@@ -52,6 +52,7 @@ class Row(NamedTuple):
             raise LeaseLost(f"a later attempt has tried transaction {self.name!r}")
         if found == "open":
             raise self._ended_early()
+        # A call inside `run.unchecked()` has the hash 0, which matches any other.
         if call_hash and self.call_hash and call_hash != self.call_hash:
             raise CheckpointMismatch(
                 f"transaction {self.name!r} has committed with another function or other "
@@ -63,8 +64,10 @@ class Row(NamedTuple):
     async def finish(self, transaction: Transaction, fields: Fields) -> None:
         """Add the function's value to the transaction that has opened the row."""
         try:
+            # This fails if the function has ended the transaction by itself.
             await transaction.execute(f"RELEASE {_SAVEPOINT}", ())
         except Exception as error:
+            # SQLite has no SQLSTATE, so its message is matched.
             if sqlstate_of(error) in _NO_SAVEPOINT or "no such savepoint" in str(error):
                 raise self._ended_early() from error
             raise

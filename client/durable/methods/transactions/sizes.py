@@ -19,11 +19,13 @@ async def check_room(
 ) -> None:
     """Raise `CheckpointError` for a value that would be refused. Few cases need `has_store`."""
     stored = context.start_durable().stored
+    # The sizes are cached, so that each transaction does not encode the whole table again.
     known: dict[str, int] = context.notes.setdefault(__name__, {})
     checkpoints = [each for each in list(stored.values()) if each.status != "pending"]
     known |= {x.name: len(encode_request(x.value)) for x in checkpoints if x.name not in known}
     size = len(encode_request(value))
     sizes = [size, *(known[each.name] for each in checkpoints)]
+    # The cluster counts each name twice; see its `checkpoint_bytes`.
     room = messages.MAX_CHECKPOINT_BYTES - 2 * len("".join([name, *stored]).encode())
     if len(stored) >= messages.MAX_CHECKPOINTS:
         reason = f"the execution has {len(stored):,} checkpoints; call `restart` in a long loop"
