@@ -132,6 +132,7 @@ def _has_framework_object(argument: object) -> bool:
 
 
 def _skipped_in_replays(run: ExecutionContext, name: str) -> AbstractContextManager[None]:
+    # `output_functions` lists these calls, so that a replay which skips them keeps their numbers.
     if (listed := _LISTED.get(None)) and listed[0] == run.scope_name:
         listed[1].append(label(name))
     return lost_state.watching(name)
@@ -190,6 +191,7 @@ def checkpoint_sync(name: str, function: Callable[[], Any], numbering: Numbering
 def storable(data: Any) -> Any:
     """Return JSON-like data as it is, or as its text if it has an integer beyond 64 bits."""
     try:
+        # Checkpoints are MessagePack, which also refuses a lone surrogate, such as half an emoji.
         msgspec.msgpack.encode(data)
     except (OverflowError, UnicodeEncodeError):
         return {_AS_TEXT: json.dumps(data)}
@@ -214,11 +216,13 @@ def tool_scope(run: ExecutionContext, name: str, call_id: str, arguments: str) -
 
 def digest(*texts: str) -> str:
     """Return a short name for any texts."""
+    # Digests are in stored names, and `runs` recognises a tool's scope by these eight digits.
     return hashlib.sha256(ascii(texts).encode()).hexdigest()[:8]
 
 
 def label(name: str) -> str:
     """Return the readable start of a name, which a model may have invented."""
+    # A "/" would look like a scope, and a leading "$" like one of Timeball's own records.
     return re.sub(r"[^\w .:<>-]", "_", name[:_MAX_LABEL]) or "_"
 
 

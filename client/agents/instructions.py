@@ -17,6 +17,7 @@ from timeball.client.agents import calls
 
 def digest_of_sources(sources: Sequence[object]) -> str:
     """Return a digest of the texts and functions that make instructions; "" if all are texts."""
+    # Without a function nothing is live data, and `questions` excuses no difference for "".
     if not any(map(callable, sources)):
         return ""
     return calls.digest(*_texts_in(tuple(sources), set()))

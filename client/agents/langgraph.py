@@ -162,6 +162,7 @@ class _Checkpoints(AgentMiddleware[Any, Any]):
 
     def wrap_model_call(self, request: Any, handler: Any) -> Any:
         is_replaced = text_of(request.system_message) != self._declared
+        # With these hooks as its source, another text from the same code counts as live data.
         current_place().sources = (self._declared, *self._hooks) if is_replaced else ()
         return handler(request.override(model=durable(request.model)))
 
@@ -370,6 +371,7 @@ class _Node(runnables.Runnable[Any, Any]):
 class _Guard(BaseCallbackHandler):
     """Stops a model or a tool that is outside any checkpoint, before it has an effect."""
 
+    # LangChain would otherwise only log a handler's error, and go on with the call.
     raise_error = run_inline = True
 
     def on_chat_model_start(self, serialized: dict[str, Any], *_: Any, **__: Any) -> None:
@@ -381,6 +383,7 @@ class _Guard(BaseCallbackHandler):
 
     def _refuse(self, kind: str, name: object) -> None:
         if calls.durable_run() is not None:
+            # `entering` raises it again, in case a fallback or a middleware catches it.
             current_place().refusal = refusal = CheckpointError(
                 f"each replay would call the {kind} {name!r} again; use durable({kind}) in its "
                 "place, or call it in a checkpointed function"

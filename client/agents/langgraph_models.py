@@ -143,6 +143,8 @@ class DurableModel(_Model):
 
     def stream(self, input: Any, config: Any = None, **options: Any) -> Iterator[Any]:
         if _is_intercepted(self):
+            # A checkpoint is one value, so the response comes whole. Live text goes to the task's
+            # stream.
             yield self.invoke(input, config, **options)
         else:
             yield from super().stream(input, config, **options)
@@ -244,6 +246,8 @@ def _for_streams(model: BaseChatModel, limits: ModelLimits) -> BaseChatModel:
         return model
     for client in "root_client", "root_async_client":
         accept_done(getattr(model, client, None))
+    # Without the first, a truncated stream would be stored as the answer. Token limits need the
+    # usage. A switch that the user has set to False stays off.
     switches = ["require_finish_signal", *(["stream_usage"] if limits.counts_tokens else [])]
     return model.model_copy(update={x: True for x in switches if getattr(model, x, False) is None})
 
@@ -277,6 +281,7 @@ def _question_of(prompt: Any, options: dict[str, Any], model: str) -> Question:
             for each in _functions_of(options.get("tools") or ())
         },
         model=model,
+        # LangChain rejects a structured output with a message that has no error status.
         is_correction=isinstance(last, messages.ToolMessage)
         and (last.status == "error" or last.text.startswith("Error: Failed to parse")),
     )

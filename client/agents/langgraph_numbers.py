@@ -58,6 +58,7 @@ def numbers_outside_graphs() -> CallNumbers:
     """Return those of the running call of the handler, which middleware may call again."""
     if (run := calls.durable_run()) is None:
         return CallNumbers()
+    # `agent_runs` is new for each call of the handler, whereas `notes` outlasts it.
     owner = ref(run.start_durable().agent_runs)
     numbers: dict[object, CallNumbers] = run.notes.setdefault(_NOTE, {})
     return numbers.setdefault(owner, CallNumbers())
@@ -114,6 +115,7 @@ class _Series:
 
     def _name_for(self, prompt: str) -> str:
         """Return the first free name of this prompt, or else the first free name of all."""
+        # Until a call has ended, calls start in the same order in each run, and need no lookup.
         recorded = self._recorded if self._has_ended_one else {}
         own = [x for x, asked in recorded.items() if asked == prompt and x not in self._taken]
         wanted = min(own, key=self._number_of, default=self._name)

@@ -65,6 +65,8 @@ class ResultCodec:
         """Return the value of the checkpoint."""
         try:
             stored = calls.storable(self._encode(value))
+            # A value that cannot be rebuilt must fail now, or it would be stored and fail each
+            # replay.
             self._decode(calls.restored(stored))
         except (CheckpointMismatch, PydanticUserError, TypeError, ValueError) as error:
             raise CheckpointError(
@@ -84,6 +86,7 @@ class ResultCodec:
 
     def _encode(self, value: Any) -> Any:
         kind = type(value)
+        # A replay gives the messages other ids, so an id is stored as its message's position.
         if kind is str and value in self._positions:
             return {_ID: self._positions[value]}
         if value is None or kind in (str, int, float, bool):

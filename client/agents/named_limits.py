@@ -75,6 +75,7 @@ class ModelLimits:
                 with _in_flight(run, acquisition):
                     return await request()
             except Exception as error:
+                # The call is not retried here, or a fallback model would never get its turn.
                 if (pause := pause_after(error)) is not None:
                     with suppress(TimeballError):  # the provider's error matters more
                         for use in uses:
@@ -118,6 +119,7 @@ class ModelLimits:
         return stored
 
     def _real(self, uses: tuple[LimitUse, ...], tokens: int | None) -> list[LimitUse]:
+        # `uses` has the order of `_all`. If the provider reports no tokens, the estimate stands.
         of_tokens = uses[len(self._fixed) :]
         return [replace(use, cost=min(tokens, MAX_COST)) for use in of_tokens] if tokens else []
 
@@ -127,6 +129,7 @@ def _in_flight(run: ExecutionContext, acquisition: str) -> Iterator[None]:
     """Warn if two requests of a job use its one place in a limit at once."""
     durable = run.start_durable()
     paid = durable.stored[durable.scopes.qualify(acquisition)].acquisition
+    # `max_concurrency` counts jobs, so all acquisitions of one job share one place.
     keys = {(use.name, use.key) for use in paid.limits} if paid and paid.has_places else set()
     _IN_FLIGHT.append((run, keys))
     try:

@@ -160,6 +160,7 @@ class _Run:
         input: Input,
         options: dict[str, Any],
     ) -> None:
+        # A state resumes with the agents that it holds, and only copies make checkpoints.
         if isinstance(input, RunState):
             asking = [each.agent for each in input.get_interruptions()]
             if not asking or not all(isinstance(each, _DurableAgent) for each in asking):
@@ -225,6 +226,7 @@ def _marking_errors() -> Iterator[None]:
         yield
     except agents.AgentsException as error:
         cause = error.__cause__
+        # A timeout, or the error of a model or a tool, may not recur in a retry.
         if isinstance(error, agents.UserError) and cause is not None:  # the error of a tool
             service_errors.copy_marks(cause, error)
         elif not (isinstance(error, _TIMEOUTS) or _IS_FROM_CALL in vars(error)):
@@ -301,6 +303,7 @@ class _DurableAgent(Agent[Any]):
         return text
 
     def clone(self, **changes: Any) -> Agent[Any]:
+        # The SDK's `clone` copies only dataclass fields, so a clone of this would lack `original`.
         return self.original.clone(**changes)
 
     def __eq__(self, other: object) -> bool:
@@ -386,6 +389,7 @@ class _Hooks(_Proxy):
 def _durable_guardrails(guardrails: list[Any] | None) -> list[Any]:
     copies = [copy.copy(each) for each in guardrails or ()]
     for each in copies:
+        # The SDK names a guardrail after its function, which the next line replaces.
         each.name = each.get_name()
         each.guardrail_function = _durable_callback(each.name, each.guardrail_function)
     return copies

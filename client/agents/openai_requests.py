@@ -71,12 +71,14 @@ def with_whole_streams(model: Any) -> Any:
 
     async def fetch_checked(*args: Any, **kwargs: Any) -> Any:
         fetched = await fetch(*args, **kwargs)
+        # The SDK returns a pair, with the stream second, only for a streamed request.
         if not isinstance(fetched, tuple):
             return fetched
         if (response := getattr(fetched[1], "response", None)) is not None:
             finish_at_done(response)
         return fetched[0], _CheckedStream(fetched[1])
 
+    # The model may also be used outside tasks, so only a copy is changed.
     strict = copy.copy(model)
     vars(strict)["_fetch_response"] = fetch_checked
     return strict

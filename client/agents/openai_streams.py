@@ -22,6 +22,7 @@ _TOOL_CALL = re.compile(rb'"tool_calls"\s*:\s*\[\s*\{')
 def accept_done(client: object) -> None:
     """Add the hook to an `OpenAI` or `AsyncOpenAI`, once. Outside a task it does nothing."""
     http = getattr(client, "_client", None)  # no public attribute has it
+    # httpx awaits the hooks of an async client, which alone has `aclose`.
     hook = finish_at_done_async if hasattr(http, "aclose") else finish_at_done
     if hook not in (hooks := getattr(http, "event_hooks", {}).get("response", [hook])):
         hooks.append(hook)

@@ -33,6 +33,7 @@ def dump_response(response: ModelResponse) -> dict[str, Any]:
     """Return the stored form of a response."""
     details = {name: getattr(response, name) for name in _DETAILS}
     # The SDK keeps these items out of `output`.
+    # They are stored so that the runner can refuse such a response, which a replay cannot rebuild.
     updates = [x for x in response.to_input_items() if x.get("type") == "configuration_update"]
     return {
         "output": [*map(_dump_item, response.output), *updates],

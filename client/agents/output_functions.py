@@ -27,6 +27,7 @@ async def run_once(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
     watch = lost_state.Watch()
     with calls.listing_checkpointed() as helpers:
         result = await function()
+    # A dry replay, as in a deploy check, must not make the new checkpoint below.
     if _count_calls(record) > before + len(helpers) or DRY_NOTE in run.notes:
         return result
     value = stored_values.dump_value(result)

@@ -97,6 +97,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
             "mcp": "enter-in-durable-unit",
             "dynamic": "enter-never",
         },
+        # A toolset that is passed to `run` would bypass the engine, and make no checkpoints.
         unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
     )
 
@@ -178,6 +179,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         if (run := calls.durable_run()) is None:
             return None
         generation = run.delivery.durable.generation if run.delivery.durable else 0
+        # A restart begins the names again, so the generation keeps its runs' ids apart.
         place = [run.execution_id, generation, run.scope_name, run.next_name(f"${self.name} id")]
         return str(uuid.uuid5(uuid.NAMESPACE_URL, ascii(place)))
 
@@ -194,6 +196,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
             return await handler()
         state = ContextValue(_AGENT_RUN, _AgentRun(ctx.usage))
         try:
+            # The framework calls this in a helper task, so the task's branch is that one's parent.
             scope = runs.agent_scope(run, self.name, ctx.deps, in_helper_task=True)
             with state, scope as agent, durable_exec.replay_scope():
                 await runs.check_prompt(run, _text_of(ctx.prompt), agent.is_repeat)
@@ -294,6 +297,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         rest = written()
         if self._on_events is not None:
             await self._on_events(ctx, rest)
+        # Tokens are written as the events are read, and the user's handler may stop early.
         async for _ in rest:
             pass
 
@@ -342,6 +346,7 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
 
     def bind(self, operation: durable_exec.DurableOperation[Any, Any, Any]) -> Any:
         if isinstance(operation.operation_id, durable_exec.ModelRequestId):
+            # This is how `execute` gets the request, as its `cache_key`, to read the question.
             operation = replace(operation, cache_identity=pydantic_requests.WholeRequest())
         return super().bind(operation)
 
@@ -505,6 +510,8 @@ async def _request(
     limited = partial(limits.checkpoint, model=model, count=_tokens_of, pause_after=_pause_after)
     try:
         return checks.answer_in(await _checkpoint("model", call, limited))
+    # Fallbacks and `except` clauses need the framework's own class. A replay has no cause, and
+    # rebuilds the error from what is stored.
     except ModelFailed as failed:
         raised = failed.__cause__ or _rebuilt(*failed.args)
     raise raised

@@ -111,6 +111,7 @@ def _strict(model: Model) -> Model:
         is_changed = changes["wrapped"] is not model.wrapped
     else:
         changes = {
+            # The model's own profile comes last, so that a user can turn the check off.
             "profile": {"openai_chat_streaming_requires_finish_reason": True, **model.profile}
         }
         if is_changed := _is_a(model, "OpenAIChatModel"):

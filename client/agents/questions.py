@@ -124,6 +124,7 @@ class ModelCall:
         asked = self._asked
         earlier = stored.pop("question", None)
         if self._agent is not None:
+            # Release 0.16 stored its answers without a question.
             self._agent.is_unrecorded = earlier is None
         if run is None or earlier is None or not self._is_checked:
             return stored
@@ -134,6 +135,7 @@ class ModelCall:
         how = " and ".join(found) or "other text"
         what = f"the stored answer of {where!r} is to a request with {how}"
         differences = run.start_durable().differences
+        # This refuses an answer that belongs to another question, even with the same code.
         differences.compare(_key_of(asked), _key_of(earlier), _stored_question, what)
         # A new revision may stand for what the function reads, such as a prompt in the settings.
         is_same_function = earlier["sources"] == asked["sources"] != ""

@@ -113,6 +113,7 @@ class AgentRun(ScopeRecord):
         )
         self._end = AGENT_ENDED + digest_of(self.name)
         end = self._durable.stored.get(self._end)
+        # A dead letter that is replayed from a checkpoint loses answers, and may then ask again.
         self._has_ended = end is not None and end.value == _count_answers(self._earlier)
         self._has_other_nodes = False
         self._note_added_calls()
@@ -274,6 +275,7 @@ def check_prompt_sync(run: ExecutionContext, prompt: str, is_repeat: bool) -> No
 def _comparing(run: ExecutionContext, asked: str, is_repeat: bool) -> AbstractContextManager[Any]:
     """The items of a loop may have shifted. A first run is judged by the questions it asks."""
     durable = run.start_durable()
+    # The run then stores a digest of its code, by which `doubt` tells a deploy from live data.
     durable.differences.needs_digest = True
     stored = durable.stored.get(durable.scopes.qualify("prompt"))
     if stored is None or stored.value is None or UNCHECKED.get():
@@ -285,6 +287,7 @@ def _comparing(run: ExecutionContext, asked: str, is_repeat: bool) -> AbstractCo
         return nullcontext()
     report = durable.differences.doubt if is_repeat else durable.differences.warn
     report(what, _USE_CHECKPOINTS)
+    # The difference is reported, so the checkpoint must not refuse it as another argument.
     return run.unchecked()
 
 

@@ -85,6 +85,7 @@ def is_exact(stored: Any) -> bool:
         case {"@text": _}:
             return False
         case {"@class": _, "value": data}:
+            # `load_value` returns the data itself if its class is gone or no longer accepts it.
             return load_value(stored) is not data
         case dict():
             return all(map(is_exact, stored.values()))
