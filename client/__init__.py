@@ -238,6 +238,7 @@ _LAZY = {
 }
 """The names that are imported above only for type checkers, by module."""
 
+# Modules of `messages` that have moved must stay its attributes under their released names.
 import_paths.import_all(f"{__name__}.messages")
 
 if not TYPE_CHECKING:  # or type checkers would accept any name
@@ -250,6 +251,7 @@ if not TYPE_CHECKING:  # or type checkers would accept any name
                 with _gc_paused():
                     value = globals()[name] = getattr(import_module(f"{__name__}.{module}"), name)
                 return value
+        # Programs also reach submodules as attributes, as in `client.blocking.SyncClient`.
         if name.isidentifier() and name[0] != "_" and find_spec(f"{__name__}.{name}"):
             return import_module(f"{__name__}.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -286,6 +286,7 @@ def check_missed_occurrences(run: Run, finding: Finding) -> None:
     for creation, expected in _expected_nominals(run):
         found = {instant_ms(v.nominal_at) for v in run.executions_by_job.get(creation.job_id, [])}
         acked_ms = creation.at_us // 1000
+        # A time before the response may precede the job's creation, so it is not required.
         missing = [nominal for nominal in expected if nominal > acked_ms and nominal not in found]
         finding.examined += len(expected)
         if missing and not _folded(run, creation, len(missing)):
@@ -367,6 +368,7 @@ def check_duplicate_jobs(run: Run, finding: Finding) -> None:
     unanswered = sum(jobs for request_id, jobs in requested.items() if request_id not in answered)
     of_steps = {step.job_id for one in run.final.workflows for step in one.steps.values()}
     unexpected = sorted(set(run.jobs) - set(run.creations) - of_steps)
+    # A create whose response was lost may still have made its jobs.
     if len(unexpected) > unanswered:
         for job_id in unexpected:
             finding.violated(
@@ -380,6 +382,7 @@ def check_tokens(run: Run, finding: Finding) -> None:
     owners: dict[int, tuple[str, int]] = {}
     for delivery in finding.examine(run.of(Delivered)):
         owner = (delivery.execution_id, delivery.attempt)
+        # A retried claim may get the same lease again, so a token may repeat for one owner.
         if owners.setdefault(delivery.token, owner) != owner:
             finding.violated(
                 delivery.execution_id,
@@ -397,6 +400,7 @@ def _tokens_fell(run: Run, finding: Finding) -> None:
     received = sorted(run.of(Delivered), key=lambda delivery: delivery.at_us)
     highest = 0
     position = 0
+    # The order of arrival alone proves nothing, because a claim's response can be delayed.
     for delivery in sorted(received, key=lambda delivery: delivery.claim_sent_us):
         while received[position].at_us < delivery.claim_sent_us:
             highest = max(highest, received[position].token)

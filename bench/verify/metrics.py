@@ -99,6 +99,7 @@ def measure(run: Run) -> Figures:
 
 def lag_of(deliveries: Sequence[Delivered]) -> Lag:
     """Summarise fire lags; all zero when there is none."""
+    # A delivery may arrive ahead of its due time, so the wait that it orders counts too.
     lags = sorted(_ms(d.startable_us - d.due_ms * 1000) for d in deliveries)
     if not lags:
         return Lag(0.0, 0.0, 0.0, 0)

@@ -50,6 +50,7 @@ def check_repeats(events: Iterable[Event]) -> Finding:
                 starts.setdefault(event.token, event)
             case LeasePromised():
                 promised_us[event.token] = max(promised_us[event.token], event.until_us)
+            # Sending is enough: the cluster may apply the report although its response is lost.
             case ReportSent() if event.kind in _GIVING_UP:
                 given_up_us[event.token] = min(given_up_us.get(event.token, inf), event.at_us)
             case ProcessSignalled(signal="kill"):

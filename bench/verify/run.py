@@ -76,6 +76,7 @@ class Run:
         """The first acknowledged, effective cancel of each job."""
         cancels: dict[str, CancelAcknowledged] = {}
         for ack in self.of(CancelAcknowledged):
+            # "finished" says that the job had already ended, so it need not end up as cancelled.
             if ack.status != "finished":
                 cancels.setdefault(ack.job_id, ack)
         return cancels

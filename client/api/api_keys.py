@@ -67,6 +67,7 @@ class ApiKeyCalls(BaseClient):
             sha256=key_digest(key).hex(),
         )
         call = HttpCall("POST", "/v1/apikeys", messages.ApiKeyCreated, encode_request(body))
+        # The node has only the hash, so its response has no secret.
         return replace(await self._call(call), key=key)
 
     @facts.reads()

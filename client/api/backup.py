@@ -105,6 +105,7 @@ class BackupCalls(BaseClient):
             await stream.close()
         if isinstance(received, BackupInfo):
             return received
+        # This makes the next download begin at another node.
         self._policy.nodes.failed(url, "")
         raise _BadDownload(f"{url}: {received}")
 
@@ -128,6 +129,7 @@ class BackupCalls(BaseClient):
         except (errors.Conflict, errors.InvalidRequest):  # the node, or its release, has no archive
             if archive:
                 raise
+        # A release before 0.4.0 rejects the parameter, whatever its value.
         return await connect(_PATH)
 
 
@@ -197,5 +199,6 @@ def _delete_abandoned(directory: Path) -> None:
     """Delete the partial files of backups that were killed."""
     for partial in directory.glob(f".*{_PARTIAL}"):
         with suppress(OSError):
+            # A newer file may belong to a backup that is still running.
             if time.time() - partial.stat().st_mtime > _ABANDONED_S:
                 partial.unlink()

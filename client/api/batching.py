@@ -107,6 +107,8 @@ class _Batch(Generic[E]):
                 results = await send_batch(client, request.call, left_ms, self._maybe_applied)
                 self._settle(results, request.places)
             except errors.TimeballError as error:
+                # An error that a signal handler or gevent raised here must not fail the other
+                # calls.
                 raise_if_injected(error)
                 if not _is_rejection(error):
                     self._fail(error, request.places)
@@ -131,6 +133,8 @@ class _Batch(Generic[E]):
         for place, result in zip(places, results, strict=True):
             if result.problem is None:
                 self.outcomes[place] = result
+            # A job that found no room gets no outcome. Its caller sends it alone, and a single
+            # create waits for room.
             elif result.problem.status != 429:
                 self.outcomes[place] = _single_error(errors.from_problem(result.problem))
 
@@ -165,6 +169,8 @@ class _Batch(Generic[E]):
                 unknown = errors.OutcomeUnknown(_REFUSED + error.detail)
                 self.outcomes[place] = error if isinstance(error, _FINAL_ERRORS) else unknown
             else:
+                # The id is used up, so the lost request can create nothing. Without an outcome, the
+                # other jobs are sent alone.
                 for later in lost.places[index + 1 :]:
                     del self.outcomes[later]
                 return

@@ -52,6 +52,7 @@ def check_wait(
         return
     if has_ended():
         return
+    # `MAX_DELAY_MS` is a century, which callers pass for a wait without a limit.
     if limit_ms >= MAX_DELAY_MS or here == refused_in:
         raise RuntimeError(
             "this wait would block the worker's event loop, which may have to run the job that "

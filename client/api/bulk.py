@@ -69,6 +69,7 @@ class BulkCalls(ExecutionCalls):
     async def _fields(self, action: BulkKind, filters: BulkFilterKeywords) -> dict[str, Any]:
         fields = filter_fields(filters)
         if "job" in fields:
+            # This refuses the id of one run of a schedule, as the filter would match all its runs.
             fields["job"] = await self._job_id_to_change(fields["job"], action)
         return fields
 
@@ -89,6 +90,7 @@ class BulkCalls(ExecutionCalls):
             return self._call(HttpCall("POST", "/v1/bulk/preview", BulkPreview, body, writes=False))
 
         total = BulkPreview(matched=0, changed=0, asked_to_stop=0, left_alone=[])
+        # Each response counts only one page of the matches.
         async for part in paginate(count):
             total = _sum(total, part)
         return total
@@ -125,6 +127,7 @@ class BulkCalls(ExecutionCalls):
         selection = _selection(action, await self._fields(action, filters), to_queue, force)
         body = encode_request({**selection, "expected": expected})
         return await self._call(
+            # A node that does not recognise a repeat would start a second action.
             HttpCall("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)
         )
 

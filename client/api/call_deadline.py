@@ -64,11 +64,14 @@ def limit(wanted_ms: int) -> int:
         return wanted_ms
     if deadline.at_ms is None:
         deadline.at_ms = wanted_ms
+    # Each request passes its own full timeout, so a later one is cut to the time that is left.
     return min(wanted_ms, deadline.at_ms)
 
 
 def on_freeze() -> Callable[[int], None]:
     """Return a function that moves the deadline by a freeze, even if the deadline is hidden."""
+    # A freeze is a time in which this process did not run, which is no node's fault. The deadline
+    # is bound now, because the retry loop calls this under `hidden_from`.
     return (_active() or _Deadline()).excuse
 
 

@@ -122,6 +122,7 @@ class ClusterCalls(BaseClient):
                 raise_if_injected(error)
                 continue
             if has_leader(other):
+                # A call to a named node does not change the preferred one by itself.
                 nodes.answered(url)
                 return other
         return first
@@ -276,6 +277,7 @@ class ClusterCalls(BaseClient):
             nodes = (await self.cluster()).nodes
             pending = [node for node in nodes if node.compacted_index < begun.index]
             is_late = self._policy.now_ms() >= deadline_ms
+            # A node that is down compacts when it returns, so it is not waited for.
             if is_late or not any(node.connected for node in pending):
                 return kind(index=begun.index, pending=[node.name for node in pending])
             await self._transport.drive(pausing(_POLL_MS))
@@ -286,6 +288,7 @@ class ClusterCalls(BaseClient):
 
         Raises `Conflict` if that node is already writing one.
         """
+        # A snapshot is no change in the log, and a write would go to the leader if that is known.
         call = HttpCall("POST", "/v1/cluster/snapshot", messages.SnapshotBegun, writes=False)
         return await self._call(call)
 

@@ -75,6 +75,7 @@ class ConnectionSettings:
     def may_be_dev(self) -> bool:
         """Whether the nodes are local and open, like those of `timeball dev`."""
         is_plain = all(url.lower().startswith("http:") for url in self.urls)
+        # Errors suggest `timeball dev` only for such nodes.
         return self.api_key is None and is_plain and is_local(self.urls)
 
     def as_environment(self) -> dict[str, str]:
@@ -145,6 +146,8 @@ def resolve(
     elif named:
         bases = named
     elif urls_later and key is not None:
+        # A key from the environment is left out, because `completed` would put it in place of the
+        # application's own.
         argument = key if api_key or api_key_file else None
         return ConnectionSettings((), argument, _trust_store(ca_file, environ), is_default=True)
     elif key is not None:  # any local user could be listening on the default ports
@@ -355,6 +358,7 @@ def _trust_store(ca_file: FilePath | None, environ: Mapping[str, str]) -> TrustS
     if not ca_file:
         return TrustStore()
     try:
+        # The path is absolute because `as_environment` passes it on to other processes.
         return TrustStore(Path(os.path.expanduser(ca_file)).absolute())
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) else error

@@ -60,6 +60,7 @@ def _why_not_retried(result: messages.Replayed, execution: messages.ExecutionVie
         return f"it is part of a workflow. If that has failed, use {retry}"
     if execution.state != "dead":
         why = f"it is not dead, but has ended ({execution.state})"
+    # The caller has just read this dead letter, so it exists, and only the replay was refused.
     elif result.status == "unknown":
         return "it has a named limit that this API key was not given"
     else:
@@ -199,6 +200,7 @@ class DeadLetterCalls(ExecutionCalls):
             found = await self.execution(given)
         except TimeballError:  # raising would lose the results of the other ids
             return ""
+        # Only a schedule's runs have an `origin`. Another run must not stand for a withdrawn one.
         return "" if found.origin or found.execution_id == given else found.execution_id
 
     async def _letter_id(self, given: str) -> str:
@@ -250,6 +252,8 @@ class DeadLetterCalls(ExecutionCalls):
             chosen["job_id"] = chosen.pop("job")
         moved = matched = 0
         deferred: list[str] = []
+        # Pages go from the newest to the oldest, but the newest payload of a debounce key must run
+        # last. So the node only lists such letters, and they are replayed below in reverse.
         prefer = "debounced=deferred" if verb == "replay" else ""
 
         def move(cursor: str | None) -> Awaitable[messages.DeadMoved]:
@@ -285,6 +289,7 @@ class DeadLetterCalls(ExecutionCalls):
         async for page in self._pages("/v1/dead", messages.ExecutionList, query, "strong"):
             for letter in page.executions:
                 assert letter.finished_at is not None, "it is dead"
+                # `died_before` is exclusive.
                 died = datetime.fromisoformat(letter.finished_at) + timedelta(milliseconds=1)
                 return died.isoformat()
         return None

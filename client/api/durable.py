@@ -179,6 +179,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
                 self._warn_of(job.queue, created.queue_lacks)
             return created
 
+        # The call may create the job, so it passes the middleware of creates.
         return await chain(self._middleware, send)(job)
 
     def _new_message(
@@ -189,6 +190,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
         if isinstance(name, str):  # a lone surrogate is escaped as in the name of a receive
             name = str.encode(name, errors="backslashreplace").decode()
         if message_id is None:
+            # The id makes a retry safe. Its prefix spares the node a search of the key's earlier
+            # jobs, which only an id that the application repeats would need.
             message_id = RANDOM_ID_PREFIX + self.new_request_id()
         encoded = encode_message(value, value_type)
         return messages.NewMessage(name=name, value=encoded, message_id=message_id)
@@ -206,6 +209,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
             given = type(execution_id).__name__
             raise InvalidRequest.at("execution_id", f"expected a string, got {given}")
         recipient = execution_id and await self._execution_id(execution_id)
+        # An execution recognises a repeat by the message's id, and so needs no request id.
         request_id = "" if message.idempotency_key is None else self.new_request_id()
         while True:
             body = encode_request(replace(message, execution_id=recipient))
@@ -407,6 +411,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
     ) -> list[messages.CheckpointResult]:
         """Create checkpoints, or get the stored ones. Returns one result each. For workers."""
         results: list[messages.CheckpointResult] = []
+        # Without this, a node does not give a worker values that are in the object store.
         prefer = messages.PREFER_STORED
         if any(isinstance(getattr(item, "watch", None), PauseHeedingWatch) for item in items):
             prefer += ", pause=heed"

@@ -63,6 +63,8 @@ class ErasureCalls(StoreCalls):
         warnings: dict[str, None] = {}
         for selection in selections:
             async for page in self._erase_pages(filter_fields(selection)):
+                # Only ids are sent back, because a filter may be personal data and must not reach
+                # the log.
                 kept = [] if dry_run else await self._erase(page.ids)
                 erased |= dict.fromkeys([one for one in page.ids if one not in kept])
                 unfinished |= {one: _reopened(one) for one in kept}
@@ -74,6 +76,7 @@ class ErasureCalls(StoreCalls):
         deleted = 0
         try:
             deleted = await self._delete_values(sorted(values)) if values and not dry_run else 0
+        # The jobs are already erased, so the caller must still get the result.
         except errors.TimeballError as error:
             later = "until a worker's clean-up deletes those that no other job uses"
             warnings[f"{len(values)} values may remain in the store {later}: {error}"] = None
@@ -113,11 +116,14 @@ class ErasureCalls(StoreCalls):
         give_up = GiveUpPolicy(each_ms=self.timeout_ms, retries_refusals=False)
         access = self._access(store, give_up, StoreHealth())
         info = await self._store_info()
+        # In the wrong store nothing would be found, and the real copies would remain unreported.
         if info.ids and set(info.ids).isdisjoint(await copies.ids_of(access)):
             raise errors.InvalidRequest(f"no worker of this cluster uses the store {store.name}")
         retired = {x: await copies.retire(access, x, info) for x in await self._unused(hashes)}
         if retired:
             await self._pause(_IN_FLIGHT_MS)
+        # The "barrier" mode searches nothing: it leaves out the values of requests in progress. The
+        # search after it finds the references that were committed before the barrier.
         unused = await self._unused([one for one, keys in retired.items() if keys], "barrier")
         unused = await self._unused(unused)
         for one in unused:

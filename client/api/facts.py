@@ -241,6 +241,8 @@ async def through_log(
         return await remembered(read, lambda: send(args, kwargs))
     context = calling_execution()
     if context is None and of(method).logged:
+        # A thread that a handler has started has no execution, so its change cannot be logged. This
+        # tells the handler that a replay would repeat it.
         ON_CHANGE.get(threading.current_thread(), lambda: None)()
     if context is None or LOGGED.get() is context or not of(method).logged:
         return await send(args, kwargs)

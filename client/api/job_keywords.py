@@ -77,6 +77,7 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
             fields[name] = as_limits(value)
         elif name in _TAG_FIELDS:
             fields[name] = as_tags(name, value)
+        # `retry=None` asks for the default policy, but the message's field takes no None.
         elif value is not None or name != "retry":
             fields[name] = value
     return fields

@@ -52,6 +52,7 @@ class JobCalls(ExecutionCalls, QueueWarnings):
         if job.version > 1:
             with suppress(TimeballError):  # the key may not search
                 page = await self.search_page(text=execution_id, job=job.job_id)
+                # Both payloads are compared masked, so that a mask is not taken for an edit.
                 listed = await self.job(job.job_id, show_sensitive=False, **read_options)
                 for found in page.executions:
                     is_other = masked_payload(found.payload) != masked_payload(listed.payload)

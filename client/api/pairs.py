@@ -17,6 +17,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.transport.scopes import PerProcess, current_loop, loop_and_thread
 
 BACKGROUND_THREAD = "timeball-client"
+# A `_ThreadedClient` deletes its own values of these, so that `__getattr__` forwards them.
 _SETTINGS = (
     "connection_settings", "direct_urls", "timeout_ms", "attempt_timeout_ms", "read_your_writes",
 )  # fmt: skip
@@ -61,6 +62,7 @@ class LoopPair(Pair):
 
     @property
     def client(self) -> Client:
+        # Only a client with a custom transport has no `direct_urls`, and is bound to its loop.
         if self._client.direct_urls or self._loop is None or current_loop() in (self._loop, None):
             return self._client
         return _ThreadedClient(self.sync_client, self._client)
@@ -106,6 +108,7 @@ class _InThreads(Forwarder):
             while (item := await asyncio.to_thread(next, items, end)) is not end:
                 yield item
         finally:
+            # After a cancellation `next` may still run in its thread, and `close` would then raise.
             if not items.gi_running:
                 await asyncio.to_thread(items.close)
 
@@ -134,6 +137,7 @@ def shared_pair(settings: ConnectionSettings, **options: Any) -> Pair:
         """Each event loop closes its own connections when it ends."""
 
     pair = Pair(SyncClient(settings, **options), Client(settings, **options))
+    # A read through either client must see the writes of the other.
     pair.client._share_state(pair.sync_client.stepped)
     for client in (pair.client, pair.sync_client.stepped):
         client._forward({"close": keep_open})

@@ -105,6 +105,7 @@ class ProxyTarget:
                 # It still runs if its reader was interrupted, and ends when that is cancelled.
                 return None if items.ag_running else await items.aclose()  # type: ignore[attr-defined]
             try:
+                # A list tells an item from the end, which is an empty list.
                 return [await anext(self._iterators[target])]
             except StopAsyncIteration:
                 return []
@@ -136,6 +137,7 @@ class _Proxy(Forwarder):
         async def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
             return self._perform(Request("call", name, args, kwargs))
 
+        # The log that lets a replay skip a change is in the handler's process, so it applies here.
         return await through_log(name, args, kwargs, send)
 
     async def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
@@ -152,6 +154,8 @@ class _Proxy(Forwarder):
             while items := self._perform(Request("next", number)):
                 yield items[0]
         finally:
+            # The task's watch raises once its call is given up, but the iterator must still be
+            # closed.
             with watching(None):
                 self._perform(Request("close", number))
 

@@ -86,6 +86,7 @@ def warn_of_queue(
     causes = list(lacks)
     for cause in causes:
         kind, _, name = cause.partition(" ")
+        # A node sends each cause as "KIND NAME". A named limit belongs to no queue.
         subject = "" if kind == "limit" else queue, cause
         if _is_served_here(queue, cause):
             continue
@@ -299,6 +300,7 @@ class QueueCalls(BaseClient):
         call = HttpCall("POST", "/v1/queues", reply, body, repeat=Repeat.ALWAYS_SAFE)
         try:
             return (await self._call(call)).results
+        # An older node has this path only for GET.
         except MethodNotAllowed:
             detail = "its limits are not applied until all nodes run release 0.12 or later"
             return refusals(declarations, detail)

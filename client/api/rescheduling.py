@@ -51,6 +51,7 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
         if run_at is not None:
             instant(run_at, "run_at")  # refuses a naive one
         waiting = await self.execution(job_id, consistency="strong")
+        # Only the runs of a recurring job have an `origin`.
         if waiting.origin:
             raise Conflict(
                 f"{job_id} is one run of a recurring job, so it cannot be rescheduled: change its "
@@ -107,6 +108,7 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
                 return False
             if not is_too_old(error):
                 raise
+            # The route is missing, or a node is not upgraded.
             return await self._make_due_in_bulk(waiting)
         return True
 

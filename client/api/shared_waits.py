@@ -73,6 +73,8 @@ class SharedWaits:
                 began_ms = self._now_ms()
                 sleep_ms = max(0, min(pause_ms, left_ms))
                 is_woken = sleep_ms > 0 and await wait.signal.wait(sleep_ms / 1_000)
+                # A time in which this process did not run must not count toward the caller's
+                # timeout.
                 if excused_ms := frozen_ms(self._now_ms() - began_ms, sleep_ms):
                     call_deadline.on_freeze()(excused_ms)
                     break
@@ -114,6 +116,7 @@ class SharedWaits:
         return self._checked_ms + pause_ms - self._now_ms()
 
     async def _check_all(self, check: Check) -> None:
+        # The check serves all waits, so it must not be cut short by the checker's own deadline.
         call_deadline.renew()
         waits = list(self._waits.copy())
         try:
@@ -122,6 +125,7 @@ class SharedWaits:
                 for ready in (await check([wait.target for wait in batch])).ready:
                     self._release(batch[ready.index], ready.execution)
         except TimeballError as error:
+            # An error that a signal handler or gevent raised here ends only the checker's wait.
             raise_if_injected(error)
             self._unshared_until_ms = self._now_ms() + _UNSHARED_MS
             for wait in self._waits.copy():

@@ -197,11 +197,13 @@ class StoreCalls(BaseClient):
         while prefixes := await sweep.next_prefixes():
             body = encode(messages.StoredPrefixes(prefixes))
             call = HttpCall("POST", "/v1/store/unused", messages.UnusedValues, body, writes=False)
+            # Every node searches its whole archive for this, which is too expensive to retry.
             await sweep.apply(await self._call(call._replace(wait_ms=search_ms, once=True)))
         return sweep.result
 
     @cached_property
     def _unwritten_notes(self) -> dict[str, int]:
+        # Sweeps keep here the notes that a full store has refused, so that a later one frees space.
         return {}
 
     # --- writing -----------------------------------------------------------------------------
@@ -227,6 +229,8 @@ class StoreCalls(BaseClient):
             try:
                 return await super()._call(call._replace(barrier=moved.barrier), max(left_ms, 1))
             except errors.Conflict as error:
+                # That reason means that an erase has raised the barrier since the values were
+                # checked.
                 if error.reason != errors.STORE_CHANGED:
                     raise
                 if self._policy.now_ms() >= by_ms:
@@ -295,6 +299,7 @@ class StoreCalls(BaseClient):
         if (usable := await self._store_for(field, size if escapes else 0, by_ms)) is None:
             return _Moved(None if changed == fields else changed, None, {})
         store, info = usable
+        # The sweep relies on this half of `keep`, and on the quarter below; see `store/sweep.py`.
         self._max_request_ms = store.keep_ms // 2
         inline_bytes = SMALL_VALUE_BYTES if is_private else _inline_bytes(store, fields)
         found = Extraction(moves=True, escapes=escapes, inline_bytes=inline_bytes)
@@ -309,6 +314,8 @@ class StoreCalls(BaseClient):
                 until_ms = await copies.write(access, digest, data or self._held.get(digest), info)
             except errors.StoredValueLost as error:
                 raise errors.InvalidRequest(error.detail) from None
+            # Both times are the cluster's, so only their difference is added to this client's
+            # clock.
             usable_ms = until_ms - info.now_ms - store.keep_ms // 4
             self._checks[digest] = _Check(began_ms + usable_ms, info.barrier)
             self._checks.move_to_end(digest)

@@ -83,17 +83,20 @@ class TaskCalls(QueueWarnings):
     @facts.changes()
     async def declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         """Declare a program's tasks, as workers do. Only the definitions that are new are sent."""
+        # Older releases reject these fields, so each one is dropped if a node does not know it.
         optional = "versions", "own_queues", "former_queues", "watched", "app_queues"
         return await without_unknown(self._confirm_then_define, declarations, *optional)
 
     async def _confirm_then_define(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         tasks = declarations.tasks
+        # A worker repeats this while it runs, so it first asks which definitions the cluster lacks.
         confirmations = tuple(replace(each, definition=None) for each in tasks)
         results = await self._declare_tasks(replace(declarations, tasks=confirmations))
         new = [at for at, result in enumerate(results) if result.status == "undeclared"]
         for start in range(0, len(new), _DEFINITIONS_PER_REQUEST):
             call_deadline.renew()
             places = new[start : start + _DEFINITIONS_PER_REQUEST]
+            # A part must not prune: that would remove the apps' tasks that it leaves out.
             part = replace(declarations, tasks=tuple(tasks[at] for at in places), prune=False)
             for at, result in zip(places, await self._declare_tasks(part), strict=True):
                 results[at] = result

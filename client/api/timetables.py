@@ -417,6 +417,8 @@ class TimetableCalls(JobCalls, QueueWarnings):
         except TimeballError as error:
             if not older_servers.lacks_route(error):
                 raise
+        # A release before 0.6.0 lacks the route. The coroutines of a `SyncClient` must not suspend,
+        # so only an asynchronous transport sends several puts at once.
         in_flight = 32 if isinstance(self._transport, AsyncTransport) else 1
         return await older_servers.apply_one_by_one(
             request, self.check_schedules, self.put_job, self.schedules, self.cancel, in_flight
@@ -430,6 +432,7 @@ class TimetableCalls(JobCalls, QueueWarnings):
 
         Raises `InvalidRequest` or `NotFound`, which name the job, before any job is changed.
         """
+        # Older releases reject these fields, so each one is dropped if a node does not know it.
         optional = "queues", "versions", "app_queues"
         return await older_servers.without_unknown(self._declare, declaration, *optional)
 

@@ -29,6 +29,8 @@ class VersionCalls(StoreCalls):
     ) -> list[messages.DeclarationResult]:
         """Return what declarations would do. Unlike a dry run, this needs only the role `read`."""
         if check.schedules is not None:
+            # The cluster has large payloads as references, so they are compared in that form. A
+            # reference is only a hash, so nothing needs to be uploaded.
             check = replace(check, schedules=await self._as_if_stored(check.schedules))
         path = "/v1/declarations/check"
         body = encode_request(check)

@@ -24,6 +24,7 @@ def note_skipped_start(command: str) -> None:
 
 
 def _advice(reason: WaitReason) -> str:
+    # `start` does nothing in Django's maintenance commands, which the cluster cannot know.
     if _skipped_in and reason.cause in ("no_worker", "unknown_task"):
         return (
             f"{reason.advice} app.running().start() was skipped in `{_skipped_in}`: call the "

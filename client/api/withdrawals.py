@@ -176,6 +176,7 @@ async def _try_to(withdraw: Withdraw, request_ids: list[str]) -> bool:
     """Return False if a later try may still succeed."""
     try:
         await call_deadline.hidden_from(withdraw(request_ids))  # the claim may have used it up
+    # The repeats end with the client, because a closed one can send nothing.
     except ClientClosed:
         return True
     except TimeballError as error:

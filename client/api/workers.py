@@ -35,6 +35,7 @@ class WorkerCalls(BaseClient):
             page_size: Workers per request.
         """
         query = {"queue": queue, "name": name, "limit": page_size}
+        # This list is only in the leader's memory and not in the log, so it has no consistency.
         async for page in self._pages("/v1/workers", messages.WorkerList, query, consistency=None):
             for worker in page.workers:
                 yield worker
@@ -72,6 +73,7 @@ class WorkerCalls(BaseClient):
         )
         path = f"/v1/workers/{segment(name)}"
         reply = messages.WorkerRegistered
+        # Like a removal, this changes only the leader's memory, so it counts as no write.
         call = HttpCall("PUT", path, reply, encode_request(body), writes=False)
         return await self._call(call, timeout_ms)
 

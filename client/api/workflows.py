@@ -55,8 +55,10 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
         if idempotency_key and any(
             has_context(getattr(x, "payload", None)) for x in steps.values()
         ):
+            # A repeat may have other headers, such as another trace, and must still be a duplicate.
             fields["ignore_headers"] = True
         body = encode_request(fields)
+        # Large steps do not count, because `_call` moves their values to the object store.
         if (size := len(body) - movable_bytes(encoded.values())) > MAX_BODY_BYTES:
             raise TooLarge.at(
                 "steps",
@@ -207,6 +209,7 @@ class WorkflowCalls(ExecutionCalls, QueueWarnings):
         """Like `parent_results`, with references in place of stored results."""
         path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/parents"
         query = {"limit": page_size}
+        # A node sends references to the object store only to a client that can load them.
         prefer = messages.PREFER_STORED
         async for page in self._pages(path, messages.ParentResults, query, prefer=prefer):
             for parent in page.parents:

@@ -99,6 +99,7 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Also check the command's arguments for repeated options."""
+        # Click would silently keep only the last value of a repeated option.
         from timeball.client.cli.options.repeats import check_repeats
 
         name, command, rest = super().resolve_command(ctx, args)
@@ -132,6 +133,7 @@ def _load(entry: EntryPoint) -> click.Command:
         reason = "does not run on Windows: use WSL or a Linux container"
         return _placeholder(entry.name, reason, "(not on Windows)")
     try:
+        # Imports leave little garbage, but start many collections.
         with gc_paused():
             command = entry.load()
     except (ImportError, AttributeError) as error:

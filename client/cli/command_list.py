@@ -62,4 +62,5 @@ SECTIONS = {
     },
 }
 LISTED = {name: listed for section in SECTIONS.values() for name, listed in section.items()}
+# A module is relative to `client.cli`, and its command is the attribute of the same name.
 BUILT_IN = {name: listed.module for name, listed in LISTED.items() if listed.module}

@@ -47,8 +47,10 @@ def run_now(
         bulk.run_bulk(cli, "run_now", filters, flags)
         return
     _reject_filters(filters, flags)
+    # `run_now` returns True for a job that was already due too, so only this read can tell.
     before = cli.call(lambda client: client.execution(given, consistency="strong"))
     is_due = cli.call(lambda client: client.run_now(given))
+    # A delayed job's execution has a new id now, and a False does not say why.
     view = cli.call(lambda client: client.execution(given, consistency="strong"))
     if not is_due:
         why = f"has ended ({view.state})" if view.state in ENDED else "is already running"
@@ -79,5 +81,6 @@ def retry(cli: CliContext, /, given: str | None, filters: dict[str, Any], flags:
 
 
 def _reject_filters(filters: dict[str, Any], flags: set[str]) -> None:
+    # Ignoring --dry-run would make a real change. The other flags are harmless for one job.
     if filters or "dry_run" in flags:
         raise click.UsageError("ID cannot be combined with filters or --dry-run")

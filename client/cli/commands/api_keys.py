@@ -118,6 +118,7 @@ def generate(name: str, role: str) -> None:
     Use this for the first admin key of an existing cluster, or to replace a lost one. The key goes
     to standard output, and the lines to add to each node's configuration go to standard error.
     """
+    # No node checks the name here, and it is put into TOML without escaping.
     if re.match(QUEUE_NAME, name) is None:
         raise click.BadParameter(f"expected {NAME_RULE}", param_hint="--name")
     key = generate_key()

@@ -76,10 +76,12 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
             stream.write(_csv_row(entry) if form == "csv" else formats.json_line(entry))
         stream.flush()
 
+    # A reader that stops early, such as `head`, is no error.
     with formats.writing_to(stream):
         cli.call(write_all)
 
 
 def _csv_row(entry: AuditEntry) -> bytes:
     texts = [one if isinstance(one, str) else " ".join(one) for one in astuple(entry)]
+    # Requests choose these texts. `as_text` keeps a spreadsheet from running one as a formula.
     return formats.csv_line(formats.as_text(printable(text)) for text in texts)

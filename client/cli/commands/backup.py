@@ -59,6 +59,7 @@ def backup(cli: CliContext, /, file: str, force: bool, archive: bool | None) -> 
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="FILE") from None
     name = file if found is None else found.name
+    # A URL may end with the store's options, which must follow a generated name.
     options = file.removeprefix(name)
     if name.endswith(("/", os.sep)) or (found is not None and not found.key):
         name = f"{name.removesuffix('/')}/{_new_name()}"
@@ -100,6 +101,7 @@ def _cleaning_up_on_signals() -> Iterator[None]:
         received.append(number)
         raise SystemExit(128 + number)
 
+    # Only the main thread may set handlers. A signal that is ignored, as under `nohup`, stays so.
     names = ("SIGTERM", "SIGHUP") if threading.current_thread() is threading.main_thread() else ()
     fatal = [x for x in signal.Signals if x.name in names and signal.getsignal(x) is signal.SIG_DFL]
     for number in fatal:

@@ -71,6 +71,7 @@ def run_bulk(
     """Show what an action matches, ask, start it and follow it to its end."""
     if not filters:
         raise click.UsageError("select the executions with a filter, such as --queue or --task")
+    # `with_client` does not look inside a group of options.
     require_utf8(filters)
     preview = cli.call(
         lambda client: client.preview_bulk(action, to_queue=to_queue, force=force, **filters)
@@ -172,6 +173,7 @@ def move(cli: CliContext, /, to_queue: str, filters: dict[str, Any], flags: set[
 @with_client
 def empty(cli: CliContext, /, name: str, flags: set[str]) -> None:
     """Cancel everything that waits in a queue. Running jobs, schedules and dead letters stay."""
+    # Any name is a valid queue, so a misspelled one would cause no error.
     warn_of_unused_queue(cli, name)
     run_bulk(cli, "empty", {"queue": name}, flags)
 

@@ -46,6 +46,7 @@ class Stored(NamedTuple):
 async def read_stored(client: Client, view: ExecutionView, **read_options: Any) -> Stored:
     """Read what a durable task has stored. Other executions need no request."""
     options = {"execution_id": view.execution_id, "page_size": MAX_BATCH, **read_options}
+    # The view counts Timeball's own `$` checkpoints separately, but the list has both kinds.
     has_any = view.checkpoints or view.internal_records
     return Stored(
         [one async for one in client.checkpoints(**options)] if has_any else [],
@@ -93,6 +94,7 @@ def _outcome(checkpoint: CheckpointView) -> str:
         parts += [error.state, error.error_type or error.reason, error.message]
     elif checkpoint.limits:
         parts.append(", ".join(f"{use.cost} of {use.name}" for use in checkpoint.limits))
+    # A checkpoint whose function has raised stores the error as its value.
     elif isinstance(value, dict) and "$raised" in value:
         parts += [f"raised {value['$raised']}", str(value.get("message", ""))[:_MAX_VALUE_CHARS]]
     elif checkpoint.status == "done" and checkpoint.kind != "sleep":

@@ -49,6 +49,7 @@ def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
     """
     context = click.get_current_context()
     if context.invoked_subcommand is not None:
+        # Click gives the group's options to no subcommand, so a --url here would be ignored.
         for name in context.params:
             if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
                 raise click.UsageError(
@@ -126,6 +127,7 @@ def pause(cli: CliContext, /, wait: bool, wait_ms: int | None) -> None:
     """
     if wait_ms is not None and not wait:
         raise click.UsageError("--timeout needs --wait")
+    # The first call shows how many jobs run before the wait begins, and has the true status.
     changed = cli.call(Client.pause_cluster)
     if wait:
         if changed.pause is not None and changed.pause.running:

@@ -224,6 +224,7 @@ def _change_matches(
         click.confirm(f"{verb} {what}{which and f' ({which})'}?", abort=True, err=True)
     count = cli.call(lambda client: change(client, limit=limit, **filters))
     cli.show({done: count}, lambda _: f"{count} {done}")
+    # At the limit, letters are left anyway, so those that remain need no explanation.
     return count != limit
 
 
@@ -235,4 +236,5 @@ async def _count(client: Client, filters: dict[str, Any]) -> int | None:
         if lacks_route(error):
             return None
         raise
+    # With a gap in the node's archive, the question would understate what is changed.
     return counted.total if counted.history.state in ("complete", "off") else None

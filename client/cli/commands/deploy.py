@@ -59,6 +59,7 @@ def apply(cli: CliContext, /, modules: tuple[str, ...], **options: Any) -> None:
     """
     with exit_on_error(WorkerStartError):
         application = discover(modules, allow_empty=True, prunes=options["prune"])
+        # As for a worker, the modules name the cluster if the options and the environment do not.
         cli = cli._replace(connection=application.choose_cluster(cli.connection))
         results = cli.call(Deploy(application, **options).send)
     shown = declarations.without_routine_tasks(results)
@@ -117,6 +118,7 @@ def check(
     cli.show(_Report(changes, jobs), _render_report)
     if names := declarations.not_applied(changes):
         raise click.ClickException(f"would not be applied: {', '.join(names)}")
+    # `beside` names the same schedule in its task's former queue. Both would fire.
     if not prune and (doubled := [each.beside for each in changes if each.beside]):
         raise click.ClickException(
             f"would get a second schedule in another queue: {', '.join(doubled)}; to move them, "

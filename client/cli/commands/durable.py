@@ -69,6 +69,7 @@ def checkpoint(name: str, command: tuple[str, ...], unchecked: bool) -> None:
     If it fails, nothing is stored and this exits with its code. Until its output is stored it may
     run again, with the same TIMEBALL_CHECKPOINT_KEY.
     """
+    # Click stops parsing at NAME, so it leaves a `--` after that in the command.
     if command[0] == "--":
         command = command[1:]
     if not command:
@@ -197,6 +198,8 @@ def _ask(request: channel.Request, command: Sequence[str] = ()) -> NoReturn:
             "this works only in a script that `timeball worker --exec` runs, and needs the file "
             f"descriptor in {channel.CHANNEL_VARIABLE}, which programs such as sudo close"
         )
+    # All processes of the script share the inherited socket, so each call passes the worker a
+    # connection of its own. A request that ends the script gets no reply.
     connection, theirs = socket.socketpair()
     replies = msgspec.json.Decoder(channel.RunCommand | Finished)
     try:
@@ -225,6 +228,7 @@ def _run(command: Sequence[str], key: str) -> Finished:
     with child:
         assert child.stdout is not None
         output = child.stdout.read(MAX_PAYLOAD_BYTES + 1)
+        # The rest is read and dropped, so that the command can finish and give its exit code.
         while child.stdout.read(_READ_BYTES):
             pass
     if code := child.returncode:

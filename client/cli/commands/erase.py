@@ -42,7 +42,9 @@ def erase(
     """
     if bool(ids) is bool(filters):
         raise click.UsageError("pass either IDs or filters, such as --arg customer=7")
+    # `with_client` does not look inside a group of options.
     require_utf8(filters)
+    # Nodes cannot reach the object store, so this process deletes the stored values.
     use_store(store)
     if dry_run or not yes:
         found = cli.call(lambda client: client.erase_jobs(*ids, dry_run=True, **filters))
@@ -69,6 +71,7 @@ def _report(
 
 def _format(erasure: Erasure, verb: str) -> str:
     workflows = sum(one.startswith("wf-") for one in erasure.erased)
+    # The id of an execution has a dash. A plain job id is listed only for an ended schedule.
     schedules = sum(one.isdecimal() for one in erasure.erased)
     counts = {
         "execution": len(erasure.erased) - workflows - schedules,

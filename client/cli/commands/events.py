@@ -38,6 +38,7 @@ def events(cli: CliContext, /, follow: bool, after: str | None, **filters: Any) 
     and exits. With --follow, prints new events, or those after --after, until Ctrl-C.
     """
     if after is None and not follow:
+        # The client starts at "now" by default, which without --follow would print nothing.
         after = OLDEST
 
     async def print_events(client: Client) -> None:
@@ -49,6 +50,7 @@ def events(cli: CliContext, /, follow: bool, after: str | None, **filters: Any) 
 
 
 def _line(event: Event) -> str:
+    # Only an admin event has an action.
     if event.action:
         count = f"{event.count} items" if event.count else ""
         key = event.key_name and f"by key {event.key_name}"

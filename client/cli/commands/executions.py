@@ -58,11 +58,13 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
         view = await client.execution(execution_id, **read_options)
         payload = await payload_of(client, view, show_sensitive, **read_options)
         stored = await checkpoints.read_stored(client, view, **read_options)
+        # An older node ignores the request to mask sensitive arguments.
         return view, payload if show_sensitive else masked_payload(payload), stored
 
     view, payload, stored = cli.call(read)
     reason = None
     if view.finished_at is None:
+        # `known_reason` hides a failure, as on an older node, so the execution is still shown.
         reason = cli.call(lambda client: known_reason(client.wait_reason(view.execution_id)))
     response = {**msgspec.to_builtins(view), "payload": payload, "stored": stored._asdict()}
     response |= {"wait_reason": reason} if reason else {}
@@ -229,6 +231,7 @@ def _state(view: ExecutionView) -> str:
 
 def _describe_dropped(view: ExecutionView) -> list[str]:
     """Explain why the list of leases does not begin with the first, if it does not."""
+    # `number` counts every lease from 1, whether it begins an attempt or resumes one.
     dropped = view.attempts[0].number - 1 if view.attempts else 0
     if dropped <= 0:
         return []

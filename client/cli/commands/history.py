@@ -82,6 +82,7 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
         while True:
             room = min(limit - len(found), MAX_BATCH)
             page = await client.search_page(cursor=after, limit=room, **filters)
+            # Older servers do not mask sensitive arguments, so every output here does it again.
             found.extend(map(masked, page.executions))
             if not warned and page.history.state != "complete":
                 warned = True
