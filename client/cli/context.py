@@ -57,6 +57,7 @@ class CliContext(NamedTuple):
                 return await request(client)
 
         with exit_on_error(), warnings.catch_warnings():
+            # By default Python shows a warning only once, and with a line of our own source.
             warnings.simplefilter("always", ScheduleWarning)
             warnings.simplefilter("always", IncompleteHistoryWarning)
             warnings.showwarning = lambda message, *_source, **_stream: output.warn(message)
@@ -171,6 +172,7 @@ def _connection(options: dict[str, Any]) -> ConnectionSettings:
     context = click.get_current_context()
     given = options.get("urls", ())
     if context.get_parameter_source("urls") is ParameterSource.ENVIRONMENT:
+        # Click splits the variable at whitespace, which would break a `dir:PATH` with spaces.
         given = split_variable(os.environ[URLS_VARIABLE])
     try:
         urls = parse_urls(",".join(given))
@@ -215,6 +217,7 @@ def with_client(command: Callable[..., None]) -> Callable[..., None]:
     def wrapped(connection: ConnectionSettings, timeout_ms: int, as_json: bool, **own: Any) -> None:
         require_utf8(own)
         adds = click.get_current_context().command.name in _ADDING and not own.get("dry_run")
+        # A client sets up a missing directory, so a mistyped path would look like an empty cluster.
         with nullcontext() if adds else only_existing():
             command(CliContext(connection, timeout_ms, as_json), **own)
 

@@ -66,6 +66,8 @@ class Deploy:
             dry_run=self.dry_run,
             queues=(*(request.queues or ()), *self.queues),
         )
+        # Without `modules`, this request prunes nothing. The second one does, and its `others`
+        # spare the schedules that it does not send again.
         first = await client.declare_schedules(replace(request, modules=()))
         results = {each.name: each for each in first}
         forced = {*not_applied(first), *self.reset}
@@ -94,6 +96,7 @@ class Deploy:
         request = TaskDeclarations(
             tasks=tasks, force=True, prune=self.prune, dry_run=self.dry_run, versions=versions
         )
+        # By these two maps, the schedules that were put for a task follow it to a new queue.
         request = replace(request, own_queues=own_queues(self.application.tasks))
         request = replace(request, app_queues=app_queues(self.application.tasks))
         if self.prune and self.queues:
@@ -101,6 +104,7 @@ class Deploy:
         try:
             results = await client.declare_tasks(request)
         except (Conflict, MethodNotAllowed, NotFound, PermissionDenied) as error:
+            # An older cluster, or a key without this right, must not fail the deploy.
             output.warn(f"tasks are left to their workers to declare: {error}")
             return []
         return [replace(each, name=_TASK + each.name) for each in results]

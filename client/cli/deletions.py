@@ -61,6 +61,7 @@ def select_job_to_cancel(
     else:
         given = select_job(cli, job_id, job_name)
         with suppress(click.ClickException):
+            # This only serves a warning, so a key that may not read can still cancel.
             job = cli.brief.call(lambda client: client.job(given, show_sensitive=False))
     # The id of one run ends no schedule.
     if job is None or job.job_id != given or job.timetable is None or job.state != "active":
@@ -72,6 +73,7 @@ def select_job_to_cancel(
 
 
 def _warn_of_schedule(name: str, owner: str) -> None:
+    # A schedule from `put_schedule` is owned by its task, and no deploy restores it.
     if owner == CODE_OWNER:
         output.warn(f"code declares schedule {name}, so it starts again when that code changes")
     elif not owner.startswith(TASK_OWNER_PREFIX):

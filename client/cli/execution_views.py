@@ -57,6 +57,7 @@ async def payload_of(
         job = await client.job(execution.job_id, show_sensitive=show_sensitive, **read_options)
     except NotFound:
         return None
+    # An edit may have replaced the job's payload since this execution ran.
     return await client._payload_of_run(job, execution.execution_id, **read_options)
 
 

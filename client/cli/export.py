@@ -23,6 +23,8 @@ CSV_COLUMNS = (
     *("queue", "task", "job_name", "reason", "worker", "error_type", "message"),
     *("idempotency_key", "tags", "payload", "result"),
 )
+# A spreadsheet runs a cell that begins like a formula, such as `=1+1`, and converts one that looks
+# like a value, such as `007`. The escapes are the full-width forms of = + - and @.
 _FORMULA = r"[\t\r\n]|\s*[=+\-@'\uff1d\uff0b\uff0d\uff20]"
 _VALUE = r"\s*(?:[$(.]*\d[\d\s.,:/%)eE+-]*|true|false)\s*\Z"
 _NOT_READ_AS_TEXT = re.compile(f"{_FORMULA}|{_VALUE}", re.IGNORECASE)

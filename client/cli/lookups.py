@@ -58,8 +58,10 @@ def job_named(cli: CliContext, name: str, /, **parameters: Any) -> JobView:
 
     async def find(client: Client) -> JobView:
         try:
+            # Reading sensitive arguments unmasked would add an entry to the audit log.
             return await client.job_by_name(name, show_sensitive=False, **read_options)
         except (NotFound, InvalidRequest):
+            # A name that was given to `put_schedule` need not be valid as a job's name.
             if takes_given_names and (job := await _job_put_as(client, name)):
                 return job
             if meant := await _full_names(client, name, _similar_schedules):
@@ -83,6 +85,7 @@ async def _job_put_as(client: Client, name: str) -> JobView | None:
 def _lookup_consistency(parameters: Mapping[str, object]) -> dict[str, Any]:
     """Choose how to resolve a name: as the read options specify, or strongly for a write."""
     given = {name: parameters[name] for name in ("consistency", "min_index") if name in parameters}
+    # A lagging node could name a job that no longer has this name, and the write would go to it.
     return given or {"consistency": "strong"}
 
 

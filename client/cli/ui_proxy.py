@@ -63,6 +63,7 @@ async def serving(url: str, port: int, ticket: Ticket | None = None) -> AsyncIte
         return web.Response(status=303, headers=headers)
 
     with closing(DirectoryLink(url)) as link:
+        # An access log would contain the secret, which is in every path.
         server = web.Server(handle, access_log=None, handler_cancellation=True)
         runner = web.ServerRunner(server, shutdown_timeout=0.1)
         await runner.setup()
@@ -74,6 +75,7 @@ async def serving(url: str, port: int, ticket: Ticket | None = None) -> AsyncIte
 
 
 def _matches(given: str, secret: str) -> bool:
+    # `compare_digest` raises TypeError for text that is not ASCII.
     return given.isascii() and secrets.compare_digest(given, secret)
 
 
@@ -126,6 +128,7 @@ async def _forward(
             status = reply.parser.get_status_code()
             response = web.StreamResponse(status=status, headers=reply.headers)
             await response.prepare(request)
+            # The parser does not know the method, and would wait for a body that never comes.
             while request.method != "HEAD":
                 await response.write(bytes(reply.body))
                 reply.body.clear()

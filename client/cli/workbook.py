@@ -105,6 +105,7 @@ class Workbook:
 
     def _write_sheet(self) -> None:
         self._sheets += 1
+        # `zipfile` must know before it writes a member whether that needs ZIP64.
         is_huge = self._rows.tell() > zipfile.ZIP64_LIMIT // 2
         self._rows.seek(0)
         with self._package.open(f"xl/sheet{self._sheets}.xml", "w", force_zip64=is_huge) as sheet:

@@ -258,6 +258,7 @@ async def without_unknown(send: Callable[[R], Awaitable[T]], request: R, *fields
         unknown = {path.rpartition(".")[2] for path in paths} & {*fields}  # `send` may wrap it
         if not unknown:
             raise
+    # A server names only the first unknown field, so the next request may fail for another.
     request = replace(request, **dict.fromkeys(unknown, UNSET))
     return await without_unknown(send, request, *({*fields} - unknown))
 

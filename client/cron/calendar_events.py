@@ -64,4 +64,5 @@ def _equivalent(event: re.Match[str]) -> str:
 
 def _field(part: str) -> str:
     short = re.sub(r"(?<=[a-z]{3})[a-z]+|\b0+(?=[0-9])", "", part.lower())
+    # systemd's week ends on Sunday. To cron `sun` is 0, so `sat-sun` would run backwards.
     return short.replace("..", "-").replace("-sun", "-7")

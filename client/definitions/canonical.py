@@ -91,6 +91,7 @@ def _find_layout(kind: Any) -> list[tuple[str, Any, bool]]:
         if callable(factory := fields[name].default_factory):
             layout.append((name, factory(), False))
         else:
+            # Earlier releases hashed msgspec's encoding, which omits a default by identity.
             layout.append((name, fields[name].default, name in if_given))
     return layout
 

@@ -90,6 +90,7 @@ class LoadedCode:
         """Make `digest` quick to read. Parsing a large application takes seconds."""
         if self._digest is None:
             # In the caller's context, the thread would count as a branch of its task.
+            # The pool is per process id, because a forked child does not inherit its thread.
             computed = Context().run(_thread(os.getpid()).submit, lambda: self.digest)
             await asyncio.wrap_future(computed)
 
@@ -172,6 +173,7 @@ class _Reach:
             return
         first = path[0]
         rest = path[1:]
+        # A task's attribute, as in `other.enqueue`, does not run that task's code here.
         if first in module.statements and not (rest and first in module.tasks):
             self._add(module, module.statements[first])
         if first == "*" or first not in module.imports:

@@ -270,6 +270,7 @@ class Limit:
             text = self._part(value)
         encoded = text.encode(errors="surrogatepass")
         if text and self.sensitive:  # the empty key, of jobs without one, stays empty
+            # A node computes the same digest for a call by name, so it can have no salt.
             return hashlib.sha256(encoded).hexdigest()
         readable = text.encode(errors="replace").decode()
         if readable == text and len(text) <= MAX_LIMIT_KEY:
@@ -362,4 +363,5 @@ def name_and_key(limit: AnyLimit, key: object = UNSET) -> tuple[str, str | None]
     assert isinstance(named, Limit)
     if key is not UNSET:
         named = named.key(key)
+    # The cost is replaced, because it may need a task's arguments, and there are none here.
     return named.name, None if named._key is None else named._with(_cost=1).use().key

@@ -42,6 +42,7 @@ def validate_schedule(schedule: Schedule) -> list[str]:
     hint = month_day_hint(schedule)
     hints = [f"schedule.{hint}"] if hint else []
     request = normalized(SchedulePreview(schedule=schedule))
+    # msgspec checks types and ranges only when it converts, never in a constructor.
     document = msgspec.to_builtins(request, enc_hook=repr)
     try:
         request = msgspec.convert(document, SchedulePreview)
@@ -74,6 +75,7 @@ def _check_expression(expression: str, field: str) -> None:
 @functools.cache
 def _zone_names() -> frozenset[str]:
     """Return this machine's zones; none if it lacks the older names, which nodes accept."""
+    # Nodes refuse these two, which name no place.
     names = frozenset(zoneinfo.available_timezones()) - {"localtime", "Factory"}
     return names if "Asia/Calcutta" in names else frozenset()
 

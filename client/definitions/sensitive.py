@@ -241,6 +241,7 @@ def scalars_in(data: Any, keys: set[str] | None = None) -> Iterator[str | float]
         value = values.pop()
         if value is None or isinstance(value, bool) or id(value) in seen:
             continue
+        # The value is kept too, or a new object could get the id of one that was freed.
         seen[id(value)] = value
         if isinstance(value, str):
             yield str.__str__(value)

@@ -226,6 +226,7 @@ def _limit(value: Any, _field: str) -> Any:
 
 
 def _reaction(value: Any, field: str) -> Any:
+    # This recognises a task. Its class is in a higher layer, which this module cannot import.
     return value._as_reaction() if hasattr(value, "_as_reaction") else _nested(value, field)
 
 
@@ -322,8 +323,10 @@ def _time_fields(kind: type) -> list[tuple[str, _Convert, Any]]:
     """List the fields of a request type that can hold a time: name, converter and default."""
     found = []
     for field in msgspec.structs.fields(kind) if issubclass(kind, Request) else ():
+        # `started_ms` is a reading of the worker's clock.
         is_duration = field.name.endswith("_ms") and field.name != "started_ms"
         convert = _duration if is_duration else _CONVERTERS.get(field.name)
+        # Other requests have fields of these two names with other contents.
         if field.name == "limits" and issubclass(kind, JobOptions):
             convert = _limit
         if field.name == "steps" and issubclass(kind, JobPut):

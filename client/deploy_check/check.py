@@ -180,6 +180,7 @@ class _Check:
         readable = []
         replayed = []
         for run in runs:
+            # A replay reads the arguments unmasked, which the audit log records.
             if run.is_sensitive and not options.show_sensitive:
                 self._add(run, _SENSITIVE)
             else:
@@ -228,6 +229,7 @@ class _Check:
             if error.detail.startswith("no route "):  # an older node, where no run can be checked
                 raise
             return [Verdict("unchecked", f"the run cannot be read: {error.detail}")]
+        # A run whose schedule moves with its task is still in the old queue.
         task = self._code.task(run.queue, run.task) or self._code.task_named(run.task)
         assert task is not None
         return await replayer.check(task, delivery, snoozes="snooze" in run.place)

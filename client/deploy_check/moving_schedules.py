@@ -40,6 +40,7 @@ class MovingSchedules:
         if (found := await self._find(OfTask(name, queue, app=app), job_id)) is None:
             return None, otherwise
         follows, deployment = found
+        # An app of the same name with another default queue is another deployment.
         is_own = deployment == app_queue(task) and self._code.declared_app(queue, name) in (
             app,
             None,

@@ -45,6 +45,7 @@ class NewCode:
 
     def task(self, queue: str, name: str) -> Task[..., Any] | None:
         """Return the task that would run a job. One that is declared in `queue` may have moved."""
+        # A caller may choose another queue, and a worker that is given that queue serves the task.
         if (queue, name) not in self._tasks and name in self._in_any_queue:
             task = self._tasks[self._queue_of[name], name]
             if (queue, name) not in self._declared_apps or (queue, task.app) in self._app_queues:

@@ -78,6 +78,7 @@ class Findings:
 
     def sorted(self) -> list[Finding]:
         """Return the errors first, and the most frequent first within a severity."""
+        # "error" comes first in alphabetical order.
         return sorted(self._found.values(), key=lambda each: (each.severity, -each.count))
 
 

@@ -105,6 +105,7 @@ class Replayer:
         else:
             replaying.result()
         if (verdict := self._judge(replay, context, calls, snoozes)) is not None:
+            # The replay had the sensitive arguments, and its error may quote them.
             masker = context.masker()
             return [verdict._replace(detail=masker.mask(verdict.detail)) if masker else verdict]
         texts = context.warnings or ()
@@ -138,6 +139,7 @@ class Replayer:
             except BaseException as error:  # noqa: BLE001 (the replay gets it)
                 ended.set_exception(error)
 
+        # In a test cluster, this freezes virtual time while the real thread works.
         with self._client.surroundings.elsewhere():
             threading.Thread(target=contextvars.copy_context().run, args=[run], daemon=True).start()
             return await asyncio.wrap_future(ended)
@@ -218,6 +220,7 @@ def seen_by(last: Checkpoint, table: list[Checkpoint]) -> list[Checkpoint]:
             return replace(each, status="done", remaining_ms=None)
         return never_ending(each) if each.status == "pending" or each.end_ms > called_ms else each
 
+    # These facts hold no outcomes. The replay compares its arguments and its code with them.
     hashes = [each for each in table[end:] if each.name.startswith((EXACT, CODE))]
     return [*map(as_seen, table[:end]), never_ending(last), *hashes]
 

@@ -130,6 +130,7 @@ class TimeballBackend(backends.BaseTaskBackend):
     def validate_task(self, task: DjangoTask) -> None:
         """Validate a task. Django calls this for each definition, so it also records them."""
         super().validate_task(task)
+        # Django also validates each copy that `using` makes. The first has the decorator's options.
         DEFINED.setdefault(task.module_path, task)
 
     def enqueue(self, task: DjangoTask, args: Any, kwargs: Any) -> TaskResult:
@@ -148,6 +149,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             priority=int(task.priority),
             enqueued_at=jobs.to_utc(timezone.now()),
             run_after=task.run_after and jobs.to_utc(task.run_after),
+            # Django needs the result's id now, but the job gets its own only after the commit.
             result_id=uuid.uuid4().hex if outbox or waits_for else "",
             names=jobs.positional_names(task.func, task.takes_context)[: len(args)],
         )
@@ -167,6 +169,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             created = client.create(
                 payload=payload,
                 schedule=At(call.run_after) if call.run_after else None,
+                # `get_result` finds the job by this tag if no outbox has its row.
                 tags=[RESULT_TAG + call.result_id] if call.result_id else [],
                 limits=limits,
                 **options,
@@ -208,6 +211,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             execution_id = found or _execution_id(self.client, result_id)
             execution = self.client.execution(execution_id, consistency="strong")
             job = self.client.job(execution.job_id)
+            # An edit of a schedule may have replaced the arguments that this run had.
             payload = self.client._payload_of_run(job, execution.execution_id)
             envelope = msgspec.convert(self.client._load_payload(payload), Envelope)
             task = _find(envelope.task)

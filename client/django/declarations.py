@@ -26,6 +26,7 @@ class DeclaredDjangoTask(Task[..., Any]):
     def __init__(self, run: Any, task: DjangoTask) -> None:
         super().__init__(run, name=task.module_path, options={"queue": task.queue_name})
         self._task = task
+        # A replay compares the digest of the user's code, and `run` is only Timeball's wrapper.
         self._parameters.code = LoadedCode(task.func)
         self.__doc__ = task.func.__doc__
         self.declared_options = {**self.options, "limits": declared_limits(task)}  # for its worker

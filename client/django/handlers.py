@@ -133,6 +133,7 @@ class _Attempt:
         self._backend = root.task_backends[call.backend]
         self._result: TaskResult = jobs.new_result(task, call, context.execution_id, context.queue)
         if earlier is not None:
+            # The cluster already lists this attempt too, which `start` adds.
             attempts = [each for each in earlier.attempts if each.token < context.token]
             jobs.add_attempts(self._result, attempts)
         self.args = list(call.args)
@@ -169,6 +170,7 @@ class _Attempt:
         )
         if final or self._context.attempt >= self._context.max_attempts:
             self._finish(base.TaskResultStatus.FAILED)
+        # The worker reports a `RemoteError` as it is, so it keeps this type and `final`.
         return RemoteError(failure, error)
 
     def _is_final(self, error: BaseException) -> bool:
@@ -177,6 +179,7 @@ class _Attempt:
         if is_only(error, RetryLater):
             return False
         retry = getattr(self._backend, "retry", None)  # another kind of backend has none
+        # Without `RETRY` no error is retried, as in Django's own backends.
         return not isinstance(retry, Retry) or is_one_of(error, retry.non_retryable_errors)
 
     def _finish(self, status: base.TaskResultStatus) -> None:

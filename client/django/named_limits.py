@@ -45,4 +45,5 @@ def limits_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tupl
     context = [None] if task.takes_context else []
     bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
     bound.apply_defaults()
+    # `bound` nests the arguments that `**kwargs` collects, but a limit may name one of them.
     return resolve_limits(limits, {**kwargs, **bound.arguments})

@@ -28,16 +28,19 @@ async def call_handler(
     async def handle(context: ExecutionContext) -> object:
         if handler.run_in != "loop":
             return await plain(partial(call_plain, handler.function, context))
+        # Middleware may have started this task, and its time limits are not the handler's.
         mark_as_root()
         context.handler = handler.function
         return await handler.function(context)
 
     CURRENT.set(context)
+    # As on a worker, the run must see the handler's tasks and timers to know when it can suspend.
     observe_handlers(asyncio.get_running_loop())
     failure: BaseException | None = None
     try:
         result = await call_through(middleware, handle, context)
         if context.durable is not None:
+            # A handler may have caught the error or the suspension that must end its run.
             context.durable.check()
     except BaseException as error:
         failure = error
@@ -46,5 +49,6 @@ async def call_handler(
         raise
     finally:
         if context.durable is not None:
+            # The handler may have left checkpoints and stream items in flight.
             await context.durable.drain(failure)
     return result

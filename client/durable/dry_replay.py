@@ -128,6 +128,7 @@ class _DryRun(DurableRun):
             is_dry=True,
             on_call=replay.note_call,
         )
+        # Integrations read this note. Django's, for example, then sends no signals.
         context.notes[DRY_NOTE] = True
         super().__init__(writer, context)
         self._replay = replay
@@ -164,6 +165,7 @@ class _MemoryWriter:
     def write(self, item: CheckpointWrite) -> CheckpointResult:
         checkpoint = Checkpoint(item.name, item.kind, "done", end_ms=MAX_INSTANT_MS)
         if item.name.startswith(RENEWAL):
+            # With this lease's token the renewal counts as paid, so the replay gets past it.
             checkpoint = replace(checkpoint, acquisition=Acquisition((), item.token))
         elif item.name in self._stored:
             return CheckpointResult(item.execution_id, "duplicate", 200, self._stored[item.name])

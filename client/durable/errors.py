@@ -72,6 +72,7 @@ class ChildFailed(StoredFailure):
     _SUBJECT = "the child of call"
 
     def __init__(self, name: str, execution_id: str, error: ChildError) -> None:
+        # `pickle` and `copy` call the constructor with `args`, so these must be its arguments.
         super().__init__(name, execution_id, error)
         self.name = name
         self.execution_id = execution_id

@@ -213,6 +213,7 @@ def update(
         version = if_version
         if retry_changes or amends:
             # The API replaces a whole policy or schedule. The condition keeps a concurrent change.
+            # The read is masked, because one with sensitive arguments adds an audit entry.
             view = await client.job(job_id, show_sensitive=False, consistency="strong")
             if retry_changes:
                 fields["retry"] = apply_retry_options(view.retry, retry_changes)
@@ -236,6 +237,7 @@ def get(cli: CliContext, job_id: str, /, show_sensitive: bool, **read_options: A
     stored = cli.call(
         lambda client: client.job(job_id, show_sensitive=show_sensitive, **read_options)
     )
+    # An older node ignores the request to mask, so the client masks too.
     cli.show(stored if show_sensitive else masked(stored), _format_details)
 
 
@@ -277,6 +279,7 @@ def rerun(
 @with_reading_client
 def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List jobs, newest first."""
+    # An older node does not mask sensitive arguments in its lists.
     views = [masked(view) for view in cli.collect(Client.jobs, limit, **filters)]
     cli.show(views, _jobs_table)
 
@@ -304,6 +307,7 @@ def cancel(
     To cancel one run of a schedule, use `timeball execution cancel`.
     """
     if not filters and "dry_run" not in flags:
+        # This looks the job up first, to warn if code or a file will bring its schedule back.
         job_id, schedule = deletions.select_job_to_cancel(cli, **job)
         _cancel_one(cli, job_id, force, children)
         if schedule:
@@ -373,6 +377,7 @@ def _format_details(view: JobView) -> str:
 
 def _execution_counts(view: JobView) -> dict[str, int]:
     counts = Counter(view.execution_counts)
+    # The API counts suspended executions as scheduled too.
     counts.update(scheduled=-view.suspended, suspended=view.suspended)
     return +counts
 

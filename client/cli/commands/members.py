@@ -103,7 +103,9 @@ def add(
             f"node {name} is already a member, at {known.raft} and {known.http}; use another "
             "name, or change its addresses with `timeball cluster move`"
         )
+    # Following a known node with --wait needs no files, so any machine can do it.
     files = _Files(cli, required=known is None or not wait, **file_options)
+    # This comes first, so that a problem with the files leaves the cluster as it was.
     files.prepare(before, known or MemberView(name=name, raft=raft, http=http, votes=False))
     after = cli.call(lambda client: client.add_member(name, raft=raft, http=http))
     steps = files.update(after, name)
@@ -274,6 +276,8 @@ class _Files:
                 )
             return
         try:
+            # The code for configurations and certificates is in the server extra, which the client
+            # must not import. It is reached through a hidden command's entry point.
             self._command = server_command("config", "set-members")
         except NotInstalled as error:
             if required or config is not None:
@@ -386,5 +390,6 @@ def _replacement_status(view: Replacement, before: Replacement) -> str:
         return f"is joining: has {min(percent, 100)} % of the log"
     if view.standing is None or view.incarnation is None:
         return "is connected but has not responded yet"
+    # The node is a voter both before and after. Only its incarnation tells the disks apart.
     old_disk = before.incarnation if before.standing == "voter" else None
     return "is still a voter with its old disk" if view.incarnation == old_disk else _VOTES

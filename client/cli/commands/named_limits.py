@@ -75,9 +75,11 @@ def set_allowance(
     The value "none" means unlimited. Omitted values are unchanged.
     """
     if max_concurrency is not None:
+        # The option's type turns "none" into 0, which the API takes as None.
         rate["max_concurrency"] = max_concurrency or None
     if not rate:
         raise click.UsageError("nothing to set: specify --max-concurrency or --rate")
+    # This must ask first, because setting a misspelled name creates that limit.
     is_new = cli.brief.call(lambda client: is_unknown_limit(client, name))
     _run(cli, name, lambda client: client.set_limit(name, **key, **rate))
     if is_new:

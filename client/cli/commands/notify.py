@@ -100,6 +100,7 @@ def put(cli: CliContext, /, name: str, kind: Any, filters: dict[str, Any], **opt
             f"Try it with: timeball notify test {name}"
         ),
     )
+    # A filter needs the full name. With only its last part, the rule would never fire.
     warn_of_short_tasks(cli, condition.tasks)
     warn_of_short_schedules(cli, condition.schedules)
 

@@ -37,6 +37,7 @@ def _with_outboxes(command: Callable[..., None]) -> Callable[..., None]:
         try:
             command(_find(module, database), **arguments)
         except (click.ClickException, click.exceptions.Exit, BrokenPipeError):
+            # Click handles these itself, so they must not be reported as errors of the database.
             raise
         except WorkerStartError as error:
             raise click.ClickException(str(error)) from error
@@ -54,6 +55,8 @@ def _find(module: str | None, database: str | None) -> list[Outbox]:
     if database:
         return [Outbox(database)]
     tasks = discover([module] if module else [], allow_empty=True).tasks
+    # A Django project's outboxes come from its settings. Discovery may have skipped the set-up, or
+    # only warned of its failure. Broken settings must be an error, not a missed outbox.
     set_up_django(required=True)
     if found := outboxes_of(tasks):
         return found
@@ -132,6 +135,7 @@ def _change(
         changed += change(each, list(keys) or [row.key for row in each.rows(limit=_ALL)])
     click.echo(f"{len(changed)} {'row' if len(changed) == 1 else 'rows'} {outcome}")
     if missing := [key for key in keys if key not in changed]:
+        # `retry` skips a change of a schedule, because sending it again could undo a later one.
         hint = ", or it changes a schedule: discard such a row" if change is Outbox.retry else ""
         raise click.ClickException(f"no refused row has the key {', '.join(missing)}{hint}")
 

@@ -125,6 +125,7 @@ def set_limits(
     The value "none" removes a limit. Omitted limits are unchanged. No deploy lifts a limit that
     is set here: it overrides the declared one until `clear-limits`.
     """
+    # The options' types turn "none" into 0, because None means that an option was not given.
     given: dict[str, Any] = {field: value or None for field, value in only_given(limits).items()}
     given |= rate
     if not given:
@@ -153,6 +154,7 @@ def _unserved(view: QueueDetails) -> list[str]:
 
 
 def _run(cli: CliContext, name: str, request: Callable[[Client], Awaitable[QueueDetails]]) -> None:
+    # The cluster accepts any queue's name, so a misspelled one would succeed silently.
     warn_of_unused_queue(cli, name, cli.run(request, _format_details))
 
 
@@ -171,6 +173,7 @@ def _format_details(view: QueueDetails) -> str:
         ("declared by app", view.declared_by),
         ("overridden", ", ".join(view.overridden) or None),
         ("version", view.version),
+        # The API counts suspended executions as scheduled too.
         ("waiting", view.scheduled - view.suspended),
         ("suspended", view.suspended or None),
         ("due", view.ready),

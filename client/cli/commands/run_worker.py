@@ -266,7 +266,9 @@ def start_worker(
     tasks: list[Source] = [*modules]
     if allow_commands:
         commands = _job_command_runner(queues, users, given.pop("timeout_ms", None))
+        # Jobs that carry commands are served as a task, so modules can share their worker.
         tasks += [commands.task(queue) for queue in dict.fromkeys(queues)]
+        # Such jobs require these tags, so only a worker that may run them gets them.
         shared["tags"] = (*tags, *commands.tags)
     if tasks:
         shared |= {"urls": connection, "queues": queues, "concurrency": slots, "health": health}
@@ -287,6 +289,8 @@ def start_worker(
     else:
         assert target is not None
         runner = _webhook_runner(target, sum(served.values()), given)
+    # As a container's first process, the worker adopts the orphans of its commands. This forks a
+    # reaper for them, which it can do only before any thread has started.
     reap_orphans()
     with exit_on_error(WorkerStartError), ExitStack() as stack:
         probe = _serve_health(health, stack) if health else None
@@ -373,6 +377,7 @@ async def _work(
             worker.serve(queue, handler, concurrency=concurrency)
         worker.observe(probe)
         worker.until_empty = until_empty
+        # A worker waits out an outage, but an unusable `dir:` address must fail at the start.
         await start_directory_node(client)
         await worker.run(grace_ms=drain_ms)
 

@@ -110,6 +110,7 @@ def import_crontab(
     mails each failure. If a schedule cannot be carried over, the others are imported
     and the exit code is 1.
     """
+    # An old crontab may have comments that are not UTF-8. The reader judges each such line.
     text = read_text(crontab, "CRONTAB", MAX_FILE_BYTES, errors="surrogateescape")
     entries, notes, left_out, dropped = read_crontab(crontab, text, system=system)
     time_zone = time_zone or local_time_zone()
@@ -122,7 +123,9 @@ def import_crontab(
         source=crontab, name=name, queue=queue, time_zone=time_zone or "UTC", overlap=overlap
     )
     previous = cli.call(lambda client: _list(client, queue, how.owner))
+    # The earlier import decides the names, so that an edited line keeps its job.
     existing = [view for view in previous if view.name and view.owner == how.owner]
+    # An import prunes, and different crontabs may have the same file name.
     if crontab_jobs.is_unrelated([*entries, *left_out], existing) and not replace:
         problem = (
             f"{crontab}: queue {queue!r} has {len(existing)} jobs from a crontab named"
@@ -173,6 +176,7 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
     views = cli.call(fetch)
     named = [view for view in views if view.name]
     if not show_sensitive and any(_has_sensitive(view.job) for view in named):
+        # An older node does not mask them itself.
         named = [masked(view) for view in named]
         output.warn(
             "sensitive arguments are masked, so the file cannot be applied as it is: "
@@ -182,6 +186,7 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
         output.warn(f"recurring jobs without a name are left out: {_first_ten(unnamed)}")
     _warn_of_records(named)
     # Only a file with all jobs of a file's owner may prune them.
+    # An owner with a colon, such as `crontab:NAME`, is not a valid owner of a file.
     of_file = owner and ":" not in owner and owner != messages.CODE_OWNER
     whole = owner if owner and of_file and queue is None else ""
     cli.show(named, lambda _: write_schedule_file(whole, named).removesuffix("\n"))

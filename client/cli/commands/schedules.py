@@ -52,6 +52,7 @@ def _taking_a_name(command: click.Command) -> click.Command:
         if job_name is None and job_id is not None and not job_id.isdigit():
             job_name = job_id
             job_id = None
+        # `list` shows the name that was given to `put_schedule`, which is not the job's name.
         click.get_current_context().meta[TAKES_GIVEN_NAMES] = True
         command.callback(job_id=job_id, job_name=job_name, **options)
 
@@ -115,6 +116,7 @@ def list_schedules(cli: CliContext, /, owner: str | None, limit: int, **filters:
     """List recurring jobs, each with its health, next run and last outcome."""
     tag = OWNER_TAG + owner if owner else None
     found = cli.collect_current(Client.schedules, limit + 1, tag=tag, **filters)
+    # An older node does not mask sensitive arguments in its lists.
     views = [masked(one) for one in found]
     cli.show(views[:limit], _schedules_table)
     if len(views) > limit:

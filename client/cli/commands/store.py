@@ -32,6 +32,7 @@ def store() -> None:
 def use_store(setting: str | None) -> None:
     """Make the value of `store_option` the store of this process."""
     if setting:
+        # The client takes no store as an argument: `configured_store` reads this variable.
         os.environ[STORE_VARIABLE] = setting
     try:
         configured_store()
@@ -59,6 +60,7 @@ def get(cli: CliContext, /, execution_id: str, store: str | None, **which: Any) 
     if cli.as_json or not isinstance(value, str | bytes):
         click.echo(msgspec.json.encode(value))
     elif sys.stdout.isatty():
+        # The value is a job's own data, so a terminal gets its control characters escaped.
         click.echo(output.block("value", value if isinstance(value, str) else repr(value)))
     else:
         click.echo(value.encode() if isinstance(value, str) else value, nl=False)
@@ -75,6 +77,7 @@ async def _fetch(
     view = await client.execution(execution_id)
     if argument or payload:
         stored = await client._load_payload(await payload_of(client, view, show_sensitive))
+        # A node cannot mask a payload that is in the object store, and an older one masks none.
         stored = stored if show_sensitive else masked_payload(stored)
         if payload:
             return stored

@@ -36,6 +36,7 @@ def ui(connection: ConnectionSettings, port: int | None, no_browser: bool) -> No
     contains a secret, without which no other user of this machine gets in.
     """
     if is_directory(connection.urls[0]):
+        # A mistyped path must not become a new, empty cluster.
         with only_existing(), exit_on_error(OSError):
             asyncio.run(_serve(connection, port or 0, no_browser))
         return
@@ -65,11 +66,13 @@ async def _serve(connection: ConnectionSettings, port: int, no_browser: bool) ->
     stopped = asyncio.Event()
     async with Client(connection) as client:
         await client.cluster()
+        # Other users can read a browser's arguments, so it gets a link that works only once.
         ticket = Ticket()
         async with serving(connection.urls[0], port, ticket) as link:
             with on_stop_signal(stopped.set):
                 click.echo(f"web UI: {link}\nPress Ctrl-C to stop.")
                 if not no_browser:
                     once = urljoin(link, f"/{ticket.path}")
+                    # `open` may wait for the browser, whose requests this event loop must serve.
                     threading.Thread(target=webbrowser.open, args=[once], daemon=True).start()
                 await stopped.wait()

@@ -97,6 +97,7 @@ def wait(cli: CliContext, /, workflow_id: str, wait_ms: int | None) -> None:
     limit_ms = MAX_DELAY_MS if wait_ms is None else wait_ms
     cli.call(lambda client: client.wait_for_workflow(workflow_id, wait_ms=limit_ms))
     view = cli.call(
+        # The node that serves this read may not have applied the workflow's end yet.
         lambda client: client.workflow(
             workflow_id, state="dead", max_steps=_SHOWN_FAILURES, consistency="strong"
         )

@@ -84,6 +84,7 @@ def flags_of(options: Iterable[Decorator]) -> dict[str, str]:
 
 def only_given(values: Mapping[str, Any]) -> dict[str, Any]:
     """Leave out the values of the options and flags that were not given."""
+    # `False` is compared by identity, because an option that was given as 0 equals it.
     return {k: v for k, v in values.items() if v is not False and v not in (None, ())}
 
 

@@ -43,6 +43,7 @@ def read_json(given: str, option: str, kind: Any = Any, *, unique_keys: bool = F
         name = given.removeprefix("@")
         source = f"{name}: "
         text = read_text(name, option)
+    # Python decodes an argument's invalid bytes to surrogates. This restores them for the error.
     data = text.encode(errors="surrogateescape")
     try:
         document = msgspec.json.decode(data)
@@ -84,5 +85,6 @@ def _repeated_keys(text: str) -> list[str]:
     def check(pairs: list[tuple[str, Any]]) -> None:
         repeated.extend(key for key, n in Counter(key for key, _ in pairs).items() if n > 1)
 
+    # msgspec has no hook that sees each key, so this parses the text again.
     json.loads(text, object_pairs_hook=check)
     return repeated

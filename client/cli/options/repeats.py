@@ -21,6 +21,7 @@ def check_repeats(command: click.Command, args: Sequence[str]) -> None:
     single = [each for each in options if not (each.multiple or each.is_flag or each.count)]
     for option in single:
         option.multiple = True
+    # This parse ignores errors, which the command's own parse reports.
     context = click.Context(collecting, resilient_parsing=True, **command.context_settings)
     given, rest, _ = collecting.make_parser(context).parse_args(list(args))
     for option in single:

@@ -224,7 +224,9 @@ class ScheduleEdit(NamedTuple):
         for new in _with_exclusions(given, zone).pop("exclude", ()):
             _add_exclusion(exclude, new, zone)
         if "start" in given and isinstance(old, Every):
+            # The stored anchor would take precedence over the new start.
             given["anchor"] = None
+        # `buffer_all` has another default, but a stored schedule always states its `catch_up`.
         starts_buffering = given.get("overlap") == "buffer_all" and old.overlap != "buffer_all"
         if starts_buffering and old.catch_up == "one":
             given.setdefault("catch_up", "all")

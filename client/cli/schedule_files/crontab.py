@@ -160,6 +160,7 @@ class _Reader:
             self._warn(f"{name} is ignored, as in cron: it is always the job's user")
         else:
             self._env[name] = value
+        # Both stay in the environment, from which `crontab_mail` makes notification rules.
         if name in _MAIL and value.strip():
             if not addresses(value):
                 self._warn(f"{name} is not carried over: expected addresses, separated by commas")
@@ -174,6 +175,7 @@ class _Reader:
 
     def _add(self, expression: str, rest: str) -> None:
         if expression == "@reboot":
+            # It is no schedule, so it is not `dropped`, and the import still exits with 0.
             self._warn("@reboot is not carried over: start this command from your init system")
             return
         user = ""

@@ -84,6 +84,7 @@ def slug(text: str) -> str:
 
 def _name(how: Import, command: Command) -> str:
     """Build a name such as `QUEUE.backup-sh-3f2a9c01de`, which a key for that queue may create."""
+    # Clusters store these names. Another formula would make the next import replace every job.
     parts = (how.name, how.queue, command.user, command.command, command.stdin.rstrip())
     identity = "\0".join(parts)
     digest = hashlib.sha256(identity.encode()).hexdigest()[:10]
@@ -135,7 +136,9 @@ def _job(how: Import, entry: CrontabEntry) -> messages.JobPut:
             entry.expression, zone, jitter_ms=entry.jitter_ms, overlap=how.overlap
         ),
         retry=messages.Retry(max_attempts=1),  # commands written for cron do not expect retries
+        # Only a worker that allows commands, and may run them as this user, has these tags.
         requires=entry.command.requires(),
+        # The notification rule for MAILTO finds its jobs by the second tag.
         tags=(messages.OWNER_TAG + how.owner, *filter(None, [mail])),
     )
 

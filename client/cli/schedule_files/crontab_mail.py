@@ -64,6 +64,7 @@ class MailRules:
             if not (lacks_route(error) or isinstance(error, PermissionDenied)):
                 raise
             return self._give_up(error) if self.jobs else []
+        # A crontab's name is unique only in its queue, so the owner alone could match another's.
         mine = (self._owner, (self._queue,))
         self._existing = {r.name: r for r in rules if (r.owner, r.condition.queues) == mine}
         for name, job in self.jobs.items():
@@ -103,6 +104,7 @@ class MailRules:
         )
 
     def _give_up(self, error: TimeballError) -> list[str]:
+        # The command then does not tell the user to start a worker for the mail.
         self.jobs = {}
         is_old = lacks_route(error)
         why = "the cluster has no notification rules yet; upgrade it" if is_old else error.detail

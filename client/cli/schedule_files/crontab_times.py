@@ -148,6 +148,7 @@ class _FieldReader:
         elif found["first"] and found["step"] and not found["last"]:
             self._warn(f"{item} is read as {first}-{last}/{step}; busybox runs it only at {first}")
         # With such a step, only the first value is left.
+        # The cluster's parser rejects such a step, so it is replaced below.
         too_long = step > max(1, len(values) - 1)
         values = [value for value in values[::step] if value >= field.low]
         if too_long and values:
@@ -163,6 +164,7 @@ class _FieldReader:
             return str(values[0]), values
         if field is _DAY and (0 in (first, last) or (first > last and step > 1)):
             return ",".join(map(str, values)), values  # the cluster has no day 0 to count from
+        # The cluster's parser reads numbers of at most two digits.
         without_padding = re.sub(r"\b0+(?=[0-9]{2}\b)", "", item)  # 005 becomes 05
         return without_padding, values
 
@@ -178,6 +180,7 @@ class _FieldReader:
             last = field.high
         if step or not field.low <= first <= last:
             raise ValueError(item)
+        # The seed is the line's command. Unlike `hash`, a CRC is the same in every process.
         value = first + zlib.crc32(f"{field.name} {self._seed}".encode()) % (last - first + 1)
         self._warn(f"{item} has become {value}; cronie chooses again whenever it loads the file")
         return str(value), [value]

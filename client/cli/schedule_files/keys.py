@@ -26,6 +26,8 @@ def _keys(fields: Iterable[str], *without: str) -> dict[str, str]:
     return {field.removesuffix("_ms"): field for field in fields if field not in without}
 
 
+# The first four have keys or tables of their own. `of_task` has none: a job's view lacks it, so an
+# export could not write it.
 JOB = _keys(messages.JobPut.__struct_fields__, "payload", "schedule", "retry", "steps", "of_task")
 RECURRING = _keys(messages.Recurring.__struct_fields__, "exclude")
 RETRY = _keys(messages.Retry.__struct_fields__)

@@ -200,6 +200,7 @@ def _work(table: Table, own: Table) -> Table:
                 raise _InvalidKey("task", "`command` and `task` exclude each other")
             command = _command(table)
             requires = _strings(document.get("requires", []), "requires")
+            # Only a worker that allows commands, and may run them as this user, has these tags.
             document |= {"payload": command.payload(), "requires": [*requires, *command.requires()]}
         case "payload":
             document["payload"] = table["payload"]
@@ -314,6 +315,7 @@ def _interval(table: Table, own: Table) -> Table:
         options["time_zone"] = table.get("time_zone", None if "months" in own else "UTC")
     elif is_days and not own.keys() & {"calendar", "after_end"}:
         _warn_of_elapsed_days(table, own)
+    # Without options it stays of the type `every`, which older clusters know too.
     is_plain = all(value is False for value in options.values())
     return rule if is_plain else rule | options | {"type": "interval"}
 

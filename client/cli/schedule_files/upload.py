@@ -93,6 +93,7 @@ class Upload:
         problems: list[str] = []
         created = done = 0
         for batch in _batches(self._declarations):
+            # A dry run creates nothing. `reserved` counts earlier batches against `max_pending`.
             response = await self._send(batch, dry_run=True, reserved=created)
             for declared, checked in zip(batch, response.results, strict=True):
                 if checked.status == "create":
@@ -173,6 +174,7 @@ class Upload:
 
     async def _send(self, batch: list[FileJob], **fields: object) -> messages.SchedulesApplied:
         jobs = tuple(declared.named() for declared in batch)
+        # A prune here would remove the jobs of the other batches.
         request = replace(self._options, jobs=jobs, prune=None, **fields)
         return await self._client.apply_schedules(request)
 
@@ -183,6 +185,8 @@ class Upload:
         names = sorted(declared.name for declared in self._declarations)
 
         def send(cursor: str | None) -> Awaitable[messages.SchedulesApplied]:
+            # One request cannot hold all names. Given a full list, the cluster prunes only up to
+            # its last name, and returns that as the cursor.
             keep = names[bisect_right(names, cursor or "") :][: messages.MAX_KEPT_NAMES]
             page = replace(prune, keep=tuple(keep), cursor=cursor or "")
             return self._client.apply_schedules(messages.ScheduleApply(prune=page, dry_run=dry_run))
@@ -220,6 +224,7 @@ def _batches(declarations: Sequence[FileJob]) -> Iterator[list[FileJob]]:
             packed = msgspec.msgpack.encode(declared.job)
             if len(packed) > _BATCH_BYTES:
                 raise ValueError(f"a payload has at most {messages.MAX_PAYLOAD_BYTES:,} bytes")
+            # What a node cannot decode fails the whole request, and so would have no line.
             msgspec.msgpack.decode(packed, type=messages.JobPut)
         except (OverflowError, ValueError, msgspec.ValidationError) as error:
             raise InvalidFile([f"{declared.locate('')}: {error}"]) from None

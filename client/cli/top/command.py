@@ -77,6 +77,7 @@ class _Live:
             ):
                 while not (quit_requested.is_set() or reading.done()):
                     screen.draw(self._frame(clock() - self._read_s))
+                    # This is for Windows, whose console no event loop can watch.
                     if "q" in terminal.console_keys().lower():
                         break
                     with suppress(TimeoutError):
@@ -119,6 +120,7 @@ class _Terminal:
     def taken(self) -> Iterator[_Terminal]:
         """Take the terminal over, and give it back at the end and during Ctrl-Z."""
         loop = asyncio.get_running_loop()
+        # Windows lacks `termios` and `tty`, so they are imported only where they are used.
         keys = os.name == "posix" and sys.stdin.isatty()
         if keys:
             import termios
@@ -160,6 +162,7 @@ class _Terminal:
 
     def _suspend(self) -> None:
         self._leave()
+        # SIGTSTP would only call this handler again. The call returns after SIGCONT.
         os.kill(os.getpid(), signal.SIGSTOP)
         self._enter()
 

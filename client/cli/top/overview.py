@@ -79,6 +79,7 @@ async def read_overview(client: Client) -> Overview:
 
 async def _soonest_schedules(client: Client) -> list[messages.ScheduleView]:
     found = await take(client.schedules(page_size=MAX_ROWS, outcomes=3), MAX_ROWS)
+    # A shorter list is complete, and the screen sorts it. A full one may lack the soonest.
     if len(found) == MAX_ROWS:
         with suppress(InvalidRequest):  # an older node lists only by name
             soonest = client.schedules(page_size=MAX_ROWS, outcomes=3, order="next_run")

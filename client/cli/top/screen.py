@@ -128,6 +128,7 @@ def _queues(overview: Overview, width: int) -> list[Line]:
     for queue in sorted(overview.queues or (), key=lambda q: (-(q.ready or 0), -q.leased)):
         due_ms = queue.oldest_due_ms
         oldest = None if due_ms is None else _length(max(overview.time_ms - due_ms, 0))
+        # The API counts suspended executions as scheduled too.
         counts = (queue.ready, queue.leased, queue.dead, oldest, queue.scheduled - queue.suspended)
         rows.append((queue.name, *counts, health.queue_state(queue)))
     return _table(("queue", "due", "running", "dead", "oldest", "waiting", "state"), rows, width)

@@ -109,6 +109,7 @@ class Acquisitions:
         """Make the call. Return its outcome with `blocking`, and else a coroutine."""
         if not (uses := uses_of(self._context, limits)):
             raise TypeError('acquire takes a name and limits, as in acquire("quota", tokens)')
+        # A plain function passes async calls to `first`, but cannot await their results' methods.
         kind = SyncAcquired if blocking or COLLECTING.get() else Acquired
 
         def wrap(call: AcquireCall) -> Acquired | SyncAcquired:

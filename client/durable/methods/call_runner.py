@@ -256,6 +256,7 @@ class CallRunner:
             self._raise_stored(call, stored)
         self._reactions.note_success(call.name)
         try:
+            # The handler may change the value, and middleware may call the handler again.
             return call.result(copied(stored))
         except CheckpointMismatch as error:
             if not isinstance(call, ReceiveCall):
@@ -311,6 +312,7 @@ class CallRunner:
     ) -> None:
         """Return when the checkpoint of one of these calls is settled."""
         if self._decision.is_made:
+            # A loop that catches everything would otherwise block the worker.
             await self._decision.slow_down(blocking)
         self._decision.raise_if_stopped(blocking)
         table = self._table
@@ -322,6 +324,7 @@ class CallRunner:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
             interruptions.warn_if_started_over(calls[0].name, timers)
             self.time_limits.note_call(calls[0], task)
+            # A message that came before the deadline counts, even if this lease began after it.
             may_receive = table.arrivals_ms and not self.cleanup.is_due
             if may_receive and (receive := self.time_limits.receive_in_time(calls, timers)):
                 await self._settle([receive], task, may_stay=False)
@@ -348,6 +351,7 @@ class CallRunner:
                     # Another branch has found their deadline.
                     await self._waits.until_interrupted(calls, task)
             else:
+                # `then` may store an outcome that is earlier than those of other branches.
                 with self._waits.sequencer.paused():
                     await then(calls, blocking)
         except BaseException as error:
@@ -435,6 +439,8 @@ class CallRunner:
             await self._settle(calls, task, may_stay)
         except Exception:
             if not (self._decision.is_made or self._context.must_stop):
+                # A retry may have another item in this place, which must not get the same
+                # idempotency key.
                 await self.errors.mark_tried(calls[0], task is None)
                 await self._waits.until_released(calls[0].name, task, is_new=True)
             raise
@@ -494,6 +500,7 @@ class CallRunner:
 
     async def _store(self, call: DurableCall, blocking: bool) -> None:
         """Create a checkpoint. Without room, a child is polled for, and any other call suspends."""
+        # An earlier lease in this process may have computed the value, and found no room for it.
         fields = self._table.take_unstored(call) if call.kind == "value" else None
         while fields is None and self._should_hand_over(call, blocking):
             await self._waits.hand_over(call.name, blocking)
@@ -501,6 +508,7 @@ class CallRunner:
             fields = fields or await self._create(call, blocking)
             stored = await self._table.write(call, fields, blocking)
         except (asyncio.CancelledError, ExecutionCancelled):
+            # The job is cancelled, and its clean-up must know of work that could not be stopped.
             if self._context.may_finish and isinstance(call, ValueCall):
                 storing = self.cleanup.store_interrupted(call, fields, blocking)
                 if blocking:
@@ -531,6 +539,7 @@ class CallRunner:
         return sys.exception() is None and not (blocking and django_transactions())
 
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
+        # A dry replay runs no function. Its writer leaves the new checkpoint pending for ever.
         if self._writer.is_dry:
             return {}
         inside = ContextValue(INSIDE, (self._run, call.repeats or call.name))
