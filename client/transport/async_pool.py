@@ -47,6 +47,7 @@ class AsyncPool:
         while idle and idle[0].idle_since_s < oldest_s:
             idle.popleft().close()
         while idle:
+            # Taking the newest lets the surplus of a burst grow old, and be closed above.
             connection = idle.pop()
             if connection.is_open:
                 return connection
@@ -75,6 +76,7 @@ class AsyncPool:
         try:
             return await self._connect(url, self._endpoints.in_order(url, found), until_s)
         except OSError:
+            # The node may have moved to another address, so its name is looked up again.
             _names.expire(endpoint.host, endpoint.port)
             raise
 
@@ -87,6 +89,7 @@ class AsyncPool:
 
     async def _begin_lifetime(self) -> None:
         if self._lifetime is None:
+            # The loop tracks a generator only once it has started, and only by a weak reference.
             self._lifetime = _close_with_loop(self._open, self._pid)
             await anext(self._lifetime)
 
@@ -111,9 +114,11 @@ class AsyncPool:
                     lambda: connection,
                     sock=sock,
                     ssl=tls,
+                    # A URL's host may end with a dot, but the names in a certificate do not.
                     server_hostname=endpoint.host.rstrip(".") if tls else None,
                 )
             except BaseException:
+                # This address accepts TCP, so it would win the next race of addresses too.
                 self._endpoints.avoid(url, connection.address)
                 # The transport closes the socket, but over TLS only later. Closing it here would
                 # let the next socket reuse a descriptor that the loop is still watching.
@@ -139,6 +144,7 @@ async def _close_with_loop(connections: set[Connection], pid: int) -> AsyncGener
     try:
         yield
     finally:
+        # A forked child shares these sockets, and their shutdown would break the parent's calls.
         if os.getpid() == pid:
             await _close_all(connections)
 

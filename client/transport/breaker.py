@@ -24,6 +24,8 @@ _PAUSE_FACTOR = 4
 """The pause after a probe is this multiple of its duration, so probes take a fifth of the time."""
 _PATIENT_EVERY = 10
 """Once in this many waits a probe gets as long as an attempt, in case the nodes are only slow."""
+# None of these shows that the nodes are down: a node has responded, the client is set up wrongly,
+# or the request was never sent.
 _NOT_OUTAGES = (
     FailureKind.OVERLOADED,
     FailureKind.BEHIND,
@@ -51,12 +53,14 @@ class Breaker:
         `hung_ms` is how long the last attempt of a write took. A read that is slow may only have
         been expensive, which the next call should find out.
         """
+        # A call with a shorter limit of its own may have given up in the middle of an election.
         if failure in _NOT_OUTAGES or timeout_ms < 0.9 * self.wait_ms:  # a batch has a bit less
             return
         if not self.cause:
             log.warning("calls now fail at once, until a Timeball node is ready: %s", cause)
         self.cause = cause
         self._patient_at_ms = now_ms + _PATIENT_EVERY * self.wait_ms
+        # A write that hung counts as a failed probe, so that the next call does not hang too.
         self.probe_failed(min(hung_ms, self.wait_ms // _PROBE_FRACTION), now_ms)
 
     def begin_probe(self, now_ms: int) -> int:

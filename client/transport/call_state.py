@@ -37,6 +37,7 @@ class Quota:
     def reserve(self) -> Iterator[bool]:
         """Yield whether this block is within the limit."""
         call = object()
+        # A set needs no lock, unlike a counter. A race only exceeds the limit slightly.
         if len(self._open) < self._limit:
             self._open.add(call)
         try:
@@ -72,6 +73,7 @@ class SeenIndex:
 
     def __init__(self) -> None:
         self.value = 0
+        # A fork could copy a lock that another thread holds, and the child would wait for ever.
         self._locks = PerProcess(threading.Lock)
 
     def advance(self, index: int) -> None:
@@ -86,6 +88,8 @@ class SeenIndex:
         If that is below what was seen before the request, the URLs now lead to another log (a
         new `timeball dev`, a recovered cluster), and reads must stop waiting for the old one.
         """
+        # Other calls may have raised `value` during this read, so only the earlier one proves a
+        # replaced log. An index of 0 means that the response had none.
         if 0 < index < seen_before:
             with self._locks.get():
                 self.value = index

@@ -117,10 +117,12 @@ class ConnectionQueue:
             signal = self._waiting[ticket] = self._signal()
         send = ticket.send
         has_turn = False
+        # Failures are never cleared. Only one that is recorded during this wait counts.
         known = self._failures.get(send.url)
         ticket.stalls.time_iteration()
         while not has_turn:
             has_turn = await signal.wait(ticket.deadline_s - now_s())
+            # The copy is needed because other threads call `record` without the lock.
             succeeded_s = max(self._succeeded_s.copy().values(), default=ticket.began_s)
             if not ticket.excuse(succeeded_s - ticket.began_s):
                 break
@@ -134,9 +136,11 @@ class ConnectionQueue:
         if not self._waiting:
             return
         if not isinstance(outcome, NoReply):
+            # Server errors are no progress: they must not extend the waits during an outage.
             if not (isinstance(outcome, Reply) and outcome.status >= 500):
                 self._succeeded_s[ticket.send.url] = now_s()
         elif outcome.failure in _SILENT and self._shows_silence(ticket, now_s()):
+            # The waiting attempts were never sent. TIMED_OUT would mark them as maybe applied.
             self._failures[ticket.send.url] = NoReply(FailureKind.UNREACHABLE, outcome.cause)
 
     def _shows_silence(self, failed: Ticket, now_s: float) -> bool:
@@ -169,6 +173,7 @@ class ConnectionQueues:
         """A traffic class that is missing has no limit."""
         if connections is not None:
             busy = f"all {connections} connections were busy; raise `connections`"
+            # Separate queues keep a burst of calls from delaying heartbeats until leases expire.
             for traffic in (TrafficClass.CALLS, TrafficClass.LEASES):
                 self.requests[traffic] = ConnectionQueue(connections, signal, busy)
         self._handshakes: dict[tuple[str, TrafficClass], ConnectionQueue] = {}
@@ -177,5 +182,6 @@ class ConnectionQueues:
         """Return the queue for a request's new connection."""
         if (key := (send.url, send.traffic)) not in self._handshakes:
             busy = "this client's earlier connections were still being opened"
+            # Two threads may get here at once, and both must use the same queue.
             self._handshakes.setdefault(key, ConnectionQueue(MAX_HANDSHAKES, self._signal, busy))
         return self._handshakes[key]

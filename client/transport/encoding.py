@@ -33,6 +33,7 @@ encode = msgspec.msgpack.Encoder(enc_hook=_encode_other).encode
 
 def target(path: str, query: Mapping[str, str | int]) -> str:
     """Join a path and a query; raises `InvalidRequest` for a value that is not valid Unicode."""
+    # `urlencode` would write "True", but the API's spelling is "true".
     flags = {name: str(value).lower() for name, value in query.items() if isinstance(value, bool)}
     try:
         return f"{path}?{urlencode({**query, **flags})}" if query else path
@@ -44,6 +45,7 @@ def target(path: str, query: Mapping[str, str | int]) -> str:
 
 def encode_request(request: object) -> bytes:
     """Encode a request; raises `InvalidRequest` when it holds what MessagePack cannot."""
+    # This converts the request's time fields to the form of the API. Payloads are not touched.
     request = normalized(request)
     try:
         return encode(request)
@@ -85,6 +87,7 @@ def in_batches(items: Iterable[object]) -> Iterator[list[msgspec.Raw]]:
             yield batch
             batch = []
             size = 0
+        # `Raw` lets the request embed these bytes, so no item is encoded twice.
         batch.append(msgspec.Raw(encoded))
         size += len(encoded)
     if batch:

@@ -145,6 +145,7 @@ class Nodes:
 
     def forwarded_to(self, leader: str, now_ms: int) -> None:
         """Remember the leader that a node forwarded to, if it is one of ours and has not failed."""
+        # Any other address may not be reachable from here, and must never receive the API key.
         usable = leader in self.urls and self._avoided_until_ms.get(leader, now_ms) <= now_ms
         self.leader = leader if usable else ""
 
@@ -153,6 +154,7 @@ class Nodes:
         until_ms = self._avoided_until_ms.get(url, now_ms - AVOID_LEADER_MS)
         if not briefly:
             self._avoided_until_ms[url] = now_ms + AVOID_LEADER_MS
+        # Requests that time out together count once, and do not shorten a longer avoidance.
         elif until_ms <= now_ms:
             self._silent = url
             self._silent_until_ms = now_ms + SKIP_SILENT_MS
@@ -186,6 +188,7 @@ class Nodes:
         """
         if leader in self.urls and leader not in (url, self._silent):
             self.preferred = leader
+        # Concurrent calls fail on the same node. Only the first moves the rotation on.
         elif self.preferred == url:
             self.preferred = self.after(url)
 
@@ -239,6 +242,7 @@ class Attempts:
         """Choose the next attempt after a failure at `now_ms`. None means giving up."""
         if failure is FailureKind.QUEUED and now_ms > self._end_ms - MIN_ATTEMPT_MS:
             return None  # without blaming the node
+        # Only a directory fails in this way. It has no other node, and a retry would not help.
         if failure is FailureKind.UNUSABLE:
             return None
         rule = RULES[failure]
@@ -246,6 +250,7 @@ class Attempts:
         self.maybe_applied |= rule.maybe_applied
         self._retry_afters_ms.append(max(0, retry_after_ms))
         self._nodes.expire(now_ms)
+        # An overloaded leader has responded, and a follower would only forward to it again.
         if self._direct and failure is not FailureKind.OVERLOADED:
             briefly = self.fails_fast and failure is FailureKind.TIMED_OUT
             self._nodes.avoid(self._direct, now_ms, briefly=briefly)
@@ -261,6 +266,7 @@ class Attempts:
         if rule.at_once and fresh:
             self.url = fresh
         else:
+            # After a whole round, the node that asks for the shortest wait may be ready first.
             wanted_ms = 0 if rule.at_once else self._retry_afters_ms[-1]
             pause_ms = self._pause_ms(now_ms, max(wanted_ms, min(self._retry_afters_ms)))
             self._tried.clear()
@@ -281,6 +287,7 @@ class Attempts:
 
     def succeeded(self) -> None:
         """Remember the node that responded."""
+        # The leader must not become `preferred`, which long polls use; see `Nodes`.
         if not self._direct:
             self._nodes.answered(self.url)
 

@@ -72,6 +72,7 @@ class Guard:
         action()
 
 
+# A test's subprocess inherits the variable. It cannot reach the test's cluster, so it refuses all.
 ACTIVE: list[Guard] = [Guard()] if os.environ.get(FORBID_VARIABLE, "0") not in ("", "0") else []
 """The guards of this process, innermost last."""
 ALLOWED: list[frozenset[str] | None] = []
@@ -106,6 +107,7 @@ def guarded_route(own: Route, named_by_test: bool) -> Route:
 def before_enqueue() -> None:
     """Note the call in `CALLER`, and call the functions in `BEFORE_ENQUEUE`."""
     CALLER.has_enqueued = True
+    # A worker's thread adds and removes its functions while other threads enqueue.
     for notify in BEFORE_ENQUEUE.copy():
         notify()
 
@@ -145,6 +147,7 @@ def guarding(guard: Guard) -> Iterator[None]:
 @contextmanager
 def forbidding() -> Iterator[None]:
     """Refuse the calls that no other guard takes, also in processes that are started meanwhile."""
+    # It goes outermost, so that a test's cluster gets the calls even if it has started earlier.
     ACTIVE.insert(0, guard := Guard())
     try:
         with _variable(None if ALLOWED else "1"):
@@ -188,6 +191,8 @@ def is_test_module(names: Mapping[str, Any]) -> bool:
 
 def is_constructed_by_test() -> bool:
     """Whether a function of a test module has called the constructor that calls this."""
+    # A test that gives a client URLs may mean them beside a virtual cluster. The constructors of
+    # subclasses are skipped, and a client that is made during an import does not count.
     frame: FrameType | None = sys._getframe(2)
     while frame is not None and frame.f_code.co_name == "__init__":
         frame = frame.f_back

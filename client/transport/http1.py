@@ -42,9 +42,11 @@ class Endpoint(NamedTuple):
     @classmethod
     def parse(cls, base: str) -> Endpoint:
         """Parse a URL that `parse_urls` has accepted."""
+        # A directory's node is reached through a socket file, but HTTP/1.1 requires a `Host`.
         url = URL("http://localhost" if is_directory(base) else base)
         assert url.raw_host is not None, "checked by parse_urls"
         assert url.port is not None, "http and https have default ports"
+        # `Response` cannot decompress, so a proxy is asked not to compress.
         headers = (
             f"Host: {url.host_port_subcomponent}\r\n"
             "User-Agent: timeball-python\r\n"
@@ -151,6 +153,7 @@ class Response:
         """Remove and return the part of the body that has arrived."""
         body = b"".join(self._parts)
         self._parts.clear()
+        # An event stream has no end, so the size limit applies only to what is unread.
         self._size = 0
         return body
 
@@ -177,6 +180,7 @@ class Response:
             raise BadResponse("the connection was closed without a response")
         if chunked or b"content-length" in headers:
             raise BadResponse("the connection was closed in the middle of the response")
+        # A broken connection looks the same, so `flow` retries such a body if it cannot decode it.
         self.complete = self._until_close = True
 
     def on_message_begin(self) -> None:
@@ -209,6 +213,7 @@ def _delay_s(retry_after: bytes, date: bytes) -> str:
     until_s = _epoch_s(retry_after)
     if until_s is None:
         return retry_after.decode("latin-1").strip()
+    # The response's own `Date` is preferred, because this machine's clock may differ.
     return str(max(0, math.ceil(until_s - (_epoch_s(date) or time.time()))))
 
 
@@ -222,6 +227,7 @@ def _epoch_s(date: bytes) -> int | None:
 
 def unreachable(error: OSError, trust: TrustStore) -> NoReply:
     """Describe a failure to connect: nothing was sent."""
+    # An error that was raised into this thread from outside is no failure of the node.
     raise_if_injected(error)
     if isinstance(error, TimeoutError):
         cause = "connecting timed out"

@@ -53,6 +53,7 @@ class Outage:
     def record(self, url: str, failure: FailureKind) -> None:
         """Record a failed attempt."""
         self._untried.discard(url)
+        # Any other failure has a cause of its own, for which this advice would be wrong.
         self._is_silent &= failure in _SILENT
         self._lacks_route |= failure is FailureKind.NO_ROUTE
 
@@ -61,6 +62,7 @@ class Outage:
         is_due = now_ms + following.pause_ms >= max(self._notice_ms, self._nodes.next_notice_ms)
         left_ms = self._deadline_ms - now_ms
         if is_due and left_ms > _NOTICE_AFTER_MS and (advice := self._advice()):
+            # All calls of a client share `Nodes`, so many waiting calls log one line.
             self._nodes.next_notice_ms = now_ms + _NOTICE_INTERVAL_MS
             log.warning("%s. Retrying for up to %.0f s", advice, left_ms / 1_000)
 
@@ -71,6 +73,7 @@ class Outage:
         return errors.Unavailable(f"{advice}. Last attempt: {error.detail}")
 
     def _advice(self) -> str:
+        # One silent node is an ordinary failover. It is an outage only when all have been tried.
         if self._untried or not self._is_silent:
             return ""
         advice = self._remedy

@@ -51,6 +51,7 @@ class Reserve:
     def lent(self, count: int) -> Iterator[None]:
         """Free some descriptors for a block, and take back those that it has not used."""
         with self._lock:
+            # Refilling to `SIZE` in a nested block would take back what the outer one has lent.
             size = len(self._held)
             self._close(count)
             try:
@@ -103,6 +104,7 @@ class _Link(DirectoryLink):
         with RESERVE.get().lent(1):
             return super().connect()
 
+    # A poll may launch a node, which needs descriptors for locks, pipes and the new process.
     def poll(self, now_s: float) -> bool:
         with RESERVE.get().lent(SIZE):
             return super().poll(now_s)

@@ -100,6 +100,7 @@ class PerProcess(Generic[T]):
         try:
             return self._values[os.getpid()]
         except KeyError:
+            # Two threads may both make a value. `setdefault` gives both the same one.
             return self._values.setdefault(os.getpid(), self._make())
 
 
@@ -116,6 +117,7 @@ class PerLoop(Generic[T]):
         loop = running_loop()
         value = values.get(loop)
         if value is None:
+            # A value may refer to its loop, as a pool does, so weak keys would never free it.
             for other in list(values):
                 if other.is_closed():
                     values.pop(other, None)

@@ -47,6 +47,7 @@ class LoopSignal:
 
     def _wake(self) -> None:
         woken = self._woken
+        # The loop of an abandoned wait may be closed, and `set_result` would then raise.
         if woken is not None and not woken.done() and not woken.get_loop().is_closed():
             woken.set_result(None)
 
@@ -70,6 +71,8 @@ class ThreadSignal:
 
     def block(self, seconds: float) -> bool:
         """Like `wait`, for a caller that is no coroutine."""
+        # The wait is cut into slices if a watch must run meanwhile, or if this system handles
+        # Ctrl-C only between two waits.
         if (check := periodic_check()) is not None:
             while seconds > SLICE_S and not self._event.wait(SLICE_S):
                 seconds -= SLICE_S

@@ -113,6 +113,8 @@ async def follow_events(
         try:
             opened = await _open_fresh(transport, policy, "/v1/events", query, timeout_ms)
         except errors.InvalidRequest as error:
+            # A node of an older release rejects `min_index` here. The stream then goes on without
+            # it.
             if not (query.pop("min_index", None) and "unknown query parameter" in error.detail):
                 raise
             continue
@@ -120,6 +122,8 @@ async def follow_events(
         frames = FrameParser()
         try:
             while not isinstance(part := await opened.read(), NoReply):
+                # An end in the middle of a frame is a broken connection, and not the end of the
+                # events.
                 if not part and query["follow"] is False and not frames.is_partial:
                     return
                 if not part:
@@ -127,8 +131,12 @@ async def follow_events(
                 for event in frames.feed(part):
                     query["after"] = event.id
                     empty_streams = 0
+                    # An id begins with its log index. It is noted before the caller can act on the
+                    # event.
                     policy.seen.advance(log_index(event.id.partition("-")[0]))
                     yield event
+                # A frame without an event also advances, so a rare filter does not fall behind the
+                # events that nodes retain.
                 query["after"] = frames.last_id or query["after"]
         finally:
             await opened.close()
@@ -200,6 +208,7 @@ async def follow_stream(
 
 
 def _entry(frame: dict[bytes, bytes]) -> StreamEntry | StreamEnd | None:
+    # An unknown kind of frame is skipped, so that a newer node can add kinds.
     if b"data" not in frame or frame.get(b"event") not in (None, b"discard", b"end"):
         return None
     try:
@@ -290,10 +299,12 @@ async def open_stream(
         if isinstance(found, Reply):
             responded = error
             policy.seen.advance(log_index(found.applied_index))
+        # If the cluster was replaced, no node may ever reach `min_index`.
         if failure is FailureKind.BEHIND and strong_path:
             request = request._replace(path=strong_path)
             strong_path = ""
             continue
+        # Each node retains its own range of events, so another may still have these.
         if isinstance(error, errors.EventsGone):
             gone[attempts.url] = error
             if len(gone) == len(nodes.urls):
@@ -307,6 +318,7 @@ async def open_stream(
         )
         if following is None:
             error = outage.explained(with_last_response(error, responded))
+            # A node that has said `EventsGone` works, so this is no outage.
             if breaker is not None and not gone:
                 breaker.gave_up(error.detail, failure, timeout_ms, now_ms())
             raise _longest_history(gone) if gone else error

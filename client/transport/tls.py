@@ -45,6 +45,7 @@ class TrustStore:
                     self._context = _load(self.ca_file)
                     self._stamp = stamp
         if self._context is None:
+            # The system's CAs are slow to load, so a client without https never loads them.
             self._context = _new_context(None)
         return self._context
 
@@ -79,6 +80,7 @@ def _load(path: Path) -> ssl.SSLContext:
         text = decode_text(data)
     except ValueError:
         text = data.decode("latin-1")  # only comments can be in another encoding
+    # `ssl` accepts only ASCII text, so the comments and marks that editors add are left out.
     certificates = _CERTIFICATE.findall(text)
     if not certificates:
         raise ValueError("it contains no PEM certificate; use the cluster's ca.pem")

@@ -47,6 +47,7 @@ def resolve(function: Callable[..., Any], annotation: Any) -> Any:
     """
     if annotation is inspect.Parameter.empty:
         return Any
+    # The names in an annotation belong to the function's module, and not to its decorator's.
     function = inspect.unwrap(function)
     if isinstance(function, functools.partial):
         return resolve(function.func, annotation)
@@ -61,6 +62,7 @@ def resolve(function: Callable[..., Any], annotation: Any) -> Any:
 
 def is_alias(kind: Any) -> bool:
     """Return whether `kind` was defined by a `type` statement, or by its backport."""
+    # The name is compared, because the backport has a class of its own.
     return type(get_origin(kind) or kind).__name__ == "TypeAliasType"
 
 
@@ -86,6 +88,7 @@ def members(kind: Any) -> list[Any]:
 
 def is_typed_dict(cls: Any) -> bool:
     """Return whether `cls` is a `TypedDict`, of `typing` or of its backport."""
+    # `typing.is_typeddict` does not recognise the backport's classes.
     return isinstance(cls, type) and hasattr(cls, "__required_keys__")
 
 
@@ -127,6 +130,7 @@ def parts(kind: Any, *, of_models: bool = False) -> Sequence[Any]:
 
     The fields of Pydantic models are left out, unless `of_models` is set.
     """
+    # A model's fields change when Pydantic resolves its forward references, so they are not cached.
     if is_hashable(kind) and not of_models:
         return _cached_parts(kind, of_models)
     return _parts(kind, of_models)

@@ -52,6 +52,8 @@ class Binding:
 
     def is_same_call(self, other: Binding) -> bool:
         """Whether both do the same work. The variables of a `def` may be mere counters."""
+        # The same call after a failure is a retry, which keeps its idempotency key. Any other call
+        # gets a new one.
         return (
             (self._name, self._code) == (other._name, other._code)
             and _is_equal(self._given, other._given)
@@ -66,6 +68,8 @@ class Binding:
         """
         (args, kwargs) = self._given
         (other_args, other_kwargs) = other._given
+        # This only decides on a warning: such a call gets a new key, so its effect may happen
+        # twice.
         return (
             (self._name, self._code) == (other._name, other._code)
             and _is_equal(args or kwargs, other_args or other_kwargs)
@@ -82,12 +86,15 @@ class Binding:
 
         If `with_shared` says so, they include the small records of `self` and of its closure.
         """
+        # A replay gets only the function's stored value, so the caller warns of changes to these.
         data = {
             name: each
             for name, each in self._arguments.items()
             if type(each) not in _WITHOUT_DATA
             and (issubclass(type(each), list | set) or _is_record(each))
         }
+        # Another branch of the run may change these meanwhile, so `with_shared` asks if the
+        # function runs alone. A large record would cost each checkpoint too much time.
         shared = {
             name: each
             for name, each in (self._owner | self._variables).items()
@@ -114,6 +121,7 @@ def has_changed(value: object, snapshot: object) -> bool:
 def _copy(value: Any, budget: list[int], depth: int) -> object:
     fields = fields_of_record(value)
     if fields is None and not isinstance(value, _COLLECTIONS):
+        # A reference would change with the object, and many objects cannot be copied.
         return value if isinstance(value, enum.Enum) else _hashes_of(value)
     budget[0] -= len(value if fields is None else fields)
     if budget[0] < 0 or depth > _MAX_DEPTH:

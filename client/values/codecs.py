@@ -51,6 +51,7 @@ def register(codec: Codec) -> None:
     what = f"the codec of {cls.__qualname__}"
     if not (callable(codec.encode) and callable(codec.decode)):
         raise TypeError(f"{what} needs two functions: encode(value) and decode(encoded)")
+    # A codec applies to the whole process, so it would change the values of every other app too.
     if cls in (*_PLAIN, *_CONTAINERS) or any(cls.__module__ == x.__module__ for x in _STANDARD):
         raise ValueError(f"{what} would change a standard type; wrap it in a class of your own")
     other = _by_class.get(cls)
@@ -76,6 +77,7 @@ def _code_of(codec: Codec) -> list[object]:
 def note_use(kinds: Iterable[Any]) -> None:
     """Record the parts of an annotation whose decoder a later codec could not change."""
     for cls in (get_origin(kind) or kind for kind in kinds):
+        # msgspec passes a model to `plain.decode_other`, which looks for a codec at each call.
         if isinstance(cls, type) and not pydantic_models.is_model_class(cls):
             _in_use.add(cls)
 
@@ -98,6 +100,7 @@ def is_taught(cls: Any) -> bool:
 
 def named(name: str) -> Codec:
     """Return the codec with this `name`, also if its class has moved. Raises ValueError."""
+    # The built-in codec is never registered, because that would have to import numpy.
     if name == "numpy:ndarray" and not any(x.name == name for x in _by_class.values()):
         return _of_arrays()
     qualname = name.partition(":")[2]

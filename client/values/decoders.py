@@ -82,6 +82,7 @@ class Decoders:
         """Return the decoder of a type. Raises TypeError if it has none, or NameError."""
         for other, built in self._built:
             if other is kind or (is_alias(kind) and other == kind):
+                # In a recursive type, `built` is still empty here, so it is read only at the call.
                 return lambda plain: built[0](plain)
         built = []
         self._built.append((kind, built))  # first, because a type may contain itself
@@ -135,6 +136,8 @@ class Decoders:
 
     def _by_pydantic(self, kind: Any, written: Any) -> Decoder | None:
         try:
+            # This trial shows whether the type can travel without Pydantic. If so, msgspec encodes
+            # it, and Pydantic at most decodes.
             Decoders(with_pydantic=False).build(kind)
         except TypeError:
             dump, load = pydantic_models.converters(written, add_tags, remove_tags)
@@ -158,6 +161,7 @@ class Decoders:
         decode = self.build(base)
         if limits:  # those of a container apply to it, not to its items
             limited = Annotated[(get_origin(base) or base, *limits)]  # type: ignore[valid-type]
+            # This raises TypeError now for a bound that does not suit the type, and not in a job.
             msgspec.json.Decoder(limited)
             decode = partial(_checked_first, partial(_convert, limited), decode)
         if self._with_pydantic and pydantic_models.has_constraints(kind):
@@ -174,6 +178,7 @@ class Decoders:
         """A part that contains a set cannot be converted again: its order is not reproducible."""
         found = [get_origin(part) or part for part in parts(kind, of_models=True)]
         if len(members(kind)) > 1 and not any(each in SETS for each in found):
+            # The sender adds a hint with one of these names if the wrong member would be chosen.
             self.choices |= {each.__name__: each for each in found if _is_choice(each)}
 
     def _record(self, kind: Any, fields: dict[str, Any]) -> Decoder:
@@ -258,6 +263,8 @@ def _record(cls: Any, decoders: dict[str, Decoder], plain: Any) -> Any:
         given = [(names.get(name), item) for name, item in given]
     items_by_name = {name: item for name, item in given if name in decoders}
     fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
+    # The constructor takes no field with `init=False`. It is set afterwards, so that a value that
+    # `__post_init__` computes is the sender's in each worker and replay.
     later = {
         f.name: items_by_name.pop(f.name) for f in fields if not f.init and f.name in items_by_name
     }
@@ -303,6 +310,7 @@ def _choose(decoders: list[tuple[str, Decoder]], plain: Any) -> Any:
 
 
 def _plain_or(kinds: list[Any], of_members: list[Decoder], decode: Decoder, plain: Any) -> Any:
+    # The sender did not know this union, so a string stays one even if it looks like a date.
     if type(plain) in kinds:
         return plain
     for each in of_members:
@@ -373,6 +381,7 @@ def _crashes_msgspec(kind: Any) -> bool:
 
 
 def _has_hidden_codec(kind: Any) -> bool:
+    # msgspec decodes such a class itself, as a dataclass for example, and would skip its codec.
     return any(codec and codec.cls in codecs.hidden for codec in map(codecs.find, parts(kind)))
 
 

@@ -16,6 +16,7 @@ _COMPARABLE = frozenset({str, int, float, bool, type(None), bytes, date, time, t
 
 def own_verdict(sent: Any, decoded: Any) -> bool | None:
     """Return what `==` says; None if it compares identities or items, as with a data frame."""
+    # `object.__eq__` compares identities, by which no decoded copy would ever be equal.
     if sent is not None and not any("__eq__" in vars(each) for each in type(sent).__mro__[:-1]):
         return None
     try:
@@ -34,6 +35,7 @@ def is_equal(sent: Any, decoded: Any, have_equal_parts: Callable[[Any, Any], boo
         if sent.utcoffset() is None or decoded.utcoffset() is None:
             return sent.isoformat() == decoded.isoformat()
         return sent - _EPOCH == decoded - _EPOCH
+    # `==` takes 1.0 for 1.00, is false for NaN, and raises for a signalling NaN.
     if isinstance(sent, Decimal):
         return isinstance(decoded, Decimal) and sent.compare_total(decoded) == 0
     if (verdict := own_verdict(sent, decoded)) is not None:
@@ -47,6 +49,7 @@ def is_equal(sent: Any, decoded: Any, have_equal_parts: Callable[[Any, Any], boo
     if hasattr(sent, "tolist"):  # tensors
         return bool(sent.tolist() == decoded.tolist())
     state = object.__getstate__(sent)  # the attributes, with those in slots
+    # An object without attributes may keep its state in C, so nothing shows that it is equal.
     if sent is decoded or state is None:
         return sent is decoded
     return have_equal_parts(state, object.__getstate__(decoded))

@@ -88,6 +88,7 @@ def hash_of(name: str, arguments: Iterable[object]) -> int:
         hasher.update(b",")
         for start in range(0, len(text), _SLICE):  # a large text is not copied again
             hasher.update(text[start : start + _SLICE].encode(errors="replace"))
+    # Callers take 0 for a call that has no hash.
     return int.from_bytes(hasher.digest()) or 1
 
 
@@ -99,6 +100,7 @@ def inputs_of_call(
         args = (*function.args, *args)
         kwargs = {**function.keywords, **kwargs}
         function = function.func
+    # The module is no part of the name, so a function can move while runs wait.
     name = getattr(function, "__name__", None) or type(function).__name__
     bound = [getattr(function, "__self__", None)]
     if name == "<lambda>":
@@ -106,6 +108,7 @@ def inputs_of_call(
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # it is not assigned yet
                 bound.append(cell.cell_contents)
+    # A mutable value, such as a list of results so far, may differ in a correct replay.
     arguments = [each for each in bound if each is not None and type(each).__hash__ is not None]
     return str(name), [*arguments, *args, *sorted(kwargs.items())]
 
@@ -196,6 +199,7 @@ def _describe(values: Sequence[Any], budget: list[int], depth: int) -> list[str]
     texts = []
     for value in values:
         if type(value) is str and value[4:5] != "-":
+            # The length keeps a string that contains a comma from looking like two.
             texts.append(f"s{len(value)}:{value}")
         elif type(value) in _AS_NUMBERS:
             texts.append(str(value))
@@ -208,11 +212,13 @@ def _describe(values: Sequence[Any], budget: list[int], depth: int) -> list[str]
 
 def _describe_one(value: Any, budget: list[int], depth: int) -> str:
     if type(value) is not dict and isinstance(value, _SINGLE):
+        # These travel as their value or text, so both forms of an argument have one hash.
         if isinstance(value, enum.Enum):
             value = value.value
         if isinstance(value, _AS_TEXTS):
             value = str(value)
         if isinstance(value, str):
+            # In a payload a time has become a string, which must be left out like the time itself.
             return _LEFT_OUT if _TIME.fullmatch(value) else f"s{len(value)}:{value}"
         if value is None or isinstance(value, int):
             return str(value)

@@ -93,6 +93,7 @@ def encode_array(array: Any) -> dict[str, Any]:
     """Return the form in which an array, or a scalar without an `item_of`, travels."""
     import numpy as np
 
+    # The bytes of such an array are addresses in this process.
     if array.dtype.hasobject:
         raise ValueError(
             f"an array of dtype {array.dtype} holds Python objects; send its .tolist(), or give "
@@ -106,6 +107,7 @@ def encode_array(array: Any) -> dict[str, Any]:
 
 
 def _as_lists(description: Any) -> Any:
+    # The description has tuples, which would arrive as lists anyway.
     is_nested = isinstance(description, list | tuple)
     return [_as_lists(each) for each in description] if is_nested else description
 
@@ -135,4 +137,5 @@ def are_equal(sent: Any, decoded: Any) -> bool:
         return False
     if sent.dtype.hasobject or sent.dtype.names:  # their bytes are addresses, or have padding
         return repr(sent.tolist()) == repr(decoded.tolist())
+    # Bytes are compared, because NaN is not equal to itself.
     return bool(sent.tobytes() == decoded.tobytes())

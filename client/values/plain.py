@@ -108,6 +108,7 @@ def _encode_with(codec: Codec, value: Any) -> Any:
         raise Altered(detail) from None
     if not codec.app:
         return encoded
+    # Encoding that value would call this codec again, without end.
     if isinstance(encoded, codec.cls) and type(encoded) is type(value):
         raise Altered(f"{what} must encode it as another type, such as a dict, a string or bytes")
     try:
@@ -301,6 +302,7 @@ def decode_other(kind: type, value: Any) -> Any:
 
 def decode_with(codec: Codec, plain: Any) -> Any:
     """Convert a value that has travelled with a codec. Raises ValueError."""
+    # Hints change the value in place, and so may the user's `decode`. Others still read `plain`.
     encoded, types = split_result(copy.deepcopy(plain) if codec.app else plain)
     values = {"result": encoded}
     apply_hints(values, types.hints if types else (), {})
@@ -392,10 +394,13 @@ def _compare(
             raise Altered("the model's extra fields would not arrive as they are", path)
         if not _is_same(sent.__pydantic_private__, decoded.__pydantic_private__):
             raise Altered("the model's private attributes would be lost; make them fields", path)
+        # All fields travel, so all would count as set, and `exclude_unset` would behave
+        # differently.
         if unset := sorted(decoded.model_fields_set - sent.model_fields_set):
             hints.append([UNSET_FIELDS + ",".join(unset), *path])
     elif kind is type(decoded) and (names := _field_names(kind)) is not None:
         for name in names:
+            # A private field with `compare=False` is a cache, which may differ after decoding.
             if name[0] != "_" or not is_cache(kind, name):
                 inner = getattr(decoded, name)
                 _compare(getattr(sent, name), inner, (*path, name), hints, choices)
@@ -422,6 +427,7 @@ def _hints_for(sent: Any, kind: type) -> Sequence[str]:
 def _different(sent: Any, decoded: Any, path: Place) -> Altered:
     name = type(sent).__name__
     arrives = type(decoded).__name__
+    # Pydantic writes a secret as asterisks, which no annotation or codec of the reader undoes.
     if "Secret" in name and type(sent).__module__.startswith("pydantic"):
         return Altered("a secret would arrive masked; pass a reference to it", path)
     remedy = "pass the type that the annotation names, or annotate the type that you pass"
@@ -537,6 +543,7 @@ def _restore(value: Any, path: Sequence[Any], name: str, choices: Mapping[str, t
         items = _restore(list(value), path, name, choices)
         return getattr(value, "_make", tuple)(items)
     if isinstance(value, dict | list):
+        # A path names a key that is no string by its position, because a hint holds only JSON.
         key = list(value)[step] if isinstance(value, dict) and isinstance(step, int) else step
         value[key] = _restore(value[key], rest, name, choices)
     elif step not in (_field_names(type(value)) or ()):  # a stored hint may reach only fields

@@ -31,6 +31,7 @@ def is_model_class(kind: object) -> TypeGuard[type[BaseModel]]:
         base is not None
         and isinstance(kind, type)
         and issubclass(kind, base)
+        # Pydantic 1 has a `BaseModel` in the same module, without this method.
         and hasattr(kind, "model_dump")
     )
 
@@ -76,6 +77,7 @@ def parses(annotation: Any) -> bool:
 
 
 def _is_constraint(metadata: object) -> bool:
+    # Packages are compared by name, so that this check imports neither of them.
     packages = {base.__module__.partition(".")[0] for base in type(metadata).__mro__}
     return not packages.isdisjoint({"pydantic", "annotated_types"})
 
@@ -102,6 +104,7 @@ def converters(annotation: Any, add_tags: Convert, remove_tags: Convert) -> tupl
 
 def _dump(serialise: Callable[..., Any], add_tags: Convert) -> Any:
     try:
+        # Pydantic's warnings add nothing: the sender decodes the value again, and compares it.
         return serialise(mode="json", round_trip=True, warnings=False)
     except (ValueError, TypeError):
         return add_tags(serialise(mode="python", round_trip=True, warnings=False))
@@ -160,6 +163,7 @@ def _validate(
     encoded = msgspec.json.encode(plain, enc_hook=str)
     with _explained():
         if f'{{"{TAG}":'.encode() in encoded:
+            # Only the tagged parts are objects again. The rest is JSON, which strict mode refuses.
             return from_python(remove_tags(plain), strict=False, by_name=True)
         return from_json(encoded, by_name=True)
 
@@ -171,6 +175,7 @@ def _explained() -> Iterator[None]:
     try:
         yield
     except ValidationError as error:
+        # Pydantic's own text quotes the input, which may be large or sensitive.
         faults = [
             ": ".join(filter(None, [".".join(map(str, fault["loc"])), fault["msg"]]))
             for fault in error.errors()[:3]

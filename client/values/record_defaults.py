@@ -57,6 +57,7 @@ class _Declared(NamedTuple):
 
 def note_records(kind: Any) -> None:
     """Remember the records within an annotation."""
+    # Pydantic may resolve a name within a model that `parts` cannot. The task is valid anyway.
     with suppress(NameError, TypeError):
         for part in parts(kind, of_models=True):
             if isinstance(cls := get_origin(part) or part, type) and _declared_fields(cls):
@@ -151,6 +152,7 @@ class _Omitter:
                     copies[index] = self._copy(value)
         for holder, key in self._with_hints if self.omitted else ():
             holder[key] = [kept for hint in holder[key] for kept in self._adjusted(hint)]
+            # The earlier value had no hints, and so no such key either.
             if not holder[key]:
                 del holder[key]
         return copies
@@ -178,6 +180,7 @@ class _Omitter:
         names = frozenset(fields)
         copy = {} if cls is dict else _Fields()
         tables = _encoded_defaults(_classes.get(names, ())) if cls is dict else [_defaults_of(cls)]
+        # The number tells apart calls that leave out the same field of different records.
         self._records += 1
         number = self._records
         for name, value in fields.items():
@@ -200,6 +203,8 @@ class _Omitter:
             if default is _COMPUTED:
                 if self._computed:
                     return True
+            # The types are compared too, because 1, 1.0 and True are equal but hash differently
+            # here.
             elif type(value) is type(default) and (value == default) is True:  # not an array
                 return True
         return False

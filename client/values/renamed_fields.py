@@ -33,6 +33,7 @@ class FieldCheck:
 
     def __init__(self, kind: Any) -> None:
         classes = [get_origin(part) or part for part in parts(kind)]
+        # A decoded `TypedDict` is a plain dict, so only the annotation knows its class.
         self._typed_dicts = [each for each in classes if is_typed_dict(each)]
         self.has_records = any(
             pydantic_models.is_model_class(each) or fields_of(each) is not None for each in classes
@@ -73,6 +74,7 @@ class FieldCheck:
             pairs = zip(plain.values(), value.values(), strict=True)
             if value.keys() == plain.keys():  # a `TypedDict` may have another order
                 pairs = ((plain[key], value[key]) for key in plain)
+        # Decoding has dropped keys, which it does for those that a `TypedDict` lacks.
         elif isinstance(value, Mapping):
             yield from self._of_typed_dict(plain, value)
         for inner, decoded in islice(pairs, _ITEMS_CHECKED):

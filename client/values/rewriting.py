@@ -50,6 +50,7 @@ def rewrite(value: Any, replace: Replace, kind: Any = Any) -> Any:
     type_of_part = _types_of_parts(kind, value)
     if isinstance(value, dict):
         return {_key(key, replace): part(key, inner) for key, inner in value.items()}
+    # A replacement may be unhashable, so a set cannot stay one. It travels as a list anyway.
     if isinstance(value, list | tuple | set | frozenset):
         return [part(index, inner) for index, inner in enumerate(value)]
     if (names := attributes_of(type(value))) is None:

@@ -36,8 +36,10 @@ def sort_sets(value: Any, plain: Any, hints: Sequence[Sequence[Any]], depth: int
         type(plain) is list
         and isinstance(value, set | frozenset)
         and not has_fixed_hash(value)
+        # Such a hint names an item by its index, and after a sort it would restore another.
         and not any(len(hint) > depth and type(hint[depth]) is int for hint in hints)
     ):
+        # The items may be dicts or of mixed types, which `<` cannot compare.
         plain.sort(key=repr)
 
 
@@ -47,6 +49,7 @@ def has_fixed_hash(value: Any) -> bool:
         return all(map(has_fixed_hash, value))
     if (fields := fields_of_record(value)) is not None:
         return all(map(has_fixed_hash, fields.values()))
+    # A naive datetime is hashed by its bytes, which Python salts in each process, like a string.
     if isinstance(value, datetime):
         return value.tzinfo is not None
     return isinstance(value, Number | UUID | timedelta)

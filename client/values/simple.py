@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from timeball.client.messages import MAX_PAYLOAD_BYTES
 
+# A character takes up to four bytes in UTF-8, and MessagePack's header up to five.
 _MAX_CHARS: Final = MAX_PAYLOAD_BYTES // 4 - 2
 """A string of this length fits in a payload, whatever its characters."""
 
@@ -25,6 +26,7 @@ def is_storable(value: Any) -> bool:
     if kind is str:
         return len(value) <= _MAX_CHARS and (value.isascii() or is_unicode(value))
     if kind is int:
+        # This is the range of MessagePack's integers.
         return -(2**63) <= value < 2**64  # type: ignore[no-any-return]
     return kind is not float or isfinite(value)
 
@@ -73,13 +75,16 @@ class SimpleArguments:
                 return None
             else:
                 continue
+            # The type must be exact: a subclass, such as an enum, may need a conversion or a hint.
             if type(value) not in types or not is_storable(value):
                 return None
             sent[name] = value
+        # A keyword that is left over is unknown, or was also given by position.
         return None if keywords else sent
 
     def decode(self, payload: object) -> dict[str, Any] | None:
         """Return the arguments of a payload that has only them and a task; None if not simple."""
+        # Any third key, such as type hints or headers, needs the full decoder.
         if not isinstance(payload, dict) or len(payload) != 2:
             return None
         args = payload.get("args")

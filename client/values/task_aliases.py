@@ -25,8 +25,10 @@ def renamed_tasks() -> list[list[str]]:
 
 def under_all_names(request: Any) -> Iterator[Any]:
     """Yield a decoded request, and then what it was before its tasks were renamed."""
+    # A replay compares calls by hashes that include the task's name, so it tries each form.
     yield request
     tasks = [task for task in dict.fromkeys(_tasks_in(request)) if task in _names]
+    # The first combination is the current names, which the request already has.
     for names in islice(product(*(_names[task] for task in tasks)), 1, _MAX_FORMS):
         yield _renamed(request, dict(zip(tasks, names, strict=True)))
 

@@ -12,12 +12,14 @@ from typing import Any
 
 from timeball.client.values.rewriting import INSIDE, rewrite
 
+# A search of the encoded bytes spares most results the walk of `offsets_in`.
 TIMESTAMP = re.compile(rb"\xd6\xff|\xd7\xff|\xc7\x0c\xff")
 """Begins a timestamp in MessagePack. Other data may match too."""
 
 
 def offsets_in(builtins: Any) -> Sequence[int]:
     """Return the offset in seconds of each aware datetime, in order; nothing if all are zero."""
+    # No paths are stored, because `rewrite` visits the stored value in the same order.
     offsets = []
 
     def collect(part: Any, _: Any) -> Any:

@@ -72,7 +72,9 @@ class ValueType:
         self._dumpers = decoders.dumpers
         self.has_dumpers = bool(decoders.dumpers)
         self.fields = FieldCheck(kind)
+        # The decoder is fixed now, so a later codec for one of these classes is refused.
         codecs.note_use(parts(kind))
+        # A replay must recognise these records in payloads, to hash them without their defaults.
         note_records(kind)
         self.needs_only_msgspec = needs_only_msgspec(kind)
         allowed = members(kind) if self.needs_only_msgspec else []
@@ -114,6 +116,7 @@ class ValueType:
     def encode(self, value: Any, field: str, max_bytes: float = MAX_STORED_BYTES) -> Any:
         """Return a value as it travels. Raises `Altered`, or `TooLarge` for `field`."""
         plain, packed = to_plain(self.adapt(value) if self.has_dumpers else value)
+        # `adapt` walks the whole value, so it runs only once the encoding shows an array.
         if not self.has_dumpers and self.may_list_arrays and numpy_values.has_array(packed):
             plain, packed = to_plain(self.adapt(value))
         if len(packed) > max_bytes:
@@ -253,10 +256,12 @@ def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> An
     """Convert a stored result and apply its hints. Raises ValueError."""
     if types is not None:
         stored = with_offsets(stored, types.utc_offsets)
+        # The task was allowed to return a plain value that does not fit, which arrives as it is.
         if types.actual_type == UNCHECKED:
             kind = ANY
     if types is None or not types.hints:
         return kind.decode_stored(stored)
+    # Hints change the value in place, and a part of type `Any` is shared with `stored`.
     values = {"result": kind.decode_stored(copy.deepcopy(stored))}
     apply_hints(values, types.hints, {"result": kind.choices})
     return values["result"]
@@ -334,6 +339,8 @@ def encode_message(value: Any, annotation: Any = None) -> Any:
         asks_for_type = annotation is None and "annotat" in detail
         remedy = " (`value_type` is the annotation)" if asks_for_type else ""
         raise InvalidRequest.at(f"value{field}", detail + remedy)
+    # A bare value suits readers in any language. One that only looks like a value with types is
+    # wrapped, or its reader would unwrap it.
     if types == ResultTypes() and split_result(plain)[1] is None:
         return plain
     return {TYPES_KEY: types, "value": plain}
@@ -362,6 +369,7 @@ def decode_message(kind: ValueType, stored: Any) -> Any:
                     return sent
     else:
         kind = kind.by_key.get(types.actual_type, kind)
+    # Hints are relative to the sender's type, and may not fit what another type decodes.
     if types is not None and (types.actual_type in ("", kind.key) or kind.choices):
         with suppress(ValueError):  # the annotation may give the value another shape
             return decode_result(kind, plain, types)

@@ -43,9 +43,11 @@ def with_calls(leases: list[Lease], batch_tasks: Container[str]) -> list[Lease]:
     for lease in leases:
         delivery = lease.delivery
         batch = lease.delivery.batch
+        # A cancelled job that only replays to clean up must not share a call that does real work.
         if batch is None or delivery.task not in batch_tasks or lease.context.cleaning_up:
             groups.append([lease])
             continue
+        # A call has one timeout, so only jobs with equal ones can share it.
         key = (delivery.task, batch, delivery.batch_group, delivery.timeout_ms)
         group = growing.get(key)
         if group is None or len(group) >= batch.size or stored_bytes[key] >= MAX_STORED_BYTES:
@@ -84,6 +86,7 @@ class BatchCalls:
             except ExecutionCancelled as error:
                 self._slots.report(job, error)
         if loading := [job for job in call.jobs if job.needs_store and not job.finished]:
+            # The call waits for all downloads, so even a job without any has its timeout paused.
             with ExitStack() as stack:
                 for job in call.jobs:
                     stack.enter_context(self._keeper.timeout_paused(job))
@@ -116,6 +119,7 @@ class BatchCalls:
             if job.delivery.timeout_ms:
                 job.check_timeout(int(now_s * 1_000))
             own = job.context
+            # The handler runs under the call's context, so only that has recorded where it was.
             if isinstance(own.loss, AttemptTimedOut) and isinstance(context.loss, AttemptTimedOut):
                 own.loss.stack = context.loss.stack
                 own.loss.threads = context.loss.threads
@@ -154,6 +158,7 @@ class BatchCalls:
             snooze = Context().run(Snooze, timedelta(milliseconds=search.pause_ms))
             decided |= dict.fromkeys([*jobs, *search.take_all()], snooze)
             jobs = []
+        # In an outage the outcomes are held and reported together, so the jobs stay one batch.
         if not search.suspects_outage:
             for job, outcome in decided.items():
                 if not job.finished:
@@ -162,6 +167,7 @@ class BatchCalls:
         if not jobs:
             self._slots.finish(call, None)
             return
+        # A job whose outcome is held must not time out during the calls for the others.
         self._pause_timeouts(list(decided))
         following = BatchCall(jobs, search)
         following.held = decided
@@ -176,6 +182,7 @@ class BatchCalls:
 
     def _report(self, job: Lease, outcome: Outcome) -> None:
         if isinstance(outcome, BaseException):
+            # The error's traceback keeps the batch's values alive until its frames are freed.
             free_later(job.context, outcome)
         if isinstance(outcome, Snooze):
             if outcome.__traceback__ is None:  # a run ignores a snooze that was never raised

@@ -122,6 +122,7 @@ class Declarer:
                 self._settled["schedules"].set()
                 # A worker of another release may have stored its fingerprint of the same code.
                 resolved = all(result.status != "superseded" for result in results)
+                # Repeating `force` would undo every later deploy, and operators' edits.
                 request = replace(request, force=False)
                 delay_s = FIRST_RETRY_S
                 self._last_error = ""
@@ -146,6 +147,7 @@ class Declarer:
         superseded = {name for name, each in results.items() if each.status == "superseded"}
         if superseded and not request.versions:
             jobs = tuple(job for job in request.jobs if job.name in superseded)
+            # This request may prune too, so it must name the schedules that it leaves out.
             others = (*request.others, *(job.name for job in request.jobs))
             forced = await declare(replace(first, jobs=jobs, others=others, force=True))
             results |= {each.name: each for each in forced}
@@ -153,6 +155,7 @@ class Declarer:
 
     async def run_queues(self, start_claiming: Callable[[], None]) -> None:
         """Like `run`. Claims wait until the cluster has applied or refused the declared limits."""
+        # Declarations go first, because a job may block the event loop or recycle the process.
         if self.max_claim_delay_s:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.max_claim_delay_s):
@@ -165,6 +168,7 @@ class Declarer:
         if not has_limits:
             self._settled["queues"].set()
             start_claiming()
+        # Queues without limits are named too, so that limits which the code has lost are noticed.
         while has_limits or request.others:
             try:
                 results = await self._client.declare_queues(request)
@@ -174,6 +178,7 @@ class Declarer:
                 await asyncio.sleep(FIRST_RETRY_S if has_limits else INTERVAL_S)
                 continue
             except TimeballError as error:
+                # Waiting does not help with a refusal, so the claims start without these limits.
                 results = refusals(request, f"its limits are not applied: {error}")
             for result in results:
                 if result not in logged:
@@ -212,6 +217,8 @@ class Declarer:
             except TimeballError as error:  # also of a full cluster, which needs ready workers
                 if isinstance(error, Overloaded):
                     delay_s = FIRST_RETRY_S
+                # A cluster that cannot store tasks yet still runs their jobs, so that is not
+                # logged.
                 is_older = lacks_route(error) or isinstance(error, Conflict)
                 problems = {} if is_older else {f"tasks are not declared: {error}": logging.WARNING}
             else:

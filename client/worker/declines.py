@@ -62,6 +62,7 @@ class Decliner:
         code = self.code
         for lease in leases:
             delivery = lease.delivery
+            # Only a job that has met a closed pool is declined. Others of its task may need none.
             if self._needing_pools and delivery.execution_id in self._needing_pools:
                 self._decline_for_pool(lease)
                 continue

@@ -79,6 +79,7 @@ class FailureNotifier:
         self._access = access
         self._outside_loop = outside_loop
         self._loop = asyncio.get_running_loop()
+        # Hooks get the worker's context variables, and not those of whichever job calls `notify`.
         self._variables = copy_context()
         self._threads = asyncio.Semaphore(_MAX_THREADS)
         self._tasks: dict[Lease, list[asyncio.Task[None]]] = {}
@@ -110,11 +111,13 @@ class FailureNotifier:
         """Like `notify`, from another thread while the loop is blocked. It waits for the hooks."""
         if work := self._record(lease, error, in_worker_loop=False):
             self._start_thread(work).join(_BLOCKED_WAIT_S)
+        # The process may end with `os._exit` next, which lets no tracker send its events.
         _flush()
 
     def after_hooks(self, lease: Lease, then: Callable[[], None]) -> None:
         """Call `then` once no hook of this attempt is running, or waiting for a thread."""
         if lease in self._tasks:
+            # It checks again afterwards, because the attempt may have further hooks by then.
             self._tasks[lease][0].add_done_callback(lambda _: self.after_hooks(lease, then))
         else:
             then()
@@ -197,6 +200,7 @@ class FailureNotifier:
         return partial(_call_hooks, hooks, due, run, in_worker_loop)
 
     def _hooks_of(self, lease: Lease) -> Hooks | None:
+        # A batch's call is no job. Each of its jobs is reported, and gets its hooks, by itself.
         route = None if isinstance(lease, BatchCall) else self._routes[lease.queue]
         task = route.task_of(lease.context) if isinstance(route, TaskRoute) else None
         return task._hooks if task is not None and task._hooks.of_run else None
@@ -235,6 +239,7 @@ class FailureNotifier:
             finally:
                 post(self._loop, ended.set)
 
+        # This keeps the virtual time of a test from passing while a real thread works.
         with self._outside_loop():
             self._start_thread(run)
             await ended.wait()

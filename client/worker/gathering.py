@@ -83,6 +83,7 @@ class Gathering:
 
     async def wait(self, delay_s: float) -> None:
         """Wait for this long, or until the flows are ended."""
+        # Unlike `wait_for`, this does not cancel the future, which all queues share.
         await asyncio.wait([self._flows_ended], timeout=delay_s)
 
     def before_reports(self, leases: list[Lease]) -> None:
@@ -112,6 +113,7 @@ def may_wait_for_others(lease: Lease, success: Success, now_ms: int) -> bool:
 
     The leader cannot know what the handler went on to do, nor of a task's very first wait.
     """
+    # A caller may be waiting for a result, as a successor does for its job.
     if success.result is not None or _may_have_successor(lease):
         return False
     return lease.deadline_ms - now_ms > _LEASE_LEFT_MS  # or a timeout could overtake it

@@ -65,11 +65,14 @@ class IdleLeases:
         result = await self._send(item)
         if activity == "idle":
             return replace(result, suspend=self._must_leave(item.token))
+        # With `result.idle`, the cluster has not let the run go on yet, so it takes no slot. The
+        # lease is looked up again, because it may have ended during the write.
         if activity is None or result.idle or (lease := self._held(item)) is None:
             return result
         self._slotless_since_ms.pop(item.token, None)
         regained = self._slots[lease.queue].regain_slot(lease)
         if activity == "returning" and not regained.done():
+            # Unlike `wait_for`, this does not cancel the future at the timeout.
             await asyncio.wait([regained], timeout=_SLOT_WAIT_S)
             if not regained.done():
                 return replace(result, idle=True)
@@ -89,6 +92,7 @@ class IdleLeases:
     def _give_up_slot(self, lease: Lease) -> None:
         now_ms = self._keeper.now_ms()
         leases = self._keeper.leases
+        # Nothing reports the end of a lease here, so ended ones are dropped only at the limit.
         if len(self._slotless_since_ms) >= MAX_IDLE_LEASES:
             self._slotless_since_ms = {
                 token: ms for token, ms in self._slotless_since_ms.items() if token in leases

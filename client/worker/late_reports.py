@@ -21,10 +21,12 @@ _NOTE = "late report"
 def note_late_report(lease: Lease, outcome: Outcome, reporter: Reporter) -> None:
     """Call this in the thread of an interrupted handler that has ended."""
     context = lease.context
+    # A lost or timed-out lease has no outcome to keep. Only a stop leaves one unreported.
     if context.loss is not None or not context.stopping.is_set():
         return
     if not isinstance(outcome, BaseException):
         context.notes[_NOTE] = reporter.success_of(lease, outcome)
+    # An error that the stop has caused must not use an attempt, so that job is released.
     elif not _may_be_caused_by_stop(outcome, lease):
         context.notes[_NOTE] = reporter.failure_of(lease, outcome)
 
@@ -41,5 +43,6 @@ def _may_be_caused_by_stop(error: BaseException, lease: Lease) -> bool:
         is_released(error, lease.context)
         or lease.context.durable is not None
         or any(isinstance(each, ClientClosed) for each in with_causes(error))
+        # Python closes all pools when the main thread ends, which may have caused the error.
         or not threading.main_thread().is_alive()
     )

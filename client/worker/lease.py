@@ -133,6 +133,7 @@ class Lease:
     @property
     def release(self) -> Hold:
         delivery = self.delivery
+        # A job whose handler was never called gives its share of rate limits back.
         return Hold(delivery.execution_id, delivery.token, not self.has_called_handler)
 
     def runs_in_loop(self) -> bool:
@@ -212,9 +213,11 @@ class Lease:
         self.beat_sent_ms = now_ms
         self.progress_due_ms = NEVER_MS
         self.beat_due_ms = now_ms + delivery.lease_ms // BEATS_PER_LEASE
+        # Any other heartbeat would tell the cluster that a reserved lease has started.
         buffered = self.reserved and not self.started
         packed = self.context.packed_progress
         reports_timeout = reports_timeout and delivery.timeout_ms > 0
+        # `Hold` has none of the optional fields, which most heartbeats do not need.
         if not (buffered or reports_timeout or packed or stopping):
             return self.id_and_token
         progress = None if packed is None else msgspec.Raw(packed)
@@ -265,6 +268,7 @@ class BatchCall(Lease):
             now_ms=first.arrived_ms,
             reserved=False,
         )
+        # Each job has its own deadline, and `follow_jobs` passes their end on to the call.
         self.limit_ms = self.deadline_ms = NEVER_MS
         self.jobs = jobs
         self.search: BatchSearch[Lease] = search or BatchSearch(delivery.token)
@@ -309,11 +313,13 @@ def has_references(delivery: Delivery) -> bool:
         return True
     if not isinstance(payload, dict):
         return False
+    # The type hints of a call can be in the store too.
     if STORED_KEY in payload or "types" in payload:
         return is_reference(payload) or any(places_in(payload))
     args = payload.get("args")
     if isinstance(args, dict):
         for value in args.values():
+            # "kwargs" marks a Django task's call, whose arguments are one level deeper.
             if isinstance(value, dict) and (STORED_KEY in value or "kwargs" in value):
                 return any(places_in(payload))
     return False

@@ -75,12 +75,15 @@ class PrefetchEstimator:
 
     def started_within(self, seconds: float) -> int:
         """Return how many executions the slots get through in this time; 0 for long handlers."""
+        # The average is capped at `_LONG_S`, so near it the handlers may really take far longer.
         if self._slot_s > _LONG_S / 2:
             return 0
         return int(self._concurrency * seconds / max(self._slot_s, _SHORTEST_S))
 
     def prefetch(self) -> int:
         """Return how many executions to request beyond the concurrency."""
+        # A buffered job would wait for a slot longer than a new claim takes, while another worker
+        # could run it.
         if self._slot_s > self.window_s:
             return 0
         recent = int(_RECENT_FACTOR * self._recent)

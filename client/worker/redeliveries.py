@@ -85,6 +85,8 @@ class Redeliveries:
             count = expiries.get(delivery.token, 0)
             if count:
                 lease.context.notes[CRASH_NOTE] = True
+            # A repeated expiry was claimed and released since, so an earlier delivery has logged
+            # it.
             if count and delivery.token not in claimed.repeated_expiries:
                 lost = delivery.attempt - 1
                 log.warning("%s: attempt %d lost its worker", self._describe(lease), lost)
@@ -119,6 +121,7 @@ class Redeliveries:
     def _refresh(self) -> set[str]:
         """Forget the suspects that have ended, and return the interrupted executions."""
         kept = self._keeper.leases
+        # A suspect that has lost its lease still counts while its handler runs.
         self._suspects = [
             one
             for one in self._suspects
@@ -165,6 +168,8 @@ class Redeliveries:
             else:
                 self._note_start(one)
                 one.slots.add([lease])
+            # The fetcher releases a buffer whose oldest lease has waited long. This wait must not
+            # count.
             lease.arrived_ms = self._changed_ms = now_ms
         if self._waiting:
             self._schedule()

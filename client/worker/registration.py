@@ -56,6 +56,7 @@ class Registration:
         """Set once a request has got through."""
         self._client = client
         self._name = name
+        # The API limits the length of this list. The worker still claims from all of its queues.
         self._queues = queues[:MAX_SERVED_QUEUES]
         self._host = socket.gethostname()
         self._version = client_version()
@@ -74,6 +75,7 @@ class Registration:
         """Describe the worker until cancelled."""
         limit: dict[str, Any] = {"timeout_ms": self.timeout_ms} if self.timeout_ms else {}
         while True:
+            # It is cleared before the request, so that a change during that is sent too.
             self._changed.clear()
             options = limit.copy()
             now_ms = self._client._policy.now_ms()
@@ -81,6 +83,7 @@ class Registration:
             if problem and not self._store_field.is_omitted(now_ms):
                 options["store_problem"] = problem
             fields = self._queue_fields
+            # A default is not encoded, so an older server does not see the field.
             empty = {x: _QUEUE_DETAILS[x] for x in fields if fields[x].is_omitted(now_ms)}
             queues = [replace(each, **empty) for each in self._queues]
             try:

@@ -174,5 +174,6 @@ class ReportQueue(Generic[Item]):
                 if error.http_status in _REJECTED or isinstance(error, ACCESS_ERRORS):
                     return error
                 log.warning("%d reports are not acknowledged yet: %s", len(items), error)
+                # There is no limit on these repeats. Heartbeats keep the leases meanwhile.
                 await asyncio.sleep(Backoff().draw_ms(failures, self._rng) / 1_000)
                 failures += 1

@@ -193,6 +193,8 @@ class Session:
                 environment=running,
                 transfers=transfers,
             )
+            # The digest is computed in a thread, which the virtual time of a test would not wait
+            # for.
             if writer.is_real_time:
                 runner.before_replay = partial(_compute_digest, served.route)
             transfers.slots[queue] = runner.slots
@@ -316,6 +318,7 @@ class Session:
         # Its report is still on its way. A claim could get the same job, and make the report stale.
         if lease.finished and lease.context.has_lapsed():
             self._reporter.on_lapsed_outcome()
+        # A step that has ended is still worth storing, or the next attempt would run it again.
         if lease.delivery.token not in self._keeper.leases:
             self._checkpoints.take_over(lease.delivery.token)
         if lease.call is not None:
@@ -457,6 +460,7 @@ class Session:
             fetcher.slots.on_capacity = self._changed.set
 
         def idle() -> bool:
+            # A stuck handler ends only with its process, so the drain does not wait for it.
             return all(map(self.stopping_handlers.is_given_up, self.running()))
 
         if not await self._wait_until(idle, lambda: self._stop_by_ms):
@@ -468,6 +472,7 @@ class Session:
             if not await self._wait_until(idle, lambda: cancel_by_ms):
                 left = [self._shared.describe(lease) for lease in self.running()]
                 log.warning("abandoning handlers that did not stop: %s", ", ".join(left))
+        # These withdraw the open claims, whose jobs would otherwise each lose an attempt unstarted.
         if withdrawals := [task for fetcher in fetchers for task in fetcher.requests_in_flight()]:
             await asyncio.wait(withdrawals)
 

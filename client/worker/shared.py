@@ -45,7 +45,9 @@ class WorkerOptions(NamedTuple):
     owns_client: bool
     """Whether the worker created its client, and therefore closes it."""
     keep_logs: KeepLogs = "failed"
+    # With this, a lease outlasts its timeout until the handler stops, so no retry runs beside it.
     hold_timeouts: bool = True
+    # With this, jobs that may have crashed a worker run apart; see `redeliveries`.
     isolate_crashes: bool = True
     on_outcome: Callable[[Lease, Outcome], None] | None = None
 

@@ -12,6 +12,7 @@ from timeball._system import files, locks, users
 from timeball.client.runtime.directory_layout import BACKUPS, DATA, SETTINGS, START_LOCK, USERS_LOCK
 
 _HARMLESS = {DATA, BACKUPS, SETTINGS, ".gitignore", ".gitkeep", ".keep", "lost+found"}
+# A list lets blocks nest. The CLI enters one for each command that adds nothing to the cluster.
 _only_existing: list[None] = []
 
 
@@ -42,6 +43,7 @@ def open_private(path: Path) -> int:
         _check_owner(path)
     if _only_existing and not any((path / name).exists() for name in (DATA, START_LOCK)):
         raise UnusableDirectory("no program has stored jobs there; check the path")
+    # The directory's node has no API keys, so these permissions are its only access control.
     _make_private(path)
     return locks.open_directory_lock(path, USERS_LOCK)
 
@@ -51,6 +53,7 @@ def _create(path: Path) -> None:
     new = [each for each in (path, *path.parents) if not each.exists()]
     users.create_private(path)
     for each in new:
+        # A sync opens the parent for reading, which this user may only be allowed to enter.
         with suppress(PermissionError):
             files.sync_directory(each.parent)
 
@@ -58,6 +61,7 @@ def _create(path: Path) -> None:
 def _check_owner(path: Path) -> None:
     if not path.is_dir():
         raise UnusableDirectory("it is a file, not a directory")
+    # Root may use any directory, because `launch` starts the node as the directory's owner.
     if users.user_id() != 0 and not users.is_own(path):
         raise UnusableDirectory(
             f"it belongs to user {users.owner_name(path)}; run this as that user, or name a "
@@ -74,7 +78,10 @@ def _make_private(path: Path) -> None:
     if users.is_private(path):
         return
     status = path.stat()
+    # The sticky bit marks a shared directory such as /tmp, which must stay open even if empty.
     is_public = status.st_mode & stat.S_ISVTX
+    # Other files may be in use by other users. And one of the node's own files that another user
+    # has planted, such as its settings, would still be trusted after the change.
     foreign = [
         each.name
         for each in path.iterdir()

@@ -27,6 +27,7 @@ def require_server() -> None:
         raise UnusableDirectory(
             "a frozen program has no Python for its node; use `timeball server`"
         )
+    # A client can be installed without the extra `server`, which brings this library.
     if find_spec("pysyncobj") is None:
         raise UnusableDirectory(f"its node {needs_extra('server')}")
 
@@ -39,10 +40,12 @@ def launch(path: Path, start_lock: int, errors: int) -> None:
     require_server()
     python = processes.standalone_python()
     user = users.as_owner_of(path)
+    # The node must import the same Timeball as this program, which may have changed `sys.path`.
     environment = _variables() | {"PYTHONPATH": os.pathsep.join(_import_path())}
     try:
         if user:
             _check_reachable(path, python, user)
+        # `-P` keeps the working directory, where the data is, off the import path.
         arguments = ["-P", "-m", _NODE, str(path)]
         processes.start_detached(
             arguments, environment, start_lock, stderr=errors, cwd=path, **user
@@ -78,5 +81,6 @@ def _import_path() -> list[str]:
     paths = list(map(os.path.abspath, sys.path))
     standard = os.path.dirname(os.__file__)
     first = paths.index(standard) if standard in paths else 0
+    # The directory that holds this Timeball stays ahead of any other installed copy.
     with_timeball = [each for each in paths[:first] if Path(each) == Path(__file__).parents[4]]
     return [standard, *with_timeball, *paths[first:], *paths[:first]]

@@ -109,6 +109,7 @@ class DirectoryLink:
 
     def poll(self, now_s: float) -> bool:
         """Take the next step to a node, and return whether it serves. Raises UnusableDirectory."""
+        # Another thread is taking the step. This caller may be an event loop, and must not block.
         if not self._polling.acquire(blocking=False):
             return False
         try:
@@ -129,6 +130,7 @@ class DirectoryLink:
         """Become a user of the directory. That fails while a node without users ends."""
         if self._directory is None or not _is_at(self._directory, self.path):
             self.close()
+            # A program that could never launch a node must not leave a new directory behind.
             if not self.path.exists():
                 require_server()
             self._directory = open_private(self.path)
@@ -144,6 +146,8 @@ class DirectoryLink:
             return False
         except BlockingIOError:  # it is busy
             return True
+        # An outdated node counts as absent, so that a successor is launched. Nobody plans the
+        # upgrade of such a node, and a web server that only reloads would keep it for ever.
         return not (self._may_replace and self._is_outdated())
 
     def _is_outdated(self) -> bool:
@@ -157,7 +161,9 @@ class DirectoryLink:
             lock = self.path / NODE_LOCK
             own = _release(VERSION)
             if (running := _release(lock.read_text("ascii", "replace"))) != own:
+                # A newer node stays, or programs of two releases would replace it in turn.
                 return () < running < own
+            # An installation time in the future would make every new node look outdated.
             return lock.stat().st_mtime < _INSTALLED_AT_IMPORT_S <= time.time()
         return False
 
@@ -172,12 +178,14 @@ class DirectoryLink:
                 return False
             unlocking = stack.enter_context(ExitStack())
             unlocking.callback(locks.unlock_for_child, lock)  # a fork may have copied it
+            # Another client's node may have begun to serve between the last look and this lock.
             if self._finds_node():
                 return True
             self._require_exclusion()
             try:
                 self._launch(lock)
             except UnusableDirectory as error:
+                # An outdated node is better than none, so this link accepts it from now on.
                 self._may_replace = False
                 self._launches = 0
                 if self._finds_node():
@@ -186,12 +194,15 @@ class DirectoryLink:
                 self._failure = str(error)
                 self._failed_until_s = now_s + RELAUNCH_S
                 raise
+            # The new node shares this lock, and releases it when it serves.
             unlocking.pop_all()
         return False
 
     def _follow_start(self, step: int, now_s: float) -> None:
         if step in self._start_steps:
             return
+        # A slow node touches the file as it advances, and calls then extend their time limits. The
+        # first value is no evidence of progress.
         if self._start_steps:
             self.progressed_s = now_s
         if len(self._start_steps) == _NOTICE_AFTER_STEPS:
@@ -239,6 +250,7 @@ class DirectoryLink:
         if errors is None:
             return ""
         with errors:
+            # The last line is the node's reason, also if it has written a traceback.
             return (errors.read() or b"").decode(errors="replace").strip().rpartition("\n")[2]
 
 

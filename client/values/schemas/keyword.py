@@ -60,6 +60,7 @@ def with_facts(schema: Schema, **facts: Any) -> Schema:
 
 def enum_schema(cls: type[Enum], listed: Schema) -> Schema:
     """Describe an enum. `listed` is the schema that lists its members."""
+    # A node must order a set as `enqueue` does, so that a call by name gets the same digest.
     schema = _flag_schema(cls) if issubclass(cls, Flag) else listed
     return with_facts(schema, is_hashed_by_name=not issubclass(cls, Number | str))
 
@@ -72,6 +73,7 @@ def _flag_schema(cls: type[Flag]) -> Schema:
     names = ", ".join(f"{member.name} = {member.value}" for member in cls)
     schema = {"type": "integer", "minimum": 0, "description": f"A sum of {names}."}
     try:
+        # This tries a bit that no member has, to learn whether the class accepts unknown ones.
         cls(1 << mask.bit_length())
     except ValueError:
         return with_facts(schema, type="flag", constraints={"mask": mask})

@@ -58,6 +58,7 @@ class PydanticSchemas(GenerateJsonSchema):
         serialiser = schema.get("serialization", {})
         outer = self._settings, self._is_sent_by_msgspec, self._is_in_model
         self._settings = schema.get("config", self._settings)
+        # Pydantic encodes a model and all within it, even if msgspec encodes what is around it.
         self._is_sent_by_msgspec &= schema["type"] != "model"
         if schema["type"] in ("model", "dataclass"):
             self._is_in_model = schema["type"] == "model"
@@ -65,6 +66,7 @@ class PydanticSchemas(GenerateJsonSchema):
             described = super().generate_inner(schema)
         finally:
             self._settings, self._is_sent_by_msgspec, self._is_in_model = outer
+        # Pydantic has moved such a schema to `$defs`, so it is completed there, for all references.
         is_definition = "$ref" in described and "ref" in schema
         target = self.resolve_ref_schema(described) if is_definition else described
         completed = self._completed(schema, dict(target))
@@ -89,6 +91,8 @@ class PydanticSchemas(GenerateJsonSchema):
         if kind in _PARSED or kind == "str" or "multiple_of" in schema:
             return self._single_value(schema, described)
         if kind.startswith("function-") and _is_application_code(schema["function"]["function"]):
+            # A node runs no code of the application, so it must let pass what a validator may
+            # convert. An after-validator gets only values that fit the schema.
             return with_facts(described, has_validator=kind != "function-after")
         if kind.startswith("function-") or kind == "lax-or-strict":
             if schema.get("schema", {}).get("type") in ("url", "multi-host-url"):
@@ -167,12 +171,14 @@ class PydanticSchemas(GenerateJsonSchema):
     def tagged_union_schema(self, schema: Any) -> Schema:
         """The tag is required even if it has a default. A function may choose among equals."""
         described = super().tagged_union_schema(schema)
+        # `oneOf` would refuse a value that fits two members.
         described["anyOf"] = described.pop("oneOf")
         if "discriminator" in described:
             described["required"] = [described["discriminator"]["propertyName"]]
         return described
 
     def get_default_value(self, schema: Any) -> Any:
+        # A node derives keys, costs and the debounce of a call by name from these defaults too.
         if (factory := schema.get("default_factory")) in EMPTY_FACTORIES:
             return factory()
         inner = schema["schema"].get("schema", schema["schema"])  # also that of `float | None`
@@ -183,6 +189,7 @@ class PydanticSchemas(GenerateJsonSchema):
     def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002
         return False
 
+    # A type without a schema accepts any value on the node, and the worker checks it.
     def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Schema:  # noqa: ARG002
         return {}
 

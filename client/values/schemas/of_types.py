@@ -39,6 +39,8 @@ from timeball.client.values.schemas.keyword import (
 )
 from timeball.client.values.value_types import ValueType, value_type
 
+# JSON Schema's formats differ from Python's parsers in both directions. So the schema names the
+# parser, and the node runs it for a call by name.
 _PARSED: dict[Any, tuple[str, Schema]] = {
     datetime: ("datetime", {"format": "date-time"}),
     date: ("date", {}),
@@ -77,6 +79,7 @@ class TypeSchemas:
     def _describe(self, kind: Any, written: Any) -> Schema:
         cls = get_origin(kind) or kind
         if (codec := codecs.find(kind)) is not None:
+            # Only the application's `decode` knows the valid forms, and a node never runs its code.
             return {"description": cls.__name__} if codec.app else _ARRAY
         if pydantic_models.is_model_class(kind) or kind in self._kind.loaded:
             return self._by_pydantic(written)
@@ -124,6 +127,7 @@ class TypeSchemas:
         if cls is tuple and (kind == tuple[()] or (args and args[-1] is not ...)):
             return _positions([self.describe(each) for each in args], len(args))
         if cls in SETS:
+            # Without a type, an item that is a list or a dict could not be put into the set.
             items = self.describe(args[0]) if args and args[0] is not Any else _HASHABLE
             return {"type": "array", "items": items, "uniqueItems": True}
         if cls in (*LISTS, tuple):
@@ -174,6 +178,7 @@ class TypeSchemas:
         if issubclass(cls, tuple) or (config and config.array_like):
             places = {each.attribute: list(properties).index(each.name) for each in fields}
             schema = _positions(list(properties.values()), len(required))
+            # msgspec ignores the further items of such a struct, so the node must accept them.
             if config and not config.forbid_unknown_fields:
                 del schema["maxItems"]
             return with_facts(schema, attributes=places)
@@ -225,6 +230,8 @@ def _fields(cls: Any, types: dict[str, Any]) -> Iterator[_Field]:
 def _default(field: _Field, kind: Any) -> Schema:
     if dataclasses.is_dataclass(field.factory) or pydantic_models.is_model_class(field.factory):
         return {"default": {}}  # the node adds the defaults of its fields
+    # A node derives keys and the debounce from defaults. Any other factory may vary, or have
+    # effects.
     default = field.factory() if field.factory in EMPTY_FACTORIES else field.default
     with suppress(ValueError, TypeError):  # it cannot travel
         if default is not NODEFAULT and default is not msgspec.UNSET:
@@ -253,6 +260,7 @@ def _checked(schema: Schema, cls: Any, by_pydantic: Schema) -> Schema:
     """Add the constraints that Pydantic checks after msgspec has decoded a value."""
     facts = by_pydantic.get(KEYWORD, {})
     own = schema.get(KEYWORD, {})
+    # The validator may change the value before the bounds apply, and a node cannot run it.
     if facts.get("has_validator"):
         return schema
     if cls not in _PARSED:

@@ -44,6 +44,7 @@ class _Keeper:
 
     def run(self) -> None:
         beat_s = 0.0
+        # The worker's client is closed by now. A slow heartbeat must not delay the next one.
         with logging_in_background(), self._new_client(self._beat_ms) as client:
             while held := self._jobs.copy():
                 if time.monotonic() >= beat_s:
@@ -67,6 +68,7 @@ class _Keeper:
 
     def _new_client(self, timeout_ms: int) -> SyncClient:
         client = SyncClient(self._connection, timeout_ms=timeout_ms)
+        # The calls here log their own failures, or can do without a response.
         client.stepped._log_no_outages()
         return client
 
@@ -103,6 +105,7 @@ def report_when_ended(
     """Take over the leases that a stopped worker has left."""
     if handlers:
         keeper = _Keeper(handlers, connection, has_shutdown)
+        # If no thread can start, `report_at_exit` still finds these jobs.
         _keepers.append(keeper)
         with suppress(RuntimeError):  # the program is exiting
             threading.Thread(target=keeper.run, name="timeball-abandoned", daemon=True).start()

@@ -31,6 +31,7 @@ class _Console(DefaultHandler, StderrHandler):
     """Writes to standard error what no stream or file of the application gets."""
 
     def filter(self, record: logging.LogRecord) -> Any:
+        # A handler with a filter may drop the record, so it is written here too rather than lost.
         streams = [x for x in application_handlers(record) if isinstance(x, logging.StreamHandler)]
         return all(map(has_filters, streams)) and super().filter(record)
 
@@ -98,8 +99,10 @@ def _is_misspelling(name: str, known: str) -> bool:
 
 def _without_traceback(record: logging.LogRecord) -> bool:
     """Replace a traceback with the line that raised, if the attempt stores the whole traceback."""
+    # Only a failed attempt's record has these keys. Any other traceback exists nowhere else.
     if not STORED.keys() <= vars(record).keys():
         return True
+    # The traceback of a task's own process arrives as text within the message.
     message, _, remote = record.getMessage().partition(_TRACEBACK)
     if record.exc_info and record.exc_info[1] is not None:
         where = location_of_error(record.exc_info[1])

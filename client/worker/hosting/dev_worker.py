@@ -27,6 +27,7 @@ def dev_connection(dev: ConnectionSettings, of_code: ConnectionSettings) -> Conn
     if is_dev_cluster(of_code.urls, dev.urls):
         _report_address_of_programs(dev)
         return of_code
+    # A directory is on this machine, and the programs enqueue there, so the worker follows them.
     if is_directory(of_code.urls[0]):
         log.warning(
             "this worker serves %s, which the code names, so this cluster's web UI stays empty. "
@@ -41,6 +42,7 @@ def dev_connection(dev: ConnectionSettings, of_code: ConnectionSettings) -> Conn
 
 
 def _report_address_of_programs(dev: ConnectionSettings) -> None:
+    # Django's `URLS` win over the environment, so exporting a variable would not help then.
     backends = backend_options() if loaded_settings() is not None else []
     if backends and backends[0].get("URLS") is not None:
         urls = parse_urls(backends[0]["URLS"])

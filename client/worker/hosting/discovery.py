@@ -88,6 +88,7 @@ class Discovered:
             raise WorkerStartError(str(error)) from None
 
     def _cluster_of_application(self, given: ConnectionSettings) -> ConnectionSettings:
+        # The order is: the caller's address, `configure`, Django's settings, the environment.
         if given.is_default and self.connection and not configured_where().names_cluster:
             return self.connection()
         try:
@@ -177,6 +178,7 @@ def discover(
         from timeball.client.worker.hosting.django_requests import as_requests, close_all
 
         _add_django(found, alias, queues)
+        # Otherwise the worker manages Django's connections itself, once it starts.
         if owns_process:
             close_all()  # the connections that the checks or the imports have opened
             found.tasks = as_requests(found.tasks)
@@ -223,6 +225,7 @@ def _import_app(reference: str) -> App:
 def _add_apps(found: Discovered) -> None:
     """Import the modules that the apps include, and add the apps' tasks and hooks."""
     found.apps = list(dict.fromkeys(found.apps))
+    # All imports come first, because one app's module may add tasks to another app.
     for app in found.apps:
         for name in app.include:
             _import_in_project(name)
@@ -286,6 +289,7 @@ def _add_django(found: Discovered, alias: str | None, queues: Sequence[str]) -> 
             found.tasks = _distinct([*found.tasks, *tasks])
             found.of_django = {task.name for task in tasks}
             found.in_listed_queues = found.of_django if backend.queues else set()
+            # It is called only if neither the caller nor `configure` names a cluster.
             found.connection = _as_start_error()(backend.connection)
 
 
@@ -300,6 +304,7 @@ def _as_start_error() -> Iterator[None]:
 
 
 def _search_current_directory() -> str:
+    # Unlike `python -m`, an installed command does not have this directory on its path.
     if (directory := os.getcwd()) not in sys.path:
         sys.path.insert(0, directory)
     return directory
@@ -315,9 +320,12 @@ def import_module(given: str) -> ModuleType:
         )
     directory = _search_current_directory()
     try:
+        # With `SETTING_UP`, a module that calls `app.run()` or `start()` starts no second worker.
         with recording_definitions() as defined, ContextValue(SETTING_UP, True):
             module = importlib.import_module(name)
+    # A script may call `sys.exit` or parse the command line when it is imported.
     except (Exception, SystemExit) as error:
+        # A missing dependency of the module is another error, which is shown with its line.
         if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
             raise WorkerStartError(
                 f"no module named {name!r} in {directory} or among the installed packages"
@@ -442,6 +450,7 @@ async def check_schedules(connection: ConnectionSettings, periodic: PeriodicTask
     """Have the cluster validate the schedules. If it cannot now, the worker logs errors later."""
     if periodic.request.jobs:
         async with Client(connection, timeout_ms=_CHECK_MS) as client:
+            # An invalid schedule has become a `WorkerStartError` by then, and is not suppressed.
             with suppress(TimeballError), located_errors(periodic):
                 await client.declare_schedules(replace(periodic.request, dry_run=True))
 

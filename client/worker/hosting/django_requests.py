@@ -73,8 +73,10 @@ async def _around_shared(context: ExecutionContext, call_next: Handle) -> object
 def _managed(task: Task[..., Any], share_thread: bool = False) -> Task[..., Any]:
     function, run_in = task.handling
     wrapper = getattr(function, "func", None)
+    # A task may get here twice, from `discover` and from its worker, and is wrapped only once.
     if isinstance(function, _ProcessHandler) or wrapper in (_await, _await_shared, _call):
         return task
+    # This makes a copy: the program and its other workers still use the original.
     managed = task.with_options()
     if run_in == "process":
         managed.handling = HandlerSpec(_ProcessHandler(function), run_in)
@@ -105,6 +107,8 @@ async def _await(function: Handler, context: ExecutionContext) -> object:
         try:
             return await function(context)
         finally:
+            # Connections belong to their thread, so only it can close them, and it ends with the
+            # task.
             await _clean_up(sync_to_async(close_all)())
 
 
@@ -167,6 +171,7 @@ class _SharedConnections(threading.local):
         reset_queries()
         opened = [x for x in connections.all(initialized_only=True) if x.connection is not None]
         for connection in opened:
+            # An open transaction is another task's or the program's, which must see its own error.
             if not connection.in_atomic_block and _is_broken(connection):
                 connection.close()
         if not self._running:
@@ -175,6 +180,7 @@ class _SharedConnections(threading.local):
 
     def leave(self) -> None:
         self._running -= 1
+        # The tasks share these connections, so only the last one to end may close them.
         if not self._running:
             for connection in connections.all(initialized_only=True):
                 if connection.alias not in self._of_program:

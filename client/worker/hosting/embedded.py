@@ -78,6 +78,7 @@ _beside_tests: dict[EmbeddedWorker, WorkerPlan] = {}
 class EmbeddedWorker(Running):
     """See `App.running`. It does nothing while another worker is being set up around it."""
 
+    # `__del__` also runs if `__init__` has raised, and must not warn then.
     _is_unused = False
 
     def __init__(self, app: App, drain_ms: int, **settings: Any) -> None:
@@ -146,6 +147,7 @@ class EmbeddedWorker(Running):
     async def astop(self) -> None:
         self._is_unused = False
         self._warn_if_never_started()
+        # The drain waits for this very job, so waiting for the drain would block both.
         if self._is_called_by_job():
             self._stop_soon()
             return
@@ -173,6 +175,7 @@ class EmbeddedWorker(Running):
         for earlier, its_plan in _started.copy().items():
             if earlier._test is self._test:
                 self._replace_if_outdated(plan, earlier, its_plan)
+        # This worker has a notebook's latest definitions, so none is outdated any more.
         DEFINED_IN_CELLS.pop(self._app.name, None)
         LATE_IN_CELLS.pop(self._app.name, None)
         warn_if_in_pool()
@@ -336,6 +339,7 @@ class EmbeddedWorker(Running):
             with suppress(TimeballError):  # it has been logged
                 self.stop()
         elif self._sessions is not None and self._life is not None:
+            # This is set here, so that the old code takes no job before its loop calls `retire`.
             self._sessions.is_replaced = True
             post(self._life.get_loop(), self._sessions.retire)
 
@@ -349,6 +353,7 @@ class EmbeddedWorker(Running):
             target=contextvars.copy_context().run,
             args=(self._run_thread, plan, started),
             name="timeball-worker",
+            # A normal thread would keep the program from ending. `program_end` drains it instead.
             daemon=True,
         )
         self._thread.start()
@@ -382,6 +387,7 @@ class EmbeddedWorker(Running):
 
     def _run_thread(self, plan: WorkerPlan, started: concurrent.futures.Future[None]) -> None:
         async def main() -> None:
+            # Python closes an ordinary pool when the main thread ends, which jobs may outlast.
             asyncio.get_running_loop().set_default_executor(LastingPool(_LOOP_THREADS, "asyncio"))
             life = await self._open(plan)
             started.set_result(None)
@@ -396,6 +402,7 @@ class EmbeddedWorker(Running):
         try:
             asyncio.run(work)
         except BaseException as error:  # noqa: BLE001 (the caller raises it)
+            # If `asyncio.run` has failed before its start, Python would warn that it never ran.
             work.close()
             for waiting in (started, self._ended):
                 if not waiting.done():
@@ -535,6 +542,7 @@ def _current_test() -> guards.Guard | None:
 
 
 async def _wait_for(future: concurrent.futures.Future[None]) -> None:
+    # Without the shield, cancelling one waiter would cancel the future for all of them.
     await asyncio.shield(asyncio.wrap_future(future))
 
 

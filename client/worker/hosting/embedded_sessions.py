@@ -103,6 +103,8 @@ class Sessions:
             await asyncio.gather(*(each.task for each in self._sessions), return_exceptions=True)
         finally:
             notice.cancel()
+            # A thread reports these later with a client of its own, which cannot reach a test's
+            # cluster. A cancelled session has also left its buffered and unreported leases.
             if self._children is not None:
                 for session in self._sessions:
                     left = session.held() if session.task.cancelled() else session.running()
@@ -127,6 +129,7 @@ class Sessions:
             session.request_stop(grace_ms)
 
     def _ended(self, work: asyncio.Task[None]) -> None:
+        # While it yields, no session may be running, but another can still begin.
         if self._yielding is None and all(each.task.done() for each in self._sessions):
             self._on_end(None if work.cancelled() else work.exception())
 
@@ -137,6 +140,7 @@ class Sessions:
         session = self._sessions[-1]
         children = self._children
         if children is not None and not session.stopping and children.have_newer_code():
+            # The program goes on, so there is no reason to interrupt the running jobs.
             session.request_stop(UNLIMITED_MS)
             self._yielding = asyncio.create_task(self._yield_to(children))
             return False

@@ -34,6 +34,7 @@ class ExitDeadline:
 
     def within(self, seconds: float) -> None:
         """Require the process to end within this time."""
+        # The deadline only moves closer, so that a repeated signal cannot postpone the end.
         self._at_s = min(self._at_s, time.monotonic() + seconds)
 
     def suspend(self) -> None:

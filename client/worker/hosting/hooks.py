@@ -53,6 +53,8 @@ def kinds_of(value: Any) -> tuple[HookKind, ...]:
 async def call_hook(hook: Hook) -> Hook | None:
     """Call a hook in the worker's event loop. For a generator, return the rest of it as a hook."""
     rest = None
+    # Django refuses queries in an event loop, but no job is running that they could delay. With
+    # `SETTING_UP`, a module that the hook imports starts no second worker.
     with allowing_queries(), ContextValue(SETTING_UP, True):
         result = as_context_manager(hook())
         if isinstance(result, ContextDecorator | AsyncContextDecorator):  # unlike a returned pool
@@ -60,6 +62,7 @@ async def call_hook(hook: Hook) -> Hook | None:
             is_async = hasattr(block, "__aenter__")
             result = block.__aenter__() if is_async else block.__enter__()
             rest = partial(block.__aexit__ if is_async else block.__exit__, None, None, None)
+            # `lifespan` logs a failed shutdown hook by this name.
             vars(rest)["__name__"] = getattr(hook, "__name__", hook)
     if inspect.isawaitable(result):
         with ContextValue(SETTING_UP, True):
@@ -75,6 +78,7 @@ async def between_hooks(
 ) -> AsyncIterator[None]:
     """Run a block in place of a worker. Raises what a hook raises, once all are closed."""
     async with AsyncExitStack() as generators, AsyncExitStack() as stopping:
+        # They are registered first, so that they also run if a start-up hook fails.
         for hook in shutdown:
             stopping.push_async_callback(call, hook)
         for hook in startup:
@@ -94,5 +98,6 @@ def _mark(function: H, kind: HookKind) -> H:
         inspect.signature(function).bind()
     except TypeError:
         raise TypeError(f"the hook {name!r} must take no arguments") from None
+    # `discovery` finds hooks by this mark, so only the modules that a worker serves contribute any.
     setattr(function, _MARK, (*kinds_of(function), kind))
     return function

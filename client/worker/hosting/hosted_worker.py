@@ -36,7 +36,9 @@ class HostedWorker(Worker):
     def set_host(self, *, is_embedded: bool, created_tick: int) -> None:
         """Say whether it shares its process with the application, and when its set-up began."""
         self.is_embedded = is_embedded
+        # An embedded worker's client is made from the settings of the program's own client.
         self._has_programs_address = is_embedded
+        # An `app.stop()` during the imports, before this object existed, must stop it too.
         self._created_tick = created_tick
 
     def observe(self, probe: Probe | None) -> None:
@@ -65,6 +67,7 @@ class HostedWorker(Worker):
         had_left = not self._relays_outboxes
         self._relays_outboxes = True
         if had_left and session is not None and not session.task.done():
+            # `Worker._start` has passed the point at which it starts the relays.
             running = ExitStack()
             session.task.add_done_callback(lambda _: running.close())
             self._start_relays(running)

@@ -25,9 +25,11 @@ async def start_up(hooks: Sequence[Hook], closing: list[Hook], hint: str = "") -
         try:
             with explaining_delay(activity, "call the task's function directly", hint):
                 rest = await call_hook(hook)
+            # The caller owns the list, so it can close these even if a later hook fails.
             if rest is not None:
                 closing.append(rest)
         except (Exception, SystemExit) as error:
+            # A task group wraps the real error in a group, whose own text names no cause.
             detail = f"the start-up hook {_name(hook)} failed: {summary(leaves(error)[0])}"
             raise WorkerStartError(detail) from error
 

@@ -61,6 +61,8 @@ class Abandoned(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, leases: Iterable[Lease], connection: ConnectionSettings) -> Abandoned:
         """Sort leases by their report. One that is lost has none, and any beyond a batch expire."""
+        # A timeout must count as a failed attempt. A job that was only cut off is released, and
+        # uses none.
         errors = [(lease.id_and_token, lease.context.loss) for lease in leases][:MAX_BATCH]
         return cls(
             {name: str(value) for name, value in connection.as_environment().items()},
@@ -74,6 +76,8 @@ class Abandoned(msgspec.Struct, frozen=True):
         ca_file = self.access[CA_FILE_VARIABLE] or None
         failures = [Failure(x.execution_id, x.token, timeout="stopped") for x in self.timed_out]
         try:
+            # The worker's code may have chosen another cluster than this process's environment
+            # names.
             connection = resolve(
                 self.access[URLS_VARIABLE], key, ca_file=ca_file, use_environment=False
             )
@@ -129,6 +133,7 @@ class SupervisorLink:
 
     def send(self, status: Status | None) -> None:
         """Notify the supervisor, if it is alive; from any thread. None is a sign of life."""
+        # The event loop and the deadline's thread both send, and their lines must not mix.
         with contextlib.suppress(OSError), self._lock:
             self._socket.sendall((b"" if status is None else msgspec.json.encode(status)) + b"\n")
 
@@ -139,6 +144,7 @@ class SupervisorLink:
                     self.on_relay()
                 else:
                     self.on_hurry()
+        # The supervisor has died. A signal starts the same drain as its own request would have.
         interrupts.terminate_self()
         time.sleep(drain_ms / 1_000 + EXIT_S)
         os._exit(1)  # nobody is left to kill a process that hangs

@@ -70,6 +70,7 @@ def summary(error: BaseException) -> str:
     return ": ".join(filter(None, (location_of_error(error), type(error).__name__, message)))
 
 
+# The directory is read once, because a task may change it later.
 @functools.cache
 def _start_directory() -> str:
     return os.path.join(os.getcwd(), "")
@@ -97,6 +98,7 @@ def running_directories() -> list[str]:
 
 def _directories(files: Iterable[object]) -> list[str]:
     own = [file for file in files if isinstance(file, str) and _is_user_file(file)]
+    # The current directory always counts, because a worker looks for its modules there first.
     return sorted({os.getcwd(), *(os.path.dirname(os.path.abspath(file)) for file in own)})
 
 
@@ -111,6 +113,8 @@ class SourceWatcher:
         for directory in set(directories) - self._seen.keys():
             files = _scan(directory)
             now_ns = time.time_ns()
+            # Such a file is left out, so `changed` finds it as new. A time in the future does not
+            # count, because it comes from another clock and not from an edit.
             self._seen[directory] = {
                 path: stamp for path, stamp in files.items() if not imported_ns < stamp[0] <= now_ns
             }

@@ -79,8 +79,10 @@ class ChildWorkers:
         self._marker: str | None = None
         self._seen: _Children | None = None
         with suppress(FileNotFoundError):  # there is no writable temporary directory
+            # The name is random, because other users can create files in this directory.
             self._marker = os.path.join(tempfile.gettempdir(), f"timeball-{secrets.token_hex(16)}")
             _own_markers.add(self._marker)
+            # Inherited markers stay in the list, so that every ancestor sees a new worker.
             os.environ[key.variable] = os.pathsep.join([*_markers(key), self._marker])
 
     def close(self) -> None:
@@ -104,6 +106,7 @@ class ChildWorkers:
         if children is None or children == self._seen:
             return False
         self._seen = children
+        # A child with the same code, such as a web server's process, is no reason to yield.
         return _has_source_changed(children.started_ns if children.are_running else time.time_ns())
 
     async def wait_until_gone(self) -> None:

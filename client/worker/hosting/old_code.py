@@ -51,9 +51,11 @@ class OldCodeCheck:
             asyncio.get_running_loop().call_later(_CELL_S, self._warn_in_worker)
 
     def _outdated(self) -> frozenset[str]:
+        # The copy is needed because a cell's thread may be adding to the set.
         return self._tasks.intersection(DEFINED_IN_CELLS.get(self._app, set()).copy())
 
     def _note_enqueue(self) -> None:
+        # A job's own enqueue comes from no cell, so its warning would appear in the wrong one.
         if not self._has_enqueued and self._outdated() and calling_execution() is None:
             self._has_enqueued = True
             soon_or_at_exit(self._warn_of_enqueue, _CELL_S)

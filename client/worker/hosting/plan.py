@@ -80,6 +80,7 @@ class WorkerPlan:
     """
 
     def __init__(self, settings: WorkerSettings, connection: ConnectionSettings) -> None:
+        # It is taken before the imports, so that an `app.stop()` during them is not lost.
         self.created_tick = settings.began_tick or next(TICKS)
         sources = [settings.tasks] if isinstance(settings.tasks, App) else settings.tasks
         self._settings = settings
@@ -91,6 +92,7 @@ class WorkerPlan:
         )
         is_by_name = all(isinstance(each, str) for each in sources)
         self._imports_script = is_by_name and any(imported_name(x) != x for x in SCRIPTS)
+        # The imports come first, because a module may call `configure` or set the environment.
         self.connection = program.choose_cluster(connection)
         self.tasks = program.tasks_of(settings.queues)
         self.functions = {task.name: task.function for task in self.tasks}
@@ -99,6 +101,7 @@ class WorkerPlan:
         self._periodic = periodic_tasks(self.tasks, program.modules)
         # Only now, because an import may load `.env`.
         self.declares_schedules = _declares_schedules(settings.schedules)
+        # Only the arguments can contradict each other. The variable just turns the pruning off.
         if settings.prune and settings.schedules is False:
             raise WorkerStartError("a worker that declares no schedules cannot prune them")
         self.slots = _slots_by_queue(settings.concurrency, {task.queue for task in self.tasks})
@@ -107,6 +110,7 @@ class WorkerPlan:
         )
         self.startup = [*settings.on_startup, *program.startup]
         self.shutdown = [*settings.on_shutdown, *program.shutdown]
+        # The rest of a generator, after its `yield`, is a shutdown hook too.
         self.has_shutdown = bool(self.shutdown) or any(map(is_generator, self.startup))
         self.schedule_names = self._periodic.names if self.declares_schedules else set()
 

@@ -54,6 +54,7 @@ def forget(stop: Callable[[], None]) -> None:
     _workers.pop(stop, None)
 
 
+# The cache registers the callback only once, however many workers start.
 @functools.cache
 def _register() -> None:
     # Unlike `atexit`, this runs while jobs can still use thread pools.
@@ -70,6 +71,7 @@ def _on_main_thread_end() -> None:
         return
     # This thread must wait no longer: another one may be waiting for it to end.
     try:
+        # It is no daemon, so Python waits for it while it drains the workers.
         threading.Thread(target=_outlast_program, name="timeball-end").start()
     except RuntimeError:  # Python 3.12.0 to 3.12.2 start no thread now, so no job could run
         _stop_all()
@@ -96,6 +98,7 @@ def _outlast_program() -> None:
 
 
 def _stop_and_warn() -> None:
+    # They are listed first, because a worker that stops is removed from `_workers`.
     threads = _hook_threads()
     _stop_all()
     if (thread := _first_to_go_on(threads)) is not None:

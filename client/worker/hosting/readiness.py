@@ -40,6 +40,7 @@ async def log_readiness(session: Session, name: str, cluster: ConnectionSettings
             break
         except TimeoutError:
             notice_s = _NOTICE_INTERVAL_S
+            # The cluster responds, so the advice on its address below would mislead.
             if session.registration.connected.is_set():
                 log.info("worker %s is not ready yet: %s", name, why_not_ready(session))
             else:

@@ -34,6 +34,7 @@ class Recycler:
             context.stop()  # with this, the cancellation below counts as a release
             raise ExecutionCancelled
         self._started += 1
+        # Claims stop when the last job starts, so that no further one is fetched while it runs.
         if self._started == self._max_jobs:
             self._reach(f"it has started its limit of {self._max_jobs} jobs")
         try:

@@ -153,6 +153,7 @@ def run_worker(
     )
     connection = resolve(urls, api_key, api_key_file, ca_file, urls_later=True)
     configure_logging(log_format, log_level, tracebacks)
+    # As a container's first process, it must collect orphans. That forks, so no thread may run yet.
     reap_orphans()
     if (link := SupervisorLink.inherited(timeouts.drain_ms)) is not None:
         _work_supervised(settings, connection, hosting, link)
@@ -161,6 +162,8 @@ def run_worker(
     with ExitStack() as stack:
         if health:
             stack.enter_context(closing(supervisor.serve_health(health)))
+        # `resumes` means that this process had a stuck task, and has run `exec` to become a
+        # supervisor.
         if processes > 1 or hosting.recycles or reload or supervisor.resumes:
             _supervise(supervisor)
         else:
@@ -266,8 +269,11 @@ def _work_supervised(
         link.send(Status("ready", directories=source_directories() if reload else []))
 
     async def work(plan: WorkerPlan) -> None:
+        # With `reload`, code that the cluster knows as superseded is an undone edit, and not an old
+        # worker, so it applies at once.
         async with plan.open_worker(force_declarations=reload and is_first) as worker:
             worker.declarer.prunes &= is_first  # a replacement may have older code than others
+            # One relay is enough. The supervisor passes it on if the first slot ends for good.
             if link.slot > 1:
                 worker.leave_outboxes()
             await process.run(worker, plan.startup, plan.shutdown, started)
@@ -279,6 +285,7 @@ def _work_supervised(
             plan = WorkerPlan(settings, connection)
             if hosting.recycles:
                 recycler = Recycler(hosting.max_jobs, hosting.max_memory_bytes, process.recycle)
+                # It is outermost, so that a job which it releases reaches no other middleware.
                 plan.middleware.insert(0, recycler)
             if reload:  # a start-up hook may hang
                 link.send(Status("starting", directories=source_directories()))
@@ -296,6 +303,7 @@ def _worker_process(
     parent: SupervisorLink | Supervisor, hosting: _Hosting, probe: Probe | None
 ) -> Iterator[WorkerProcess]:
     """Prepare this process for a worker, and log the cause of an error that ends it."""
+    # By default glibc keeps large freed blocks, so each thread would hold copies of large values.
     if not is_malloc_configured():
         return_large_blocks(min_bytes=8 * 1024 * 1024)
     with closing(WorkerProcess(parent, hosting.timeouts, probe)) as process:

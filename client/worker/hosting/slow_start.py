@@ -30,6 +30,7 @@ def explaining_delay(activity: str, remedy: str, hint: str = "") -> Iterator[Non
     has_waited = False
     callers = len(stack_of(thread)) - 3  # all but `__enter__`, this generator and `stack_of`
 
+    # The callers' frames are skipped: the line that starts the worker is not the one that blocks.
     def line() -> str:
         return location_in(each for each in stack_of(thread)[callers:] if _is_application(each[0]))
 
@@ -47,6 +48,7 @@ def explaining_delay(activity: str, remedy: str, hint: str = "") -> Iterator[Non
             where = line()  # none while an async hook awaits
             _warn(f"this process is still {activity}" + (where and f", at {where}{hint}"))
 
+    # A timer of the event loop would not run while an import or a plain hook blocks.
     threading.Thread(target=watch, name="timeball-start", daemon=True).start()
     guards.BEFORE_WAIT.append(before_wait)
     try:

@@ -64,6 +64,8 @@ def warn_if_in_pool() -> None:
     """Warn if a process of a pool starts a worker. A web server's processes have other names."""
     name = multiprocessing.current_process().name
     script = getattr(sys.modules.get("__mp_main__"), "__name__", "")
+    # While a spawned process imports the script, it does not know its parent yet. Only the fork
+    # server also still has the default name.
     is_importing = script == "__mp_main__" and multiprocessing.parent_process() is None
     is_fork_server = is_importing and name == "MainProcess"
     if is_fork_server or "PoolWorker" in name:
@@ -77,6 +79,7 @@ def warn_if_in_pool() -> None:
 def warn_if_uwsgi_forks() -> None:
     """Warn if uWSGI loads the application before it forks. Only its processes have this module."""
     uwsgi: Any = sys.modules.get("uwsgi")
+    # An id other than 0 means that the fork has already happened, as with `lazy-apps`.
     if not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() or uwsgi.mule_id():
         return
     if uwsgi.masterpid() or uwsgi.numproc > 1:
@@ -143,6 +146,7 @@ class BacklogCheck:
                     if slots.running:
                         await asyncio.sleep(_RELEASE_S)
                         slots = await client.queue_slots(queue)
+                    # A running job shows another worker, which will take the due ones too.
                     if not slots.running:
                         due += slots.usable_slots
         if due:

@@ -32,6 +32,7 @@ async def log_stuck_jobs(session: Session, client: Client) -> None:
             findings = (await client.findings()).findings
             took_s = clock() - began_s
             for finding in findings:
+                # The texts are no part of the key, because their counts and durations change.
                 key = finding.subject, finding.id, finding.cause, finding.stuck_in
                 if key not in seen_s and _is_to_log(finding, session):
                     log.warning("%s: %s", finding.title, finding.detail)

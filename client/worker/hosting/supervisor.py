@@ -182,6 +182,7 @@ class Supervisor:
         handover = os.environ.pop(_HANDOVER_VARIABLE, None)
         self.resumes = handover is not None
         """Whether this process was a worker, and has handed over to itself."""
+        # The command, environment and directory are saved now, before the tasks can change them.
         self._command = [sys.executable, *sys.orig_argv[1:]]
         os.environ.setdefault(INDEX_VARIABLE, "0")  # this process may be the only worker
         self._environment = dict(os.environ)
@@ -218,6 +219,7 @@ class Supervisor:
     def take_over(self) -> None:
         """Prepare to replace this process, whose code has worked."""
         self._code_works = True
+        # A process of generation 0 would prune schedules, and log the banner, once more.
         self._generation = max(self._generation, 1)
 
     def hand_over(self, abandoned: Abandoned) -> NoReturn:
@@ -226,6 +228,7 @@ class Supervisor:
         self._stopping = True  # start no other process
         processes = [(x.popen.pid, x.link.fileno(), x.retiring, x.last) for x in self._processes()]
         ours, theirs = socket.socketpair()  # not the environment, since it contains the API key
+        # Nothing reads before `exec`, so a message that is too large must fail rather than block.
         ours.setblocking(False)
         ours.sendall(msgspec.msgpack.encode(_Handover(processes, self._spared, abandoned, health)))
         for descriptor in (theirs.fileno(), *(process[1] for process in processes)):
@@ -256,6 +259,7 @@ class Supervisor:
                 self._retiring.append(process)
             else:
                 self._slots[0].process = process
+        # The stuck handlers' programs must have ended before their jobs are reported and retried.
         for pid in self.kill_strays():
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(pid, 0)
@@ -275,6 +279,8 @@ class Supervisor:
                         self._tend(slot)
                     self._retiring = [one for one in self._retiring if self._poll(one) is None]
                     while self._reports:
+                        # A report blocks for seconds in an outage, while other processes need
+                        # supervision.
                         reporting.create_task(asyncio.to_thread(self._reports.pop().report))
                     if self.health is not None:
                         self._publish(self.health)
@@ -303,6 +309,8 @@ class Supervisor:
             timer.cancel()
             for process in steady:
                 loop.remove_reader(process.link.fileno())
+                # The rest counts as the polls that it has replaced, but a suspension of this
+                # process does not.
                 process.silent_polls += round(min(time.monotonic() - began_s, REST_S) / POLL_S)
 
     def _publish(self, health: HealthServer) -> None:
@@ -348,6 +356,7 @@ class Supervisor:
         process = slot.process
         now_s = time.monotonic()
         if process is not None:
+            # Slot 1 relays by itself. A new process of a later slot must be told each time.
             if slot is self._slots[0] and slot.number > 1 and not self._stopping:
                 process.ask_to_relay()
             if (code := self._poll(process)) is not None:
@@ -398,6 +407,7 @@ class Supervisor:
             log.error("process %d did not stop in time: killing it", pid)
             process.popen.send_signal(signals.KILL)
             process.kill_s = float("inf")
+        # A process that is still starting has no leases, and an import may hold the GIL for long.
         elif process.last is not None and process.silent_polls * POLL_S >= self._silence_s:
             log.error("process %d has not responded for %g s: killing it", pid, self._silence_s)
             process.popen.send_signal(signals.KILL)

@@ -36,6 +36,7 @@ async def stop_when_empty(session: Session, client: Client, worker: str) -> None
             break
         before = finished
         finished = sum(one.slots.finished for one in session.fetchers.values())
+        # A short job may have run entirely between two checks, and may have created more.
         has_worked = finished != before or _is_working(session)
         empty_checks = 0 if left is None or has_worked else empty_checks + 1
     else:  # the queues are empty, and no error has ended the checks
@@ -48,6 +49,7 @@ async def stop_when_empty(session: Session, client: Client, worker: str) -> None
 
 async def log_when_empty(session: Session, client: Client, worker: str) -> None:
     """Say once that the worker waits, after the jobs that were due at its start."""
+    # A declaration may create a run that is due at once.
     await session.declarer.wait_until_settled()
     while not session.stopping:
         try:
@@ -77,6 +79,7 @@ async def _left_if_empty(session: Session, client: Client, worker: str) -> list[
         if (left := slots.left) is not None:
             kinds = {
                 "waiting": left.waiting,
+                # `planned` is the next runs of schedules, which are no jobs that the worker leaves.
                 "due later": left.later - left.planned,
                 "due but held back": left.due,
             }

@@ -36,6 +36,8 @@ if sys.platform == "win32":
 
         def close(self) -> None:
             if self.locked_file is not None:
+                # The lock ends before the port, which another user could take as soon as it is
+                # free.
                 files.unlock(self.locked_file)
                 os.close(self.locked_file)
                 self.locked_file = None
@@ -44,12 +46,14 @@ if sys.platform == "win32":
     def listen(name: str) -> Listener:
         """Listen on a free port, and write its file."""
         listener = Listener()
+        # Windows would otherwise let another socket bind this port, and receive the secret.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
         listener.bind((_LOOPBACK, 0))
         listener.listen()
         listener.secret = secrets.token_hex(16).encode()
         file = files.open_descriptor(name, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         os.write(file, b"%d %s" % (listener.getsockname()[1], listener.secret))
+        # The lock comes last, because a client that sees it expects a complete file.
         files.lock(file, shared=False, wait=True)
         listener.locked_file = file
         return listener
@@ -63,7 +67,10 @@ if sys.platform == "win32":
             try:
                 sock.settimeout(_CONNECT_S)
                 has_failed = sock.connect_ex((_LOOPBACK, int(port)))
+                # The node may have ended since the first check, and another user have its port.
                 _require_listener(file.fileno())
+                # The lock shows a living node. Callers take this error for a busy one, and so
+                # launch no other.
                 if has_failed:
                     raise BlockingIOError(errno.EAGAIN, "its backlog is full")
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -125,5 +132,6 @@ if sys.platform == "win32":
             protocol = cast(asyncio.Protocol, self._factory())
             self._transport.set_protocol(protocol)
             protocol.connection_made(self._transport)
+            # A client does not wait after the secret, so its request may be in the same read.
             if rest := self._received[length:]:
                 protocol.data_received(rest)

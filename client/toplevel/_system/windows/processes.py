@@ -114,6 +114,7 @@ if sys.platform == "win32":
     def inherited_sockets(count: int) -> list[int]:
         """Return the descriptors of the sockets of `start_with_sockets`."""
         shared = sys.stdin.buffer.read()
+        # `socket.share` returns a structure of a fixed size, so no separator is needed.
         size = len(shared) // count
         parts = (shared[index * size : (index + 1) * size] for index in range(count))
         return [socket.fromshare(part).detach() for part in parts]
@@ -129,6 +130,7 @@ if sys.platform == "win32":
     def _stop_event(pid: int) -> str:
         return rf"Local\timeball-stop-{pid}"
 
+    # The cache makes this run once in a process, however many callers ask for stop signals.
     @functools.cache
     def receive_stop_requests() -> None:
         """Raise SIGTERM for each `request_stop`, and at the end of `PARENT_VARIABLE`'s process."""
@@ -145,6 +147,7 @@ if sys.platform == "win32":
             kernel.SetEvent(event)
 
         _in_thread(forward_requests)
+        # The variable is removed, so that this process's own children do not inherit it.
         if parent_id := os.environ.pop(PARENT_VARIABLE, ""):
             _in_thread(functools.partial(wait_for_parent, int(parent_id)))
 
@@ -179,6 +182,7 @@ if sys.platform == "win32":
         """
         end_s = time.thread_time() + limit_s
 
+        # The timer ticks in wall time, so each tick checks how much CPU time the thread has used.
         def on_tick(*_: object) -> None:
             nonlocal end_s
             if time.thread_time() > end_s:

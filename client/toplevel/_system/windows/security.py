@@ -54,6 +54,7 @@ if sys.platform == "win32":
 
     def create_private(directory: Path) -> None:
         """Create a directory together with its access list, unless it exists."""
+        # A list that is set afterwards would leave a moment in which other users can enter.
         with _private_descriptor() as descriptor:
             attributes = _Attributes(ctypes.sizeof(_Attributes), descriptor, False)
             is_created = kernel.CreateDirectoryW(os.fspath(directory), byref(attributes))
@@ -73,6 +74,8 @@ if sys.platform == "win32":
                 raise error_of(directory, code)
             if not is_private(directory):  # Wine has added the parent's entries again
                 security.SetFileSecurityW(os.fspath(directory), _ACCESS_LIST, descriptor)
+        # A file system without access lists may accept the calls above and ignore them. A
+        # directory's node has no API keys, so this list is its only protection.
         if not is_private(directory):
             reason = "its file system cannot keep other users out; choose a drive with NTFS"
             raise OSError(errno.ENOTSUP, reason, os.fspath(directory))
@@ -80,6 +83,7 @@ if sys.platform == "win32":
     @contextmanager
     def _private_descriptor() -> Iterator[c_void_p]:
         """Yield a security descriptor that admits only the trusted users, also to new files."""
+        # "P" blocks the parent's entries, "OICI" passes ours on, and "FA" is full access.
         text = "D:P" + "".join(f"(A;OICI;FA;;;{each})" for each in sorted(_trusted()))
         descriptor = c_void_p()
         parse = security.ConvertStringSecurityDescriptorToSecurityDescriptorW
@@ -104,6 +108,7 @@ if sys.platform == "win32":
             kernel.LocalFree(descriptor)
 
     def _admitted_by(entries: c_void_p) -> set[str]:
+        # To Windows, a missing list grants everything, whereas an empty one grants nothing.
         if not entries:
             return {_EVERYONE}
         admitted = set()
@@ -111,6 +116,8 @@ if sys.platform == "win32":
         index = 0
         while security.GetAce(entries, index, byref(entry)) and entry.value:
             kind = ctypes.c_ubyte.from_address(entry.value).value
+            # Other kinds of entry may have their SID elsewhere, so they count as the worst case. A
+            # denial only takes rights away, so it is safe to ignore.
             if kind != _DENIES:
                 admitted.add(_text_of(entry.value + _SID_OFFSET) if kind == _ALLOWS else _EVERYONE)
             index += 1

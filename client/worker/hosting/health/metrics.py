@@ -40,6 +40,7 @@ class ProcessCounters(msgspec.Struct):
         """Return the counts of a task, which start at zero."""
         tasks = self.queues.setdefault(queue, {})
         if task not in tasks:
+            # Each task adds over twenty series to every scrape, so their number is bounded.
             if sum(map(len, self.queues.values())) >= MAX_TASKS:
                 task = OTHER
             tasks.setdefault(task, TaskCounts())
@@ -69,6 +70,7 @@ class ProcessCounters(msgspec.Struct):
             for queue, task, counts in self._tasks()
             for outcome, count in zip(OUTCOMES, counts.outcomes, strict=False)
         )
+        # A series starts at 0, or Prometheus would not see its first increase.
         restarts = (("", {"reason": x}, self.restarts.get(x, 0)) for x in RESTART_REASONS)
         return (
             family("jobs_total", "counter", "Attempts that have ended, by outcome.", jobs)

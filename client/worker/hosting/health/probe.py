@@ -64,8 +64,10 @@ class Probe:
             for queue, served in queues.items():
                 for task in served.tasks or (OTHER,):
                     self._counters.of(queue, task)
+        # The registration is the readiness check of the cluster, and by default is too rare for it.
         session.registration.interval_ms = session.registration.timeout_ms = _CONTACT_MS
         self._beat()
+        # This comes last: another thread that sees the session must not see a beat that is stale.
         self._session = session
 
     def count_outcome(self, lease: Lease, outcome: Outcome) -> None:
@@ -101,6 +103,7 @@ class Probe:
     def report(self) -> Report:
         with self._lock:
             counters = self._counters
+            # The server adds up differences, so its totals survive the replacement of a process.
             self._counters = ProcessCounters()
         if (session := self._session) is None:
             return Report(counters=counters)

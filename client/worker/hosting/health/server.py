@@ -43,6 +43,7 @@ class HealthServer:
         else:
             listener = socket.socket(fileno=source[0])
             self._totals = source[1]
+            # `save` has set this for `exec`. A child that inherited the socket would keep the port.
             listener.set_inheritable(False)
         self._http = _Server(listener, self)
         threading.Thread(
@@ -97,6 +98,7 @@ class HealthServer:
             own = self.probe.report()
             # A report has only what was counted since the last one.
             self._totals.add(own.counters)
+        # A process with a stuck task supervises its replacement, whose condition then counts.
         conditions, reports = self._supervised or ([own.condition], [])
         return conditions, [own, *reports]
 
@@ -147,6 +149,7 @@ class _Server(ThreadingTCPServer):
 
     def __init__(self, listener: socket.socket, health: HealthServer) -> None:
         super().__init__(listener.getsockname(), _Handler, bind_and_activate=False)
+        # The base class always makes a socket of its own, but ours may come from before `exec`.
         self.socket.close()
         self.socket = listener
         self.health = health
