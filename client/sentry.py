@@ -114,6 +114,7 @@ class _ChildEvent(NamedTuple):
 
 class _Observer:
     def wrap(self, handler: HandlerSpec) -> HandlerSpec:
+        # `setup_once` cannot be undone, but a later `init` may leave this integration out.
         if _integration() is None:
             return handler
         wrapper = {"loop": _await, "thread": _call, "process": _call_in_process}[handler.run_in]
@@ -125,6 +126,8 @@ class _Observer:
         with capture_internal_exceptions():
             note = context.notes.get(_NOTE)
             if isinstance(note, Context):
+                # The handler's context has its scope,
+                # with the tags and breadcrumbs that it has set.
                 note.copy().run(_capture, context, error, None)
             else:
                 with _scope_of(context):
@@ -146,6 +149,7 @@ def _integration() -> Any:
 def _propagate(headers: dict[str, str]) -> None:
     if _integration() is not None and (parent := sentry_sdk.get_traceparent()):
         headers[SENTRY_HEADERS["sentry-trace"]] = parent
+        # Baggage that is already there belongs to the trace that has just been replaced.
         headers.pop(SENTRY_HEADERS["baggage"], None)
         if baggage := sentry_sdk.get_baggage():
             headers[SENTRY_HEADERS["baggage"]] = baggage
@@ -156,6 +160,7 @@ def _drop_logged_failure(event: Any, hint: Any) -> Any:
     record = hint.get("log_record") if hint else None
     if record is None or _integration() is None:
         return event
+    # These failures reach `_Observer`, which sends only final ones. The log has every attempt.
     of_django = record.name in _DJANGO_LOGGERS and CURRENT.get(None) is not None
     return None if of_django or OBSERVED.keys() <= vars(record).keys() else event
 
@@ -224,6 +229,7 @@ def _scope_of(context: ExecutionContext) -> Iterator[None]:
             client = sentry_sdk.get_client()
             if client.is_active():
                 _mask_telemetry(client.options)
+            # The new scope is a copy of the worker's, whose breadcrumbs are not about this job.
             scope.clear_breadcrumbs()
             sentry_sdk.continue_trace(
                 {name: stored[ours] for name, ours in SENTRY_HEADERS.items() if ours in stored}
@@ -260,6 +266,7 @@ def _call_in_process(handler: Handler, context: ExecutionContext) -> object:
         try:
             return handler(context)
         except BaseException as error:
+            # A durable task suspends by raising, which is no failure.
             if not context.suspending:
                 with capture_internal_exceptions():
                     context.notes[_NOTE] = _child_event(original_error(error))
@@ -278,6 +285,7 @@ def _child_event(error: BaseException) -> _ChildEvent:
             event["user"] = scope._user
     event["breadcrumbs"] = {"values": list(sentry_sdk.get_isolation_scope()._breadcrumbs)}
     pickled = b""
+    # The event is complete without the exception, which only the worker's filters look at.
     with suppress(Exception):
         pickled = pickle.dumps(error)
     return _ChildEvent(serialize(dict(event)), pickled)
@@ -340,6 +348,7 @@ def _describe(context: ExecutionContext, event: Any, _hint: Any) -> Any:
         details["payload"] = masked_payload(payload)
     if sensitive or not allowed:
         for frame in _frames_of(event):
+            # Local variables hold the arguments, also under other names and in derived forms.
             frame.pop("vars", None)
     if masker is not None:
         _mask(masker, event)

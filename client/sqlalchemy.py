@@ -25,10 +25,12 @@ def add_tables(metadata: sa.MetaData, dialect: str) -> None:
     """
     require_dialect(dialect)
     is_sqlite = dialect == "sqlite"
+    # The types must be those of `create_tables`, or Alembic would propose to alter the columns.
     int64 = sa.Integer() if is_sqlite else sa.BigInteger()
 
     def add(name: str, *parts: Any) -> None:
         if name not in metadata.tables:
+            # Timeball's statements name no schema, so the metadata's default must not apply.
             sa.Table(name, metadata, *parts, schema=sa.BLANK_SCHEMA)
 
     def key(name: str, kind: Any, *default: Any) -> sa.Column[Any]:
@@ -57,6 +59,7 @@ def add_tables(metadata: sa.MetaData, dialect: str) -> None:
         sa.Index(unique, "row_key", unique=True)
         if is_sqlite
         else sa.UniqueConstraint("row_key", name=unique),
+        # `conv` exempts a name from the metadata's naming convention.
         sa.Index(conv("timeball_outbox_state"), "state", "id"),
     )
     add(

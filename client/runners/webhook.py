@@ -96,6 +96,7 @@ class WebhookRunner:
         self._url = parse_url(url)
         self._extra = dict(extra_headers or {})
         check_headers(self._extra)
+        # A 2xx status is a success, and 429 and 503 ask for a later retry, so none can be fatal.
         wrong = sorted(code for code in fatal if not 300 <= code <= 599 or code in SLOW_DOWN)
         if wrong:
             raise ValueError(
@@ -119,6 +120,7 @@ class WebhookRunner:
             connector=aiohttp.TCPConnector(
                 limit=self._throttle.max_window, ssl=self._trust, force_close=True
             ),
+            # All jobs share this session, so one job's cookies would be sent with the others.
             cookie_jar=aiohttp.DummyCookieJar(),
             trust_env=False,
             auto_decompress=False,
@@ -134,14 +136,18 @@ class WebhookRunner:
         import aiohttp
 
         delivery = context.delivery
+        # A task's job would succeed here although its function has not run, so this warns.
         self._tasks.check(delivery)
         body = payload_json(delivery.payload)
         request_headers = {
             **self._extra,
             **headers(delivery),
             "Content-Type": "application/json",
+            # The session does not decompress, and the body becomes the result as it arrives.
             "Accept-Encoding": "identity",
         }
+        # At the job's timeout the cluster may deliver it again.
+        # This earlier limit keeps two attempts from overlapping, and leaves time for the report.
         attempt_ms = attempt_timeouts(delivery.timeout_ms, None, 0).run_ms
         by_ms = None if attempt_ms is None else loop_ms() + attempt_ms
         await self._wait_for_slot(by_ms)
@@ -178,6 +184,7 @@ class WebhookRunner:
             status = response.status
             location = response.headers.get("Location", "")
             if cut:
+                # The rest of the body may be endless, so it is not drained.
                 response.close()
         if status in SLOW_DOWN:
             log.warning(
@@ -196,9 +203,12 @@ class WebhookRunner:
 
     async def _wait_for_slot(self, by_ms: int | None) -> None:
         """Wait until the throttle allows a request. Raises `ServerBusy` if not before `by_ms`."""
+        # A number is the rest of a pause. None means that only the end of a request frees a slot.
         while (wait_ms := self._throttle.wait_ms(loop_ms())) != 0:
             left_ms = None if by_ms is None else by_ms - loop_ms()
             if left_ms is not None and left_ms <= (wait_ms or 0):
+                # This is a `RetryLater`,
+                # so the job comes back after the pause instead of timing out in it.
                 raise ServerBusy(
                     wait_ms or self._retry_after_ms,
                     "request not sent: the server is being given time to recover from overload",

@@ -45,6 +45,8 @@ def is_directory(url: str) -> bool:
 def parse_directory(url: str) -> str:
     """Return a directory's address with its real, absolute path. Raises ValueError."""
     path = url.removeprefix(SCHEME).strip()
+    # `dir://data` looks like a URL with a relative path, but would name `/data`.
     if not path or not path.isprintable() or re.match("//[^/]", path):
         raise ValueError(f"{url!r} names no directory; write dir:data/jobs or dir:/var/lib/jobs")
+    # All spellings of a directory give one address, which a later `chdir` does not change.
     return SCHEME + os.path.realpath(os.path.expanduser(path))

@@ -62,6 +62,7 @@ def setting(name: str) -> Any:
 def time_zone() -> str | None:
     """Return the setting `TIME_ZONE`; None unless the settings are loaded, and state it."""
     settings = loaded_settings()
+    # Django's default is America/Chicago, which a project without the setting has not chosen.
     is_stated = settings is not None and settings.is_overridden("TIME_ZONE")
     return settings.TIME_ZONE if is_stated else None
 
@@ -71,6 +72,7 @@ def _backends() -> dict[str, Any]:
     settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not (settings.configured or os.environ.get(SETTINGS_VARIABLE)):
         return {}
+    # The first Timeball backend names the cluster of the process's client and of the outbox.
     return dict(sorted(getattr(settings, "TASKS", {}).items(), key=lambda x: x[0] != "default"))
 
 
@@ -98,6 +100,7 @@ def worker_backend(alias: str | None) -> Any:
                 kind = import_string(entry["BACKEND"])
             except ImportError as error:
                 raise ImproperlyConfigured(f"TASKS[{name!r}]: {error}") from error
+            # The backend is in a higher layer, so this module cannot import its class.
             if hasattr(kind, "worker_tasks"):
                 return kind(name, entry)
     return None
@@ -110,6 +113,7 @@ def is_django_task(value: object) -> bool:
 
 def needs_set_up(error: BaseException | None) -> bool:
     """Whether an import raised `error` because Django had not been set up."""
+    # Once Django is set up, the same errors are the project's own, and a set-up would not help.
     return not is_ready() and _has_class(error, _NOT_SET_UP)
 
 
@@ -148,6 +152,7 @@ def allowing_queries() -> Iterator[None]:
         yield
     finally:
         try:
+            # Jobs query in other threads, so the hook's connections would stay open unused.
             connections.close_all()
         finally:
             if not was_allowed:
@@ -167,6 +172,7 @@ def closing_connections() -> Iterator[None]:
 
 
 def _has_class(value: object, paths: tuple[str, ...]) -> bool:
+    # Names need no import of Django, and `type`, unlike `isinstance`, evaluates no lazy object.
     return any(f"{kind.__module__}.{kind.__name__}" in paths for kind in type(value).__mro__)
 
 
@@ -175,4 +181,5 @@ def _settings_of_manage_py() -> str | None:
         names = set(_NAMED_SETTINGS.findall(Path("manage.py").read_text("utf-8", "replace")))
     except OSError:
         return None
+    # A script that names several modules chooses one when it runs, which its text does not show.
     return names.pop() if len(names) == 1 else None

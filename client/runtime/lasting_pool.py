@@ -33,6 +33,7 @@ class LastingPool(ThreadPoolExecutor):
         self._late_lock = threading.Lock()
         self._late_work: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         self._idle_late_threads = threading.Semaphore(0)
+        # This counts the threads that may still be started, and the semaphore those that wait.
         self._free_late_threads = size
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
@@ -62,6 +63,7 @@ class LastingPool(ThreadPoolExecutor):
                     future.set_result(work())
                 except BaseException as error:  # noqa: BLE001 (the future raises it)
                     future.set_exception(error)
+            # An idle thread must not keep the arguments and the result of its last call alive.
             del item, future, work
             self._idle_late_threads.release()
         self._late_work.put(None)  # for the next thread

@@ -57,9 +57,12 @@ class Sources:
         is_new_application = not packages <= self._installed
         self._installed |= packages
         specs = {name: _variables(each).get("__spec__") for name, each in loaded.items()}
+        # A reload keeps the module but replaces its spec.
+        # The default is not None, because that is the spec of a script.
         new = [name for name, spec in specs.items() if self._specs.get(name, self) is not spec]
         result = self
         if any(self._sources.get(name) for name in new):
+            # Tasks that are already defined keep this object, because they still run the old code.
             result = Sources()
             result._specs = dict(self._specs)
             result._installed = set(self._installed)
@@ -67,6 +70,7 @@ class Sources:
         for name in new:
             result._specs[name] = specs[name]
             result._sources.pop(name, None)
+        # Modules that were skipped as libraries may belong to the new application.
         for name in loaded if is_new_application else new:
             if not result._sources.get(name) and (source := _read(name, self._installed)):
                 result._sources[name] = source
@@ -80,6 +84,7 @@ _last_seen = ("", 0, 0)
 def record_new_modules(module: str = "") -> None:
     """Read the modules that are new since the last call. `module` defines a task or a handler."""
     global _latest, _last_seen
+    # Each task's decorator calls this, so the scan of all modules is skipped if none is new.
     seen = module, id(_variables(sys.modules.get(module)).get("__spec__")), len(sys.modules)
     if seen != _last_seen:
         _latest = _latest.updated(module)
@@ -125,6 +130,7 @@ def _variables(module: object) -> dict[str, Any]:
 def _read(name: str, packages: frozenset[str] | set[str]) -> Source | None:
     if name.partition(".")[0] in _NEVER:
         return None
+    # The source serves only a digest, so an unreadable module must not fail a task's definition.
     with suppress(ImportError, OSError, ValueError):
         if variables := _variables(sys.modules.get(name)):
             file = variables.get("__file__")

@@ -42,6 +42,7 @@ def logging_in_background() -> Iterator[None]:
     finally:
         _of_thread.calls = None
         calls.put(None)
+        # The log may be blocked for good. The thread is a daemon, so it can be left behind.
         thread.join(_FLUSH_S)
 
 
@@ -50,6 +51,7 @@ def defer(call: Callable[[], object]) -> None:
     if _of_thread.calls is None:
         call()
     else:
+        # `MAX_WAITING` does not apply: this may be an action, such as replacing a stuck process.
         _of_thread.calls.put(call)
 
 
@@ -85,4 +87,5 @@ def _run(calls: _Calls) -> None:
             call()
         except Exception as error:  # noqa: BLE001 (a log filter must not end this thread)
             sys.excepthook(type(error), error, error.__traceback__)
+        # Its arguments, such as an error with its frames, must not live until the next call.
         del call

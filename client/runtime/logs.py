@@ -34,6 +34,7 @@ _STACK = re.compile(r'\n(?=(?:Traceback|Stack) \(most recent call last\):|  File
 
 def log_to_stderr(log_format: LogFormat, level: str, node: str | None = None) -> None:
     """Send this process's log records and Python warnings to standard error."""
+    # A plain handler would block the event loop when nobody reads standard error.
     handler = StderrHandler()
     handler.setFormatter(formatter(log_format, node))
     logging.basicConfig(level=level.upper(), handlers=[handler])
@@ -64,6 +65,8 @@ def extra_of(record: logging.LogRecord) -> dict[str, Any]:
     return {
         name: _as_data(value)
         for key, value in vars(record).items()
+        # A formatter adds `message`.
+        # Timeball's own marks, such as `_observed`, are not for readers.
         if key not in STANDARD_FIELDS and (name := str(key)) != "message" and name[:1] != "_"
     }
 
@@ -119,6 +122,7 @@ class TextFormatter(_Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as text."""
         head = " ".join(filter(None, (self._time(record), self._node, record.levelname)))
+        # The message of a stuck task contains its stack, which escaping would make one long line.
         message, *stacks = _STACK.split(record.getMessage(), maxsplit=1)
         stacks.append(self._traceback(record))
         lines = [f"{head} {record.name}: {message}{as_pairs(self._details(record))}"]

@@ -61,6 +61,7 @@ def report_to_test(text: str) -> None:
         try:
             warn_of_mistake(text)
         except UsageWarning as error:
+            # The caller may be a worker, which would swallow it. The fixture raises it at its end.
             test.error = test.error or error
 
 
@@ -86,6 +87,7 @@ def warn_of_mistake(
             raise
         if len(_warned) >= _MAX_REMEMBERED:
             _warned.clear()
+        # This is skipped if a filter has raised the warning, so that each such call fails.
         _warned[mistake] = warnings.filters
 
 

@@ -42,6 +42,7 @@ ON_CHANGE: WeakKeyDictionary[threading.Thread, Callable[[], None]] = WeakKeyDict
 
 def calling_execution() -> Any:
     """Return the running execution, or else the one that has given this thread work, or None."""
+    # A pool's thread does not inherit the context variables of the code that submits to it.
     return EXECUTION.get(None) or (IN_POOL.work and IN_POOL.work.context)
 
 
@@ -82,6 +83,7 @@ def watch_for_call(*, is_wait: bool) -> Watch | None:
     if (execution := EXECUTION.get(None)) is None:
         return None
     outer = WATCH.get()
+    # A new watch would restart the grace period at each inner call.
     return outer if outer and outer.execution is execution else Watch(execution, is_wait)
 
 
@@ -110,6 +112,8 @@ def result_of(future: futures.Future[T], *, may_cancel: bool = False) -> T:
     """Wait for a future. With `may_cancel`, a wait for another job that is given up cancels it."""
     if (check := periodic_check()) is not None:
         try:
+            # `futures.wait` does not count a cancelled future as done until its executor has
+            # noticed.
             while not futures.wait([future], SLICE_S).done and not future.cancelled():
                 check()
         finally:

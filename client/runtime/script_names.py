@@ -53,6 +53,7 @@ def importable_name(module: str) -> str | None:
     if spec is not None and spec.name not in SCRIPTS:  # python -m
         return str(spec.name)
     file = script.get("__file__")
+    # A name such as `<stdin>` is no file.
     if not file or file.startswith("<"):
         return None
     path = Path(file).absolute()
@@ -74,6 +75,7 @@ def module_here(module: str, qualname: str, script: str | None = None) -> str:
     `script` is the stored field of that name, if there is one.
     """
     if module not in SCRIPTS:
+        # An import by that name would run the script again, and define a second copy of the class.
         is_script = module not in sys.modules and module == importable_name("__main__")
         return "__main__" if is_script else module
     running = importable_name("__main__")

@@ -49,6 +49,7 @@ class StderrHandler(logging.StreamHandler[TextIO]):
         super().flush()
 
     def _write(self, text: str) -> None:
+        # A direct write would overtake the lines that wait, even if the stream has room now.
         if self._backlog is not None and self._backlog.add(text):
             return
         if not _has_room(self.stream, text):
@@ -90,6 +91,8 @@ class _Backlog:
         has_lines = True
         while has_lines:
             with suppress(OSError, ValueError):  # it is closed, so nothing can report that
+                # The line stays in the queue meanwhile,
+                # because `add` takes an empty one for the thread's end.
                 self._stream.write(self._lines[0])
                 self._stream.flush()
             with self._lock:

@@ -123,6 +123,7 @@ class _Threads:
             self.set_aside(attempt, -1)
 
 
+# A forked child has none of its parent's threads, so it must not count them.
 _threads = PerProcess(_Threads)
 
 
@@ -142,6 +143,7 @@ async def wait_in_thread(attempts: Sequence[StoreAttempt[Any]], limit_ms: int) -
     futures = [attempt.future for attempt in attempts]
     concurrent.futures.wait(futures, limit_ms / 1_000, concurrent.futures.FIRST_COMPLETED)
     if (watch := WATCH.get()) is not None:
+        # This raises if the calling task was interrupted, which cannot otherwise wake its thread.
         watch.check()
 
 
@@ -215,6 +217,8 @@ class StoreAccess:
         if by_ms is not None:
             limit_s = max(by_ms - now_ms(), 0) / 1_000
         put = self._backend.put
+        # An abandoned attempt may still be writing,
+        # and a sweep relies on no key being written twice.
         return await self._call("write", lambda _: put(new_key(), data, limit_s), len(data))
 
     async def confirm(self, key: str) -> None:
@@ -262,6 +266,7 @@ class StoreAccess:
         policy = self._runner.policy
         by_ms = self._deadline()
         began_ms = active_ms = retry_ms = policy.now_ms()
+        # A short deadline must leave time for another attempt after a stall.
         stall_ms = STALL_MS if by_ms is None else min(STALL_MS, max((by_ms - began_ms) // 3, 100))
         stall_ms += size // _UPLOAD_BYTES_PER_MS
         attempts: list[StoreAttempt[list[T]]] = []
@@ -286,11 +291,15 @@ class StoreAccess:
                 for ended in [each for each in attempts if each.future.done()]:
                     attempts.remove(ended)
                     error = ended.future.exception()
+                    # A backend raises OSError for each failure of the store.
+                    # `result` raises any other error.
                     if not isinstance(error, OSError):
                         self._health.set(operation, "")
                         return ended.future.result().pop()
                     cause = error
                     problem = f"the store {self.store.name} failed: {error}"
+                    # A sweep goes on with other objects.
+                    # It recognizes a refusal by the `__cause__`.
                     if isinstance(error, PermissionError) and not self._give_up.retries_refusals:
                         raise StoreUnavailable(problem) from cause
                     is_outage |= now_ms - began_ms >= _OUTAGE_MS
@@ -300,6 +309,7 @@ class StoreAccess:
                         latest = None
                         failures += 1
                 made = sum(each.steps for each in attempts)
+                # An attempt without steps still waits for a thread, which is no stall of the store.
                 if made != steps or latest is None or not latest.steps:
                     steps = made
                     active_ms = now_ms
@@ -311,6 +321,7 @@ class StoreAccess:
                     self._report(operation, problem, is_outage)
                     _threads.get().set_aside(latest)
                     latest = None
+                    # The link may only be slow, and each further attempt would make it slower.
                     stall_ms *= 2
                 self._give_up.check(is_outage or operation in self._health.problems)
         finally:

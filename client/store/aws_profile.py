@@ -23,6 +23,7 @@ def read_profile(given: Mapping[str, str]) -> dict[str, str] | None:
     name = given.get("profile") or given.get("default_profile", "default")
     config = _read(given.get("config_file", "~/.aws/config"))
     credentials = _read(given.get("shared_credentials_file", "~/.aws/credentials"))
+    # As in boto3, the credentials file wins, and its titles lack the word "profile".
     parts = (
         config.get(("default",)) if name == "default" else None,
         config.get(("profile", name)),
@@ -33,6 +34,7 @@ def read_profile(given: Mapping[str, str]) -> dict[str, str] | None:
     profile = {key: value for part in parts for key, value in (part or {}).items()}
     if section := profile.get("services"):
         services = config.get(("services", section))
+        # Ignoring a faulty section would send values to Amazon instead of the configured server.
         if not services or "endpoint_url" in services:
             raise ValueError(
                 f"the AWS profile {name} needs a section [services {section}], with each"
@@ -44,6 +46,7 @@ def read_profile(given: Mapping[str, str]) -> dict[str, str] | None:
 
 def _read(path: str) -> _Sections:
     """Return a file's sections by the words of their titles. A missing file has none."""
+    # Other tools share these files, so a repeated key or a stray byte must not stop the program.
     parser = configparser.RawConfigParser(strict=False)
     try:
         # `Path.expanduser` raises for a user without a home directory, as in some containers.

@@ -66,6 +66,7 @@ class Directory:
 
     def put(self, key: str, data: memoryview, limit_s: float = 60) -> bool:  # noqa: ARG002
         path = self._root / key
+        # The root is not created again: if its volume is gone, the value would go to another disk.
         path.parent.mkdir(exist_ok=True)
         _share(path.parent, root := self._root.stat())
         partial = path.with_name(path.name + PARTIAL)
@@ -84,6 +85,7 @@ class Directory:
 
     def confirm(self, key: str) -> None:
         files.sync_directory((self._root / key).parent)
+        # The folder may be new too, and its entry is in the root.
         files.sync_directory(self._root)
 
     def get(self, key: str, on_progress: Callable[[], None]) -> memoryview:
@@ -97,6 +99,7 @@ class Directory:
 
     def keys(self, folder: str = "", after: str = "") -> list[str]:
         if not self._root.parent.exists():
+            # An empty list would make every value look lost. An error makes the caller wait.
             raise OSError(f"the directory {self._root.parent} does not exist: mount or create it")
         root = self._root.stat()
         first = after.partition("/")[0]
@@ -110,6 +113,7 @@ class Directory:
             except (FileNotFoundError, NotADirectoryError):
                 os.scandir(self._root).close()  # without it the store is down, not empty
             except PermissionError:
+                # A sweep lists all folders, and goes on past one that it may not read.
                 if folder:
                     raise
             else:
@@ -122,6 +126,8 @@ class Directory:
         path = self._root / key
         path.unlink(missing_ok=True)
         with suppress(OSError):  # it is not empty
+            # Each value has its own folder.
+            # A `put` that loses its folder to this fails, and is repeated.
             path.parent.rmdir()
 
 
@@ -157,11 +163,13 @@ class Bucket:
         self._errors: Any = obstore.exceptions
         self._url = url
         self._options = BucketOptions(url, options)
+        # A large download may take any time, so only a pause in it counts as a failure.
         self._reader = self._options.open(timeout=timedelta(days=1), read_timeout=_READ_TIMEOUT)
         self._writers: dict[int, Any] = {}
         """By their timeouts in seconds. That is the only way to end a request."""
 
     def put(self, key: str, data: memoryview, limit_s: float = 60) -> bool:
+        # Rounding up to a power of two bounds the number of clients in `_writers`.
         timeout_s = 1 << int(limit_s).bit_length()
         with self._translating_errors():
             if timeout_s not in self._writers:
@@ -179,6 +187,8 @@ class Bucket:
             response = self._reader.get(key)
             size = 0
             data = memoryview(bytearray(response.meta["size"]))
+            # Each chunk shows progress.
+            # With large ones, `access` would take a slow link for a stall.
             for chunk in response.stream(min_chunk_size=1):
                 data[size : size + len(chunk)] = memoryview(chunk).cast("B")
                 size += len(chunk)
@@ -252,6 +262,7 @@ class Bucket:
         try:
             yield
         except (self._errors.PermissionDeniedError, self._errors.UnauthenticatedError) as error:
+            # `access` tells a refusal from an outage by this class.
             raise PermissionError(summary(error)) from None
         except (OSError, KeyboardInterrupt, SystemExit, GeneratorExit):
             raise

@@ -65,14 +65,18 @@ class BucketOptions:
             elif short == "endpoint_url_s3":  # obstore documents it, but takes only the variable
                 self._config["endpoint"] = value
             elif (scheme, short) != ("s3", "profile"):
+                # obstore has no option `profile`; `_read_aws_settings` applies that one.
                 self._config[name] = value
         for variable, (provider, instead) in _UNSUPPORTED.items():
             is_set = os.environ.get(variable, "").lower() not in ("", "false")
             if provider == scheme and is_set and given.keys().isdisjoint(instead):
+                # Otherwise values would silently go to another server or account than the user
+                # means.
                 raise ValueError(f"{variable} is not supported: add {instead[0]}=... to {url}")
         if scheme == "s3":
             self._read_aws_settings(given, {name.lower().removeprefix(prefix) for name in options})
         if any(given.get(name, "").startswith("http://") for name in _ENDPOINTS):
+            # obstore refuses plain HTTP by default, but such an endpoint has asked for it.
             self._client.setdefault("allow_http", given.get("allow_http", True))
         for name in ("root_certificate", "proxy_ca_certificate"):
             if name in self._client and "-----BEGIN" not in self._client[name]:
@@ -84,6 +88,7 @@ class BucketOptions:
         has_endpoint = not given.keys().isdisjoint(_S3_ENDPOINTS)
         from timeball.client.store.aws_profile import read_profile  # slow to import
 
+        # Even the default profile may name an endpoint, and without it values would go to Amazon.
         profile = read_profile(given) if chosen or in_url.isdisjoint(_S3_ENDPOINTS) else {}
         if profile is None and not has_endpoint:
             raise ValueError(f"{chosen[0]} names no profile in the AWS files: correct or unset it")
@@ -108,6 +113,7 @@ class BucketOptions:
         bundle = (settings if chosen else given).get("ca_bundle")
         if bundle and "root_certificate" not in self._client:
             self._client["root_certificate"] = _read_file(_aws_name("ca_bundle", given), bundle)
+        # As in boto3, credentials in variables win over a profile that only a variable selects.
         if "profile" in in_url or (chosen and given.keys().isdisjoint(_AWS_CREDENTIALS)):
             self._use_credentials_of(given.get("profile"), chosen[0])
 
@@ -141,6 +147,8 @@ class BucketOptions:
                 problem = f"{_aws_name(name, given)} is not supported: {remedy}"
                 if name in given or name not in _AWS_ROUTES:
                     raise ValueError(problem)
+                # The values still reach the same bucket,
+                # and the setting may be meant for another tool.
                 log.warning("using the standard S3 endpoint, because %s", problem)
         region = given.get("region") or given.get("default_region", "")
         if region.startswith(_OTHER_PARTITIONS):
@@ -161,8 +169,11 @@ class BucketOptions:
     def open(self, retries: int = 0, **timeouts: timedelta) -> Any:
         """Return a store of obstore with these timeouts, unless the URL has others."""
         try:
+            # By default obstore repeats nothing,
+            # because `access` does that within the caller's deadline.
             return self._open(self._config, timeouts | self._client, retries)
         except ValueError as error:
+            # obstore's error may not name the option, so each is tried alone.
             names = [name for name in (*self._config, *self._client) if not self._accepts(name)]
             blamed = f"the option {names[0]} of {self._url}" if names else self._url
             raise ValueError(f"{blamed} is invalid: {error}") from None

@@ -72,8 +72,13 @@ async def write(
     """
     keep_s = _keep_s(access)
     for copy in await _copies(access, digest):
+        # With three quarters of `keep` left, no sweep can have chosen the copy, and the request
+        # that refers to it ends before it expires.
         is_recent = copy.until_ms >= info.now_ms + keep_s * 750
+        # Another cluster's sweep does not see our references, and a shorter `keep` would free the
+        # value sooner than this uploader has asked.
         if copy.cluster == info.cluster and is_recent and copy.keep_ms >= keep_s * 1_000:
+            # Its uploader may have renamed the file, and not yet synced the directory.
             await access.confirm(copy.key)
             return copy.until_ms
     until_ms = info.now_ms + access.store.keep_ms
@@ -102,6 +107,7 @@ async def retire(access: StoreAccess, name: str, info: StoreInfo) -> list[str]:
     own = await own_clusters(access, info)
     copies = [copy for copy in await _copies(access, digest) if copy.cluster in own]
     if recent := [copy for copy in copies if copy.until_ms > info.now_ms]:
+        # An erasure calls this before it is sure that the value is unused, so a copy must remain.
         await _put(access, digest, await read(access, digest), info.cluster, info.now_ms)
     for copy in recent:
         await access.delete(copy.key)
@@ -156,7 +162,9 @@ async def probe(access: StoreAccess, *, writes: bool) -> None:
     if writes:
         key = f"{secrets.token_hex(32)}/{PROBES}-0-{secrets.token_hex(8)}"
         await access.put(lambda: key, EMPTY)
+        # Jobs need only the write. A worker may lack the right to delete.
         with suppress(StoreUnavailable):
             await access.delete(key)
     else:
+        # Without an id, the response that an object is missing shows as well that reads work.
         await access.get(next(iter(await access.keys(_ID_FOLDER)), f"{_ID_FOLDER}/none"))

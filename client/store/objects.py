@@ -16,6 +16,7 @@ STORE_VARIABLE = "TIMEBALL_STORE"
 HOW_TO_SET = f"set {STORE_VARIABLE} or App(store=...) to a bucket's URL or a directory"
 DEFAULT_KEEP_MS = 86_400_000
 
+# A request with references must end within half of `keep`; see `sweep`.
 _MIN_KEEP_MS = 10_000
 _UNIT_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _BUCKETS = ("s3", "gs", "az")
@@ -36,6 +37,7 @@ class Store:
         self.backend: Backend
         is_url = (url.scheme and not Path(name).drive) or "://" in name  # C: is no scheme
         if name and not (is_url or options):
+            # The store is cached, and must stay the same if the process changes its directory.
             self.backend = Directory(Path(name).expanduser().absolute())
         elif url.scheme in _BUCKETS and url.netloc and "@" not in url.netloc:
             self.backend = Bucket(self.name, options)
@@ -61,6 +63,7 @@ class BucketObject(NamedTuple):
 
 def find_object(url: str) -> BucketObject | None:
     """Parse `s3://BUCKET/KEY?OPTIONS` or the like. Return None for a path. Raises ValueError."""
+    # A scheme needs two characters, because one is a Windows drive.
     if not re.match(r"[A-Za-z][A-Za-z0-9+]+://", url):
         return None
     if re.search(r"\s(#|$)", url):  # from a file of variables, which keeps them
@@ -88,6 +91,8 @@ def _parse_keep(text: str | None) -> int:
 def _parse_inline(text: str) -> int:
     found = re.fullmatch(r"([0-9]{1,4})(KiB|MiB)", text)
     size = 0 if found is None else int(found[1]) * 1_024 ** (1 if found[2] == "KiB" else 2)
+    # A request below the lower bound is not searched for large values, and no node accepts a value
+    # above the upper one.
     if not SMALL_VALUE_BYTES <= size <= MAX_PAYLOAD_BYTES:
         raise ValueError(
             f"inline must be 64KiB to 1MiB, such as 256KiB; got {clip(repr(text), 40)}"
@@ -109,6 +114,7 @@ def set_store(app: str, setting: str | os.PathLike[str]) -> None:
                 f"the apps {other!r} and {app!r} have different stores, but a process has one, "
                 "because values pass between tasks"
             )
+    # This reports an invalid setting where the app is created, and not at the first large value.
     open_store(text)
     _of_apps[app] = text
 

@@ -60,6 +60,7 @@ def escaped(encoded: Any) -> Any:
     """Return an encoded result or payload in a form that is not taken for a reference."""
     if _find_mark(encoded) is None or not is_reference(split_result(_decode(encoded))[0]):
         return encoded
+    # A real hash may begin with "=". The zeros keep it from being taken for a literal.
     literal = _LITERAL + bytes(_DIGEST_BYTES) + bytes(encoded)
     return _encode({STORED_KEY: literal, STORED_SIZE_KEY: len(encoded)})
 
@@ -138,8 +139,10 @@ class Extraction:
     def _payload(self, raw: Raw, paths: list[list[str]]) -> Any:
         call: dict[str, Any] = fields_of(raw)
         args = fields_of(call["args"]) if "args" in call else {}
+        # Any other payload has no parts that the cluster needs, so it is moved as a whole.
         if not (args and "task" in call and type(_decode(call["task"])) is str):
             return self._value("payload", Raw(escaped(raw)) if self._escapes else raw, paths)
+        # Arguments move one by one, so that the cluster still sees the name and the small ones.
         call["args"] = self._arguments(args, paths)
         if "types" in call:
             call["types"] = self._value(
@@ -152,6 +155,7 @@ class Extraction:
     ) -> dict[Any, Any]:
         """Move the largest arguments until the others fit, in a payload with `groups` of them."""
         changed: dict[Any, Any] = dict(args)
+        # A Django task's arguments are nested in `call`, whose other fields must stay readable.
         if "call" in args and _is_django_call(call := fields_of(args["call"])):
             positional = self._arguments(dict(enumerate(_items_of(call["args"]))), [], groups=2)
             named = self._arguments(fields_of(call["kwargs"]), [], groups=2)
@@ -164,6 +168,8 @@ class Extraction:
             may_move = [name] not in paths and name != "$inputs" and len(raw) > _MIN_ARGUMENT_BYTES
             is_moved = len(raw) > room or (may_move and left > room)
             inner = [path[1:] for path in paths if path[0] == name]
+            # An argument that does not fit alone is moved in any case,
+            # and keeps the compared parts.
             changed[name] = self._value(f"args.{name}", raw, inner, is_moved)
             if is_moved:
                 left -= len(raw)
@@ -175,6 +181,8 @@ class Extraction:
         """The reference keeps the parts at `paths`, which the cluster must be able to read."""
         if _is_encoded_reference(raw):
             if digest := target_of(_decode(raw))[0]:
+                # The caller must renew this value's copy too,
+                # or a sweep could delete it before the request arrives.
                 self.objects.setdefault(digest, None)
             return raw
         if len(raw) <= self._inline_bytes and not is_moved:

@@ -117,6 +117,7 @@ class Sweep:
         if key not in earlier and await self._write_note(key):
             for each in earlier:
                 await self._delete(each)
+        # Only this worker knows the notes that the store has refused, so it must make its own pass.
         return key not in earlier or bool(self._unwritten)
 
     async def next_prefixes(self) -> list[str]:
@@ -128,6 +129,8 @@ class Sweep:
             self._after = keys[-1] if len(keys) >= PAGE_KEYS else None
             self._listed += filter(None, map(entry_of, keys))
             groups = [list(group) for _, group in groupby(self._listed, attrgetter("hash"))]
+            # The last value may have more objects on the next page,
+            # and they must be judged together.
             self._listed = groups.pop() if groups and self._after is not None else []
             for entries in groups:
                 await self._examine(entries)
@@ -138,6 +141,7 @@ class Sweep:
 
     async def apply(self, found: UnusedValues) -> None:
         """Act on the cluster's response to `next_prefixes`."""
+        # The response of another cluster, as after a restore, says nothing of this one's objects.
         unused = set(found.prefixes) if found.cluster == self._info.cluster else set()
         batch = self._expired[:MAX_STORED_PREFIXES]
         del self._expired[:MAX_STORED_PREFIXES]
@@ -150,8 +154,10 @@ class Sweep:
             keep_ms = max(self._access.store.keep_ms, *(copy.keep_ms for copy in value.copies))
             if value.prefix not in unused:
                 self.result.kept += 1
+                # The wait must begin again when the value is next found unused.
                 await self._delete_all(value.notes)
             elif times_ms and max(times_ms) + keep_ms <= self._info.now_ms:
+                # The notes go last, so that an interrupted deletion does not start the wait again.
                 self.result.deleted += await self._delete_all([*value.copies, *value.notes])
             else:
                 self.result.unused += 1
@@ -168,11 +174,14 @@ class Sweep:
         copies = [x for x in entries if x.key == x.copy and x.cluster != PROBES]
         kept: list[ListedObject] = []
         for copy in sorted(copies, key=attrgetter("until_ms", "key"), reverse=True):
+            # An older copy stays only if its name records a longer `keep`,
+            # which its uploader relies on.
             if not kept or copy.keep_ms > kept[0].keep_ms:
                 kept.insert(0, copy)
         notes = [x for x in entries if kept and x.copy == kept[-1].key and x.unused_ms is not None]
         notes = [note for note in notes if not note.is_partial]
         obsolete = [x for x in entries if x not in kept and x not in notes]
+        # Until it expires, a partial file may still be being written.
         await self._delete_all([entry for entry in obsolete if entry.until_ms <= now_ms])
         if kept and kept[-1].until_ms <= now_ms:
             self._expired.append(_Value(kept, notes))
@@ -183,6 +192,8 @@ class Sweep:
         """Return whether the store has accepted an empty object."""
         if self._failed_notes >= _MAX_FAILED_NOTES:
             return False
+        # A full store refuses every note,
+        # and waiting for it would delay the deletions that free it.
         access = self._access.with_policy(GiveUpPolicy(each_ms=_NOTE_MS, retries_refusals=False))
         try:
             if await access.put(lambda: key, EMPTY):

@@ -153,6 +153,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
     ) -> None:
         if not isinstance(name, str) or not re.fullmatch(QUEUE_NAME, name):
             raise ValueError(f"the name of an app must be {NAME_RULE}, got {name!r}")
+        # Declarations send the version as `APP@VERSION`, so the rule applies to the whole.
         if version is not None and not (type(version) is str and is_version(f"{name}@{version}")):
             raise ValueError(
                 f"app {name!r}: the version must be a string that makes {VERSION_RULE}; "
@@ -172,6 +173,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         self._hooks = Hooks()
         variables = sys._getframe(1).f_globals
         note_definer(variables)
+        # An assignment would make editors offer these internal names; see `internal`.
         vars(self).update(
             include=tuple(include),
             module=variables.get("__name__", ""),
@@ -193,6 +195,7 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         )
         given = _without_none(with_ms_names(given, allowed))
         self._defaults = job_fields(given, allowed, f"app {name!r}")
+        # This is no plain default: a task refuses a sensitive name that its function does not take.
         self._sensitive = sensitive_names(self._defaults.pop("sensitive", None), f"app {name!r}")
         self._queues = {}
         self._limits = {}
@@ -200,7 +203,9 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         self._owners: dict[str, tuple[Task[..., Any], object]] = {}
         """For each name and alias, its task and the import that defined it."""
         self._stop_requests = StopRequests()
+        # A worker looks here for a second copy of the app, whose tasks it would miss.
         APPS[id(self)] = self
+        # Otherwise a module that imports the script would run it again, and get a second app.
         share_if_script(self.module, self.include)
 
     def __repr__(self) -> str:
@@ -447,12 +452,14 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
             raise TypeError(f"expected a function, got {function!r}; write @app.task(name=...)")
         note_definer(getattr(inspect.unwrap(function), "__globals__", {}))
         defaults = dict(self._defaults)
+        # An app has both kinds of function. Only async ones run in the loop, and only there.
         if (defaults.get("run_in") == "loop") != is_async(function):
             defaults.pop("run_in", None)
         options = _without_none({**defaults, **given})
         if self._sensitive and given.get("sensitive", ()) is not None:
             signature = signature_of(function)
             own = sensitive_names(given.get("sensitive"), f"app {self.name!r}")
+            # The task's names add to the app's, so that naming one does not unmask the others.
             shared = [each for each in self._sensitive if takes_argument(signature, each)]
             options["sensitive"] = [*own, *shared]
         if "schedule" in options:
@@ -483,7 +490,10 @@ class App(HookMethods, QueueMethods, LimitMethods, _WorkerSide):
         is_in_cell = _is_in_cell(task)
         for name in names:
             other, other_origin = self._owners.get(name, (None, None))
+            # A notebook's cells share their variables,
+            # so a cell that runs again looks like the same run.
             is_same_run = origin is other_origin and not is_in_cell
+            # Only the same function from a later run of its module may replace a task.
             if other is not None and (is_same_run or not _is_same(other, task)):
                 raise ValueError(
                     f"two tasks of app {self.name!r} have the name or alias {name!r}: "
@@ -559,6 +569,7 @@ def qualified_name(function: Callable[..., object], app: str) -> str:
     name = f"{module}.{named.__qualname__.replace('.<locals>', '')}"
     if len(name) <= MAX_TASK_NAME:
         return name
+    # Jobs store this name, so the rule must not change. The hash keeps cut names distinct.
     digest = hashlib.blake2b(name.encode(), digest_size=4).hexdigest()
     return f"{digest}-{name[len(digest) + 1 - MAX_TASK_NAME :]}"
 

@@ -62,6 +62,7 @@ class _Creator:
     def create_many(self, jobs: Sequence[NewJob]) -> Any:
         batch_forms = around_create_many(self._middleware)
         if len(batch_forms) < len(self._middleware):
+            # A middleware without a form for batches must still see every job.
             return self._finish(self._one_by_one(jobs))
         return self._finish(self._through(batch_forms, self._sender.create_many, jobs))
 
@@ -80,6 +81,8 @@ class _Creator:
             try:
                 results.append(await chain(self._middleware, send)(job))
             except TimeballError as error:
+                # The error discards the results,
+                # and a caller that repeats the call would double these jobs.
                 error.add_note(f"The first {len(results)} jobs were already submitted.")
                 raise
         return results
@@ -93,6 +96,8 @@ class _Creator:
         return await chain(middleware, last)(given)
 
     def _finish(self, calls: Coroutine[Any, Any, Any]) -> Any:
+        # Middleware is always async.
+        # Around a blocking client it never suspends, so it needs no loop.
         return calls if isinstance(self._client, Client) else run_sync(calls)
 
 
@@ -109,6 +114,7 @@ def handler_middleware(tasks: Iterable[Any]) -> list[HandlerMiddleware]:
         try:
             middleware = chains[context.queue, context.payload["task"]]
         except (KeyError, TypeError):
+            # The worker may also have other tasks, and plain handlers whose payload is any value.
             middleware = ()
         return await chain(middleware, call_next)(context)
 

@@ -77,6 +77,7 @@ class Parameters:
             with suppress(Unresolved):
                 self._resolve(name, may_wait=True)
         self._named = {k: v for k, v in self.signature.parameters.items() if k != self.shape.others}
+        # msgspec cannot decode these alone, so they pass it as `Any`, and `_convert` decodes them.
         self._loaded = {
             name
             for name in self._named
@@ -84,6 +85,7 @@ class Parameters:
         }
         self._fields: list[Any] = [
             (name, Any if name in self._loaded else self._types[name].kind)
+            # An omitted argument stays omitted, so the function applies its own default.
             + (() if each.default is each.empty else (UNSET,))
             for name, each in self._named.items()
         ]
@@ -181,6 +183,7 @@ class Parameters:
             unknown = () if self.shape.others else sorted(kwargs.keys() - known)
             hint = "".join(_option_hint(name) or self._spelling_hint(name) for name in unknown)
             raise TypeError(f"{self._task}: {error}{hint}") from None
+        # `**kwargs` accepts a name such as `delay`, so the mistake would cause no error.
         for name in kwargs.keys() & START_OPTIONS:
             if name in self._named or isinstance(kwargs[name], str | None):
                 continue
@@ -208,6 +211,7 @@ class Parameters:
         try:
             return self._encode(sent, later, max_bytes)
         except InvalidRequest as error:
+            # No annotation is at fault for the size, so sending the value unchecked would not help.
             if not self._only_warns or isinstance(error, TooLarge):
                 raise
         plain: dict[str, Any] = {}
@@ -219,6 +223,7 @@ class Parameters:
                 field = f"{self._task}.{name}"
                 try:
                     plain[name] = ANY.encode(value, field, max_bytes)
+                    # The mark makes the worker skip the annotation, which would fail each attempt.
                     own = [*find_hints(name, value, plain[name], {}), [UNCHECKED, name]]
                 except Altered:
                     raise error from None
@@ -253,6 +258,8 @@ class Parameters:
             for name, value in sent.items():
                 annotated = self.type_of(name)
                 hints += (own := find_hints(name, value, decoded[name], annotated.choices))
+                # A set's order differs between processes,
+                # but a repeated submit needs an equal payload.
                 annotated.sort_sets(value, plain[name], own)
             # They must not carry a UUID, say, past the annotation `str`.
             if typed := [hint for hint in hints if self.type_of(str(hint[1])).kind is not Any]:

@@ -87,6 +87,7 @@ class BatchTask(Task[[T], R]):
         self._of_list = function
         (self._argument,) = self._parameters.signature.parameters
         self._per = [path.split(".") for path in per]
+        # An assignment would make editors offer this internal name; see `runtime.internals`.
         vars(self)["batch_per"] = tuple(f"{self._argument}.{path}" for path in per)
         item = self._parameters.type_of(self._argument).kind
         fields = fields_of(item)
@@ -123,6 +124,7 @@ class BatchTask(Task[[T], R]):
         if not self._per or (batch := options.get("batch")) is None:
             return options
         try:
+            # The submitter computes the key, because the cluster cannot read an item in the store.
             values = [reduce(_field, path, item) for path in self._per]
             key = batch_key(values, bool(self.sensitive))
         except (AttributeError, LookupError, TypeError, UnicodeError) as error:
@@ -140,6 +142,7 @@ class BatchTask(Task[[T], R]):
         """Call the function for the jobs of `call`, each between its hooks."""
         jobs: list[ExecutionContext] = call.notes[BATCH_NOTE]
         outcomes: Outcomes = {}
+        # `end_call` reads these also if this raises. Jobs without one get smaller calls.
         call.notes[OUTCOMES_NOTE] = outcomes
         hooks = _JobHooks(self, jobs, blocking)
         live = []
@@ -197,6 +200,7 @@ class BatchTask(Task[[T], R]):
                 raise MixedBatch(f"the items differ in {'.'.join(path)!r}")
         for context, item in zip((call, *jobs), (items[0], *items), strict=True):
             context.task_call = self._parameters, {self._argument: item}  # for `hold_limit`
+        # `items` keeps the order, to find out whether the function has sorted its list.
         given = items.copy()
         function: Callable[[], Any] = partial(self._of_list, given)
         if self.sensitive:
@@ -218,6 +222,7 @@ class BatchTask(Task[[T], R]):
                     return results
         except Snooze as snooze:
             call.notes[DIAGNOSIS_NOTE] = diagnose(call, snooze)
+            # A request for a delay blames no item, so the call is not halved.
             return [snooze] * len(jobs)
         finally:
             for job in jobs if call.retry_on is not None else ():
@@ -249,6 +254,7 @@ def _outcomes_of_error(
     error: BaseException, call: ExecutionContext, jobs: list[ExecutionContext]
 ) -> Outcomes:
     """Return a call's error as the outcome of each job, if it is known to concern them all."""
+    # Jobs without an outcome are tried again in smaller calls, which find the item to blame.
     is_theirs = not call.must_stop and (len(jobs) == 1 or is_about_each(error, call))
     if is_theirs and isinstance(error, Exception):
         return {job.token: snooze_if_told_to_wait(error, job) for job in jobs}
@@ -265,6 +271,7 @@ class _JobHooks:
         self.runs = {job: TaskRun(task, job) for job in jobs} if self._hooks.of_run else {}
 
     async def before(self, job: ExecutionContext) -> None:
+        # If a hook raises, this stays set: the task's `retry_on` is only for its function's errors.
         job.retry_on = self._hooks.retry_on
         for hook in self._hooks.of_run.get("before_run", ()):
             await self._call(hook, self.runs[job])
@@ -272,6 +279,7 @@ class _JobHooks:
 
     async def after(self, outcomes: Outcomes, error: BaseException | None) -> None:
         """A job without an outcome gets only `after_run`, with the call's `error`."""
+        # A child that the function has forked unwinds through here too, and must not run the hooks.
         for job, run in self.runs.items() if os.getpid() == self._pid else ():
             outcome = outcomes.get(job.token, error)
             if isinstance(outcome, BaseException):
@@ -336,6 +344,7 @@ def checked_batch(size: object, wait: object, per: object) -> tuple[Batch, tuple
 def _handle_plain(task: BatchTask[Any, Any], alone: Any, context: ExecutionContext) -> object:
     if BATCH_NOTE not in context.notes:
         return alone(context)
+    # With `blocking` the coroutine never suspends, so one body serves both kinds of function.
     return run_sync(task._handle_call(context, blocking=True))
 
 
@@ -374,6 +383,7 @@ def _for_one_item(function: Callable[..., Any], task: str) -> Callable[..., Any]
 
     one = functools.wraps(function)(awaited if is_async(function) else plain)
     parameter = inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=item)
+    # `Task` derives its checks and its schema from this, and a job has only one item.
     vars(one)["__signature__"] = inspect.Signature([parameter], return_annotation=_result(returned))
     return one
 
@@ -426,6 +436,7 @@ def _one_each(returned: Any, count: int) -> Sequence[object]:
     if returned is None:
         return [None] * count
     if isinstance(returned, Generator | map | zip | ValuesView):
+        # A generator may be endless. One value too many is enough to show the wrong length.
         returned = list(islice(returned, MAX_BATCH + 1))
     elif hasattr(returned, "__array__") and getattr(returned, "shape", None):
         with suppress(TypeError, RuntimeError, ImportError):  # as for a tensor on a GPU

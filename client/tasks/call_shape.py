@@ -49,6 +49,7 @@ class CallShape:
     def _flat(self, bound: inspect.BoundArguments) -> dict[str, Any]:
         sent = bound.arguments
         others = sent.pop(self.others, {})
+        # Python allows `f(1, a=2)` for `def f(a, /, **others)`, but both would be stored as "a".
         if clashing := others.keys() & (self.signature.parameters.keys() - {self.others}):
             name = clashing.pop()
             raise TypeError(
@@ -62,6 +63,7 @@ class CallShape:
         return functools.partial(self._call, function) if self.needs_positions else function
 
     def _call(self, function: Callable[..., Any], /, **kwargs: Any) -> Any:
+        # An omitted parameter needs its default here, or later arguments would take its position.
         args = [kwargs.pop(each.name, each.default) for each in self._leading]
         if self.rest:
             args += kwargs.pop(self.rest, ())
@@ -87,6 +89,7 @@ class CallShape:
         apart = {at: name for name in values if (at := self.position_of(name)) is not None}
         if apart:
             items = list(values.get(self.rest, ()))
+            # Each position counts the items before it, so the lowest must be inserted first.
             for position, name in sorted(apart.items()):
                 items.insert(position, values.pop(name))
             values[self.rest] = tuple(items)

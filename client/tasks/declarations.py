@@ -38,14 +38,18 @@ _MAX_BYTES = MAX_TASK_BYTES - 1_024
 def task_declarations(tasks: Iterable[Task[..., Any]]) -> Iterator[DeclaredTask]:
     """Yield a declaration for each name of each task."""
     for task in tasks:
+        # Such a task is a copy for another queue, or a Django task of another backend.
         if not task.is_declared:
             continue
         definition = _definition(task)
         app = task.app.name if task.app else ""
         for name in (task.name, *task.aliases):
             own = definition if name == task.name else replace(definition, alias_of=task.name)
+            # The cluster takes an unknown fingerprint for new code.
+            # So it must depend neither on the release nor on the order of keys.
             fields = msgspec.msgpack.decode(canonical(own))
             content = msgspec.msgpack.encode((task.queue, app, fields), order="sorted")
+            # The cluster would refuse the whole request for one name that is too long.
             if max(len(name), len(task.name)) <= MAX_TASK_NAME:
                 yield DeclaredTask(name, task.queue, digest(content), app, own)
 
@@ -71,6 +75,7 @@ def _definition(task: Task[..., Any]) -> TaskDefinition:
         description=clip(inspect.cleandoc(task.__doc__ or ""), _MAX_DESCRIPTION),
         batch_per=task.batch_per,
         sensitive=task.sensitive,
+        # A call by name skips these, because a node runs no application code. It then warns.
         has_hooks=bool(task._hooks.before_enqueue or (task.app and task.app.create_middleware)),
     )
     try:

@@ -100,6 +100,8 @@ async def with_stored_fingerprints(
         tried = probes
         probes = []
         for probe, result in zip(tried, results, strict=True):
+            # A superseded form is better than an unknown one, which would count as new code.
+            # But the search goes on, because another form may be in effect.
             if result.status in (*_IN_EFFECT, "superseded"):
                 found[probe.name] = probe
             if result.status in _IN_EFFECT or (known := result.fingerprints) == ():
@@ -156,6 +158,7 @@ async def submit_declared(
         put = _definition(
             _without_headers(job.payload), {name: getattr(job, name) for name in DECLARABLE}
         )
+        # Middleware may have changed these options, so they are compared only here.
         if all(getattr(put, n) == getattr(forms[0].job, n) for n in (*_IDENTITY, "requires")):
             try:
                 with suppress(InvalidRequest, Conflict):  # the create reports what is invalid
@@ -170,6 +173,7 @@ async def submit_declared(
                     if result.job is not None:
                         return result.job
             except TimeballError as error:
+                # An older server has no declarations, so no worker can have declared the job.
                 if not lacks_route(error):
                     raise
         return await client._create_one(request_id, job)
@@ -179,6 +183,7 @@ async def submit_declared(
 
 def form_in_use(forms: Sequence[DeclaredJob], results: Iterable[DeclarationResult]) -> DeclaredJob:
     """Return the form of a renamed task that a dry run has found a job for, or else the first."""
+    # A form that has ended counts too, because a new name would start that schedule again.
     ranks = {each.name: (not each.job_id, each.status != "ended") for each in results}
     return min(forms, key=lambda job: ranks.get(job.name, ()))
 
@@ -204,6 +209,7 @@ def _without_headers(payload: object) -> object:
 
 def _definition(payload: object, given: Mapping[str, Any]) -> JobPut:
     options = {name: value for name, value in given.items() if value is not None}
+    # A timedelta and its number of milliseconds must give the same fingerprint.
     options |= {name: duration_ms(x, name) for name, x in options.items() if name.endswith("_ms")}
     for name in options.keys() & {"tags", "requires"}:
         options[name] = tuple(sorted(options[name]))  # a set's order differs between processes

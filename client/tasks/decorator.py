@@ -98,6 +98,7 @@ def task(
     Raises:
         TypeError: The function cannot be a task; the message names the parameter.
     """
+    # These settings say how the function runs. Only `options` are sent with its jobs.
     make = partial(
         Task,
         name=name,

@@ -84,6 +84,7 @@ class Ending:
         task = defined_task(self.task, "", self.queue)
         client = reading_client(self.id, task and task.app, blocking=blocking)
         decode = task._result_type if task else lambda x, types: decode_result(ANY, x, types)
+        # A durable reaction's replay may then repeat the result after the job has expired.
         with facts.by_handle():
             result = wait_for_result(client, self.task, decode, self.id, 0)
             return result if blocking else await result
@@ -100,10 +101,12 @@ def reaction_of(task: Any) -> Reaction:
         raise TypeError(f"{what}: it runs once for each ending, at once, so remove its {name}")
     limits = as_limits(given.get("limits"))
     try:
+        # The state machine creates the reaction's job, and cannot derive a key from its arguments.
         given["limits"] = tuple(x.use() if isinstance(x, Limit) else x for x in limits)
     except TypeError:
         raise TypeError(f"{what}: its limits need a fixed key and cost") from None
     if task.batch_per:
+        # A submitter computes the key of a batch, and a reaction has no submitter.
         raise TypeError(f"{what}: its batches cannot be per a field")
     fields = {name: value for name, value in given.items() if name in Reaction.__struct_fields__}
     fields |= {"task": task.name, "app": task.app.name if task.app else ""}
@@ -120,6 +123,7 @@ def note_definition(task: Any) -> None:
 def defined_task(name: str, app: str, queue: str) -> Any:
     """Return the task of a job, or None. The job may have been moved, or name no app."""
     found = _defined.get((name, app, queue)) or _defined.get((name, app))
+    # Another app's task of the same name would decode the arguments by the wrong annotations.
     return found or (None if app else _defined.get((name,)))
 
 
@@ -154,6 +158,7 @@ async def reaction_arguments(
                 lambda: fetch_parents(context, ended.execution_id, blocking=blocking),
             )
             ending.args.update(decode_with_parents(task._parameters, call, parents))
+    # The payload has the names from the enqueue, and the present code may have added others.
     if names := (*call.sensitive, *(task.sensitive if task else ())):
         mark_sensitive(context, names, ending.args)
     return arguments
@@ -201,6 +206,7 @@ def _decoded(parameters: Parameters, call: Envelope) -> dict[str, Any]:
                 args |= parameters.decode({name: copy_plain(value)}, hints, others)
             except Exception:  # noqa: BLE001 (validators and codecs are the user's code)
                 args[name] = copy_plain(value)
+    # An argument from another step is not in the payload, so its default would be a wrong value.
     return {name: value for name, value in args.items() if name not in call.args.get(INPUTS, ())}
 
 

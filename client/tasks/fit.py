@@ -40,9 +40,11 @@ class Fit:
     def misfit(self, args: dict[str, Any]) -> str:
         """Return what does not fit in the `args` of a payload; "" if everything does."""
         names: Any = args.keys()
+        # A worker calls this for every job, and most jobs give all arguments.
         if names == self._known:
             return ""
         if type(inputs := args.get(INPUTS)) is dict:  # the outputs of other steps
+            # An output among `*args` is named like `rest[0]`; see `CallShape.item_name`.
             names = names - {INPUTS} | {name.partition("[")[0] for name in inputs}
         if not (self._takes_any or names <= self._known):
             return f"{self._task}.{min(map(str, names - self._known))}: unknown field"

@@ -105,6 +105,7 @@ class WaitingSender:
             created = await self._send([jobs[place] for place in places])
             refused: dict[int, Problem] = {}
             for place, result in zip(places, created, strict=True):
+                # Only a lack of room can end by waiting. Any other refusal is the job's result.
                 if result.problem is not None and result.problem.status == 429:
                     refused[place] = result.problem
                 else:
@@ -114,6 +115,7 @@ class WaitingSender:
             # The log stores refused jobs too, so a full queue is probed with few of them.
             size = min(2 * (len(places) - len(refused)) + 1, MAX_BATCH)
             if refused:
+                # Refused jobs go first again, so that a queue gets its jobs in the caller's order.
                 unsent.extendleft(reversed(refused))
                 await self._wait(refused[unsent[0]], jobs[unsent[0]])
         refusal = JobCreated("refused", problem=self._given_up_at)
@@ -152,6 +154,7 @@ class WaitingSender:
         if problem.ended_jobs != self._ended_jobs:
             self._ended_jobs = problem.ended_jobs
             self._note_progress()
+        # Slow jobs or a rate limit can take longer than `STALL_MS`, and still make room.
         if problem.is_at_rate or self._may_make_room(problem.running_tasks, job):
             self._idle_ms = 0
         if self._idle_ms >= STALL_MS:
@@ -168,6 +171,7 @@ class WaitingSender:
                 problem.detail,
             )
         pause_ms = min(max(self._stalled_ms, _MIN_PAUSE_MS), _MAX_PAUSE_MS)
+        # This warns if the process is still starting the worker that would have to make the room.
         guards.before_wait()
         await invoke(self._client, "_pause", pause_ms)
         self._stalled_ms += pause_ms

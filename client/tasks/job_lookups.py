@@ -52,6 +52,7 @@ def _may_use(task: Any, queue: str) -> bool:
         return True
     if task.app is None or "queue" in task._given_options:  # the caller has named the queue
         return False
+    # An app whose queue is "default" or its own name has not been given a tenant's queue.
     own_queue = app_queue(task)
     may_be_tenant = own_queue not in ("default", task.app.name)
     return queue == own_queue or not may_be_tenant

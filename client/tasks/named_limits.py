@@ -49,11 +49,13 @@ class LimitMethods:
             raise ValueError(f"limit {name!r} needs max_concurrency, rate_limit or both")
         given = normalized(DeclaredLimit(name, self.name, max_concurrency, rate_limit, sensitive))
         limit.declaration = validated(given, f"limit {name!r}")
+        # A reload may bring other values. Two calls in the same code would contradict each other.
         origin = sys._getframe(1).f_globals.get("__spec__")
         old, old_origin = self._limits.get(name, (limit, None))
         if vars(old) != vars(limit) and not is_reload(origin, old_origin):
             raise ValueError(f"app {self.name!r} declares limit {name!r} twice: use one call")
         self._limits[name] = limit, origin
+        # An enqueue may precede the first worker, and must not warn that the limit is undeclared.
         expect_limit(name)
         return limit
 
@@ -79,6 +81,7 @@ def limits_of_call(
 ) -> tuple[LimitUse, ...]:
     """Return the limits of a call. `later` names the arguments that are other steps' results."""
     limits = as_limits(limits)
+    # A call that omits an argument must get the same key as one that passes its default.
     arguments = {k: v for k, v in {**parameters.defaults, **sent}.items() if k not in later}
     for limit in limits:
         if unknown := set(later).intersection(getattr(limit, "arguments", ())):
@@ -88,6 +91,7 @@ def limits_of_call(
                 "and so not known yet; use with_options(limits=...), or run.acquire in the task"
             )
     names = parameters.sensitive
+    # Keys and costs are shown without a mask, so none may reveal a sensitive argument.
     masker = Masker(names, arguments, public=parameters.fixed_costs) if names else None
     return resolve_limits(limits, arguments, masker)
 

@@ -173,12 +173,14 @@ def checked_options(
         name = misplaced.pop()
         raise TypeError(f"{caller}: {name} applies to all of its jobs; set it in the decorator")
     options = with_ms_names(options, CreateKeywords.__annotations__)
+    # Any other None is kept, because it removes the value of the task or the app.
     options = {k: v for k, v in options.items() if v is not None or k not in _IN_EVERY_JOB}
     allowed = [*TaskOptions.__annotations__, *others, *(options.keys() & {"request_id"})]
     fields = job_fields(options, allowed, caller)
     _check_retry(options.get("retry"), caller)
     check_interval(options.get("schedule"), task)
     if (reacting := options.get("on_end")) is not None and not isinstance(reacting, Reaction):
+        # `definition` imports this module, so `Task` cannot be named here.
         if not hasattr(reacting, "_as_reaction"):
             raise TypeError(f"{caller}: on_end takes a function with @app.task, got {reacting!r}")
         fields["on_end"] = reacting._as_reaction()
@@ -198,6 +200,7 @@ def _with_pin(options: dict[str, Any], app: Any, task: str) -> dict[str, Any]:
             f"task {task!r}: only the task of an app can be pinned; write "
             "app = App(name, version=...) and @app.task(pinned=True)"
         )
+    # The empty name lets `pinned=False` override an inherited pin, which None could not.
     return {**options, "pin": app.name if pinned else ""}
 
 
@@ -234,6 +237,7 @@ def warn_if_refused(options: Mapping[str, Any], task: str) -> None:
     for name in sorted(options.keys() - _CHECKED_ELSEWHERE):
         try:
             if options[name] is not None:
+                # Each option is checked alone, so that every invalid one gets its warning.
                 validated(normalized(NewJob(**{name: options[name]})), f"task {task!r}")
         except (ValueError, InvalidRequest) as error:
             hint = " (9 runs first)" if name == "priority" else ""
@@ -255,6 +259,7 @@ def check_debounce(debounce: object, signature: inspect.Signature, task: str) ->
     if debounce.delay_ms is None:
         raise TypeError(f"task {task!r}: Debounce needs delay=timedelta(...)")
     parameters = signature.parameters
+    # With `**kwargs`, any name may be an argument.
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return
     for path in debounce.paths:
@@ -278,6 +283,7 @@ def with_debounced_defaults(
     for name in dict.fromkeys(path.partition(".")[0] for path in debounce.paths):
         if name in sent or name not in known or known[name].default is known[name].empty:
             continue
+        # The cluster compares the arguments in the payload, and an omitted one is not in it.
         default = {name: known[name].default}
         with suppress(InvalidRequest, KeyError, TypeError):
             plain = {name: parameters.encode_one(name, default[name])[0]}

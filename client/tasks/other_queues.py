@@ -19,6 +19,7 @@ def copies_in(queue: str, tasks: _Tasks, present: _Tasks = ()) -> list[Task[...,
     functions: dict[str, Any] = {}
     for task in tasks:
         for name in (task.name, *task.aliases):
+            # Two queues may each have a task of this name. In a third, a job could mean either.
             if functions.setdefault(name, task.function) is not task.function:
                 taken.add(name)
     copies = []

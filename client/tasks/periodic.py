@@ -78,10 +78,15 @@ class PeriodicTasks:
         apps = {task.app for task in tasks if task.app is not None}
         defined += [task for app in apps for task in app.tasks.values()]
         self._apps = sorted({app.name for app in apps})
+        # The tasks of an app declare their jobs as `APP/MODULE`, and other tasks as `MODULE`.
         names += [app_module(app, name) for app in self._apps for name in names]
         self.names = {job.name for entry in self._entries for job in entry.forms}
         """The names that the jobs may have."""
+        # A worker may serve only some of a module's tasks. Without these names, the cluster would
+        # take the others' schedules for removed, and a prune would cancel them.
         others = {name for task in defined for name in _job_names(task)} - self.names
+        # Another program may have modules of the same names,
+        # so the request holds only for these queues.
         queues = {queue for task in (*tasks, *defined) for queue in (task.queue, _queue_of(task))}
         self.request = ScheduleDeclaration(
             tuple(entry.forms[0] for entry in self._entries),
@@ -93,6 +98,7 @@ class PeriodicTasks:
         )
 
     def _module_name(self, module: str) -> str:
+        # The module is part of a stored fingerprint, so other scripts must stay `__main__`.
         if self._names_script:
             return importable_name(module) or module
         return module
@@ -121,6 +127,7 @@ class PeriodicTasks:
         return entries
 
     def _entries_of(self, task: Task[..., Any]) -> Iterator[_Entry]:
+        # This is a copy that serves another queue. The schedules belong to the original.
         if task.queue != _queue_of(task):
             return
         if _is_periodic(task):
@@ -165,6 +172,7 @@ class PeriodicTasks:
             results = await client.declare_schedules(probe)
         except InvalidRequest:
             return self.request  # which is rejected too, with the position of the invalid job
+        # `blame` relies on the jobs keeping the order of the entries.
         jobs = [form_in_use(e.forms, results if len(e.forms) > 1 else ()) for e in self._entries]
         modules = {each.module for each in results if each.module}
         known = sorted(name for name in modules if not _is_unimported(name.rpartition("/")[2]))
@@ -210,6 +218,7 @@ def _is_periodic(task: Task[..., Any]) -> bool:
 
 def _tasks_in(module: str) -> list[Task[..., Any]]:
     values = list(variables_of(module).values())
+    # `isinstance` would evaluate a lazy object.
     return [value for value in values if issubclass(type(value), Task)]
 
 

@@ -25,6 +25,7 @@ class PreparedCall:
         # A node would find an invalid option only after it has accepted the earlier requests.
         self._job = normalized(job)
         try:
+            # The task has already checked the arguments.
             validated(replace(self._job, payload=None), f"task {task.name!r}")
         except ValueError as error:
             raise InvalidRequest(str(error)) from None
@@ -41,6 +42,7 @@ def unpack(call: PreparedCall, sender: Any) -> tuple[Any, NewJob]:
             f"{sender.name}: this call was prepared by another task, {task.name}; pass it to "
             "that task's enqueue_many"
         )
+    # The sender writes the whole batch, so this job would silently miss its own transaction.
     if task._connection is not None and task._connection is not sender._connection:
         raise TypeError(
             f"{sender.name}: using() applies to a whole batch; call it before enqueue_many, and "

@@ -82,15 +82,19 @@ class QueueMethods:
         new = validated(DeclaredQueue(name, self.name, normalized(limits)), f"queue {name!r}")
         if rate_limit and max(rate_limit.executions, rate_limit.burst or 0) > MAX_QUEUE_RATE:
             raise ValueError(f"queue {name!r}: rate_limit: at most {MAX_QUEUE_RATE:,} executions")
+        # A reload may bring other values. Two calls in the same code would contradict each other.
         origin = sys._getframe(1).f_globals.get("__spec__")
         old, old_origin = self._queues.get(name, (new, None))
         if old != new and not is_reload(origin, old_origin):
             raise ValueError(f"app {self.name!r} declares queue {name!r} twice: use one call")
+        # `_check_batch_limits` covers the tasks that are defined after this call.
         for task in self._tasks.values():
             if task.queue == name:
                 _warn_if_below_batch(task, f"queue {name!r}", new.limits)
         self._queues[name] = new, origin
         if max_concurrency_per_key:
+            # An enqueue may precede the first worker,
+            # and must not warn that the queue lacks this limit.
             expect_key_limit(name)
 
     def _check_batch_limits(self, task: Task[..., Any]) -> None:
@@ -141,6 +145,7 @@ def declaring_versions(
 ) -> tuple[str, ...] | msgspec.UnsetType:
     """Return the `versions` of a program's declarations."""
     versions = {f"{app.name}@{app.version}" for app in _apps_of(tasks, modules) if app.version}
+    # UNSET leaves the field out of the request, for nodes that do not know it.
     return tuple(sorted(versions)) or msgspec.UNSET
 
 
@@ -156,6 +161,7 @@ def queue_declarations(
     declared = [each for app in apps for each, _ in app._queues.values()]
     _warn_of_misspelled(declared, used | {x.queue for app in apps for x in app.tasks.values()})
     declared = [each for each in declared if each.queue in used or not only_used]
+    # The program vouches that its apps declare nothing for these, so a prune removes old limits.
     others = sorted(used - {each.queue for each in declared}) if apps else []
     limits = _declared_limits(tasks, apps)
     return QueueDeclarations(
@@ -168,6 +174,7 @@ def queue_declarations(
 
 
 def _warn_of_misspelled(declared: list[DeclaredQueue], used: set[str]) -> None:
+    # Any name is a valid queue, so a typo would silently leave the real one without its limits.
     unlimited = sorted(used - {each.queue for each in declared})
     for each in declared:
         if each.queue not in used and (hint := suggestion(each.queue, unlimited)):

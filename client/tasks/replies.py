@@ -73,6 +73,7 @@ class ReplyTimeout(TimeoutError):
         self.message_id = message_id
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # By default, unpickling would call the class with `args`, which is empty.
         return type(self), (self.execution_id, self.message_id), {"_reason": self._reason}
 
     def __str__(self) -> str:
@@ -93,6 +94,8 @@ def reply_of(
         raise failed(request)
     stored = request.result
     if request.result_types is not None:
+        # The view has the type hints apart from the value,
+        # but a message is decoded with them inside.
         stored = {TYPES_KEY: msgspec.to_builtins(request.result_types), "value": stored}
     try:
         return decode_message(kind, stored)
@@ -113,7 +116,9 @@ async def _ask(handle: Any, reply_type: Any, wait: timedelta | None, **message: 
         client._check_wait("wait_for_reply", {"wait_ms": wait_ms})
     sent: MessageSent = await call("send_request", **message)
     if wait_ms and (context := calling_execution()) is not None:
+        # The warning must come before the wait, which may never end.
         request = await call("wait_for_reply", message_id=sent.message_id, wait_ms=0)
+        # In the same queue, the asked job may need this slot. A durable task could suspend instead.
         is_risky = context.durable is not None or context.queue == request.queue
         if is_risky and request.status == "pending":
             context.warn(_KEEPS_SLOT)

@@ -49,6 +49,7 @@ class _Schedule:
         """
         call = envelope_of(self._payload)
         masked = frozenset(names_in(self._payload) if self._is_masked else ()) & call.args.keys()
+        # The mask would not fit an annotation such as `int`, so those arguments are not decoded.
         decoded: dict[str, Any] = self._task._parameters.decode(
             {name: value for name, value in call.args.items() if name not in masked},
             [hint for hint in call.types if hint[1] not in masked],

@@ -50,6 +50,7 @@ def of_task(task: Any, name: str = "") -> OfTask:
         "" if task.app is None else task.app.name,
         task.aliases,
         None if own_queue == task.queue else own_queue,
+        # The schedule keeps these options. The leader takes all others from each new declaration.
         tuple(sorted(task._given_options & DECLARABLE)),
         app_queue(task),
     )
@@ -57,18 +58,22 @@ def of_task(task: Any, name: str = "") -> OfTask:
 
 def app_queue(task: Any) -> str:
     """Return the default queue of a task's app."""
+    # The cluster tells two deployments of an app, such as staging and production, apart by this.
     return "default" if task.app is None else str(task.app._defaults.get("queue", "default"))
 
 
 async def find(client: Client, described: OfTask, timeout_ms: int | None = None) -> TaskSchedules:
     """Return the place of a name, for a change. It needs only the role `submit`."""
     try:
+        # A stale read could miss a schedule that another process has just put.
         return await client.find_schedules(described, consistency="strong", timeout_ms=timeout_ms)
     except TimeballError as error:
         if not lacks_route(error):
             raise
+    # An older server lacks that route. A dry run of any put shows who has the name.
     job_name = schedule_job_name(described.queue, described.name)
     found = await probe(client, job_name, described.queue, _DAILY, timeout_ms)
+    # A schedule that was put before a rename has the task's former name as its owner.
     owners = map(task_owner, (described.task, *described.aliases))
     is_taken = bool(found.job_id) and found.owner not in owners
     place = SchedulePlace(job_name, found.job_id, found.version, found.owner, is_taken)
@@ -132,6 +137,7 @@ async def views_of(client: Client, described: OfTask) -> AsyncIterator[TaskSched
 
 
 async def _loaded(client: Client, view: TaskScheduleView) -> TaskScheduleView:
+    # The handle's `args` is a property, which cannot wait for the object store.
     if any(places_in(view.payload)):
         return replace(view, payload=await client._load_payload(view.payload))
     return view

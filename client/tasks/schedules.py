@@ -105,6 +105,7 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         module = variables.get("__name__", task.__module__)
         caller = sys._getframe(1).f_code
         is_in_function = caller.co_name != "<module>"
+        # A module's top level is allowed, because a running task may be the first to import it.
         if is_in_function and CURRENT.get(None) is not None:
             raise RuntimeError(
                 f"{task.name}: workers declare schedules when they start; in a task, use "
@@ -179,6 +180,7 @@ class ScheduleMethods(_HasSchedules, Generic[P]):
         if django_project.is_ready():
             from asgiref.sync import sync_to_async
 
+            # Django refuses queries in an event loop, and ties a transaction to one thread.
             await sync_to_async(_send_committed_changes)(self, name)
         return await lookups.get(TaskSchedule, current_client(), self, name)
 
@@ -240,6 +242,7 @@ def _in_transaction() -> bool:
 
 def _change_now(task: Any, name: str, job: Mapping[str, Any] | None) -> JobChanged | bool:
     """Put `job`, or delete the schedule if it is None."""
+    # Otherwise a relay could send an older committed change later, and undo this one.
     _send_earlier_changes(task, name)
     client = current_sync_client().stepped
     if job is None:
@@ -275,13 +278,17 @@ def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bo
     schedule = None if job is None else job["schedule"]
     timeout_ms = _CHECK_MS if alias and client._policy.breaker is None else None
     try:
+        # An error must come now, while it can still roll the transaction back.
         seen = run_sync(_find(client, task, name, schedule, timeout_ms))
         if alias and not run_sync(schedule_changes.takes_schedule_rows(client)):
+            # Some node is too old for such rows, so the change is sent after the commit.
             alias = None
     except (Unavailable, NotCaughtUp, OutcomeUnknown):
+        # A row in the outbox outlasts an outage. Without one, the change could be lost.
         if alias is None:
             raise
     if seen is None and schedule is not None:
+        # The cluster could not check it, and would refuse it only after the commit.
         validate_schedule(schedule)
     if alias is not None:
         run_sync(_write(adapters.borrow(adapter.choose_outbox()), task, name, job, seen))
@@ -306,6 +313,7 @@ async def _write(
         _owners(task),
         seen_job_id=None if seen is None else seen.place.job_id,
         seen_version=0 if seen is None else seen.place.version,
+        # Only a cluster that has said that it lacks these two fields gets a row without them.
         of_task=lookups.of_task(task, name) if seen is None or seen.follows_tasks else None,
         caller=_caller() if seen is None or seen.follows_tasks else "",
     )
@@ -364,17 +372,21 @@ def _job(
     options = _options(task, schedule, args, kwargs)
     call = task.envelope(*args, **kwargs)
     warn_of_machine_zone(options["schedule"], task)
+    # The tag marks the job as this task's, so no other task can replace or delete it by its name.
     tags = (*options.get("tags", ()), OWNER_TAG + task_owner(task.name))
     job = NewJob(payload=call, limits=options.get("limits", ()))
+    # An argument that repeats a sensitive one of the running job must be masked here too.
     (marked,) = inherit_sensitive([OutgoingCall(task, job)])
     return {**options, "tags": tags, "payload": marked.job.payload}
 
 
 async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> JobChanged:
     found = await _find(client, task, name)
+    # An older cluster does not take `of_task`, or its `caller`. The lookup says what it takes.
     described = lookups.of_task(task, name) if found.follows_tasks else None
     if described is not None and found.has_rounds:
         described = replace(described, caller=_caller())
+    # A schedule keeps its job's name when it moves, so that name may begin with a former queue.
     changed = await client.put_job(found.place.job_name, **job, of_task=described)
     if found.place.needs_delete and changed.status == "unchanged":
         warn_of_repeated_put()
@@ -412,6 +424,7 @@ async def _delete(client: Client, task: Any, name: str) -> bool:
             await client.cancel(job_id, caller=caller, whole_name=whole_name)
         return bool(job_id)
 
+    # A durable task's replay must find the same id, although the name may have a new job by then.
     return await facts.change_found(("schedule", _job_name(task, name)), find, cancel)
 
 

@@ -46,6 +46,7 @@ def schema_of(parameters: Parameters, compared: Collection[str]) -> Schema:
     schema = msgspec.json.decode(msgspec.json.encode(schema), type=Schema)
     paths = [path.split(".") for path in compared]
     public = [path for path in paths if path[0] not in parameters.sensitive]
+    # A node computes the keys of a call by name, so it needs the defaults that Python would use.
     needed = {id(part) for path in public for part in _along(schema, schema, path, set())}
     _make_publishable(schema, needed)
     keyed = {id(part) for path in paths for part in _along(schema, schema, path, set())}
@@ -59,6 +60,8 @@ def schema_of(parameters: Parameters, compared: Collection[str]) -> Schema:
         is_compared = any(path[0] == name for path in paths)
         is_harmless = isinstance(default, int | float | Enum | None)
         if default is named[name].empty or (is_secret and is_compared and default is not None):
+            # A key needs a sensitive default that cannot be published,
+            # so the caller must give the value.
             schema.setdefault("required", []).append(name)
         elif default is None:  # also where the annotation forgets it, as in `user: str = None`
             own["default"] = None
@@ -70,6 +73,7 @@ def schema_of(parameters: Parameters, compared: Collection[str]) -> Schema:
 
 def _along(root: Schema, part: Any, path: list[str], seen: set[Any]) -> Iterator[Schema]:
     """Yield the schemas on the way to the value at `path`, and all within that value."""
+    # A recursive type refers to itself through `$defs`.
     if not isinstance(part, dict) or (id(part), len(path)) in seen:
         return
     seen.add((id(part), len(path)))
@@ -100,6 +104,7 @@ def _make_publishable(part: Schema, needed: set[int]) -> None:
     pattern = re.sub(
         r"\\.", lambda found: _ANCHORS.get(found[0], found[0]), part.pop("pattern", "")
     )
+    # Dropping a pattern is safe, because the worker checks the arguments again.
     if pattern and _PORTABLE_PATTERN.fullmatch(pattern):
         part["pattern"] = pattern
     for each in subschemas(part):

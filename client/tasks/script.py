@@ -31,6 +31,7 @@ def share_if_script(module: str, include: Sequence[str] = ()) -> None:
     if name is None or name == module or PathFinder not in sys.meta_path:
         return
     if not _shared:
+        # Built-in modules and earlier import hooks keep their precedence.
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _ScriptFinder())
     _shared[name] = sys.modules[module]
     _included.update(include)
@@ -89,6 +90,7 @@ class _ScriptLoader(SourceFileLoader):
         self._script_name = script.__name__
         self._copy = module
         self._has_run_copy = False
+        # The bytecode shows, without running it, which names the script may still define.
         code = self.get_code(self.name)
         self._names = code.co_names if code else ()
         instructions = dis.get_instructions(code) if code else ()
@@ -116,6 +118,7 @@ class _ScriptLoader(SourceFileLoader):
 
     def _second_copy(self) -> ModuleType:
         if not self._has_run_copy:
+            # This comes first, because the copy's own imports may ask for a name again.
             self._has_run_copy = True
             super().exec_module(self._copy)
         return self._copy

@@ -39,6 +39,7 @@ def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]
         tasks += each.tasks.values()
     warn_of_plain_tasks(apps, tasks)
     check_second_copies(apps, tasks)
+    # This comes last, because the checks above explain why an app seems to have no tasks.
     for app in apps:
         if not app.tasks:
             raise ValueError(f"app {app.name!r} has no tasks: list their modules in include=[...]")
@@ -62,6 +63,7 @@ def check_second_copies(
         for copy in _copies_of(app):
             lost = [x for x in copy.tasks.values() if x.name not in names]
             modules = {x.__module__ for x in lost if not queues or x.queue in queues}
+            # The file's own tasks are served from the first copy, perhaps under other names.
             modules.discard(copy.module)
             text = (
                 f"the tasks of {', '.join(sorted(modules))} belong to a second copy of app "
@@ -106,4 +108,5 @@ def _plain_tasks_of(module: str) -> list[Task[..., Any]]:
     """Return the tasks without an app that a module has, and defines itself or in a submodule."""
     values = list(getattr(sys.modules.get(module), "__dict__", {}).values())
     tasks = [x for x in values if issubclass(type(x), Task)]  # `isinstance` evaluates lazy proxies
+    # A task that the module has only imported may be meant for another worker.
     return [x for x in tasks if x.app is None and f"{x.__module__}.".startswith(f"{module}.")]

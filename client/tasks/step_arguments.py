@@ -79,11 +79,14 @@ def describe_outputs(parameters: Parameters, outputs: Mapping[str, Any]) -> dict
     described: dict[str, list[_Run]] = {}
     for name, given in outputs.items():
         wanted = parameters.type_of(name).kind
+        # The steps that a parent adds give a list of results,
+        # although one placeholder stands for them.
         if not isinstance(given, Output) or given.added_task is not None:
             wanted = parameters.item_type_of(name)
         listed = [given] if isinstance(given, Output) else given
         groups = [(kind, len(list(run))) for kind, run in groupby(each.returns for each in listed)]
         with suppress(TypeError):  # a return annotation that cannot be evaluated says nothing
+            # With `check_result=False`, a result need not match the parent's annotation.
             if all(kind.is_checked for kind, _ in groups) and not all(
                 wanted is not None and decodes_alike(kind.type.kind, wanted) for kind, _ in groups
             ):
@@ -121,6 +124,7 @@ def decode_with_parents(
     except InvalidArguments as error:
         used = (one for chosen in selected.values() for one in _listed(chosen))
         if missing := next((each for each in used if each.state != "succeeded"), None):
+            # The parent has ended, so each retry would get the same None.
             raise NonRetryable(
                 f"step {missing.step!r} is {missing.state}, so its output is None ({error}); "
                 "allow None in the annotation"
@@ -153,6 +157,7 @@ class _Argument:
                 if types.altered:
                     self._actual_type(parent, types)
                 at: TypeHint = [self._name, index] if self._is_list else [self._name]
+                # A result's hints start at the result, so their paths need this argument's name.
                 hints += [[*hint[:1], *at, *hint[2:]] for hint in types.hints]
                 results[index] = with_offsets(parent.result, types.utc_offsets)
         return results if self._is_list else results[0], hints
@@ -161,6 +166,8 @@ class _Argument:
         """Restore what the parents returned, and encode it as a submit would."""
         values: list[Any] = []
         for position, (count, task, key) in enumerate(runs, 1):
+            # The number of steps that a parent adds is unknown at the submit,
+            # so the last run takes the rest.
             end = None if position == len(runs) else len(values) + count
             if parents := self._parents[len(values) : end]:
                 kind = self._returned_by(task, key)
@@ -169,6 +176,7 @@ class _Argument:
         others = frozenset(self._parameters.signature.parameters) - {self._name}
         try:
             value = kind.collect(values) if self._is_list else values[0]
+            # This form is only decoded again in this process, so no size limit applies.
             plain, hints = self._parameters.encode({self._name: value}, others, math.inf)
         except (InvalidRequest, LookupError, TypeError) as error:
             raise InvalidArguments(str(error)) from None

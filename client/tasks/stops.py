@@ -34,6 +34,8 @@ class StopRequests:
     def calling(self, stop: Callable[[], None], since_tick: int) -> Iterator[None]:
         """Call `stop` for the requests from `since_tick` until the end of the block."""
         listener = os.getpid(), stop
+        # The listener is added before the check, and `send` does the reverse.
+        # So no request is missed without a lock, but `stop` may be called twice.
         self._listeners.append(listener)
         try:
             if self._latest_tick > since_tick:

@@ -50,6 +50,7 @@ class _Reader(Generic[T]):
                 break
             except RowPending:
                 if blocking:
+                    # No client call has checked yet whether this thread may block.
                     check_wait(self._wait_ms)
                 if self._wait_ms is not None:
                     left_ms = self._wait_ms - int((time.monotonic() - began_s) * 1_000)
@@ -63,6 +64,7 @@ class _Reader(Generic[T]):
     def _is_start(self, entry: StreamEntry) -> bool:
         """Return whether an entry only tells a reader that starts at the end where that is."""
         if is_start := self.position == STREAM_END:
+            # A reader that resumes from "now" would miss the items in between.
             self.position = entry.position
         return is_start
 
@@ -88,6 +90,7 @@ class SyncStreamReader(_Reader[T]):
     """
 
     def __iter__(self) -> Generator[T | Discard, None, None]:
+        # The watch must not span a `yield`, or it would apply to the caller's own calls.
         with watching(watch_for_call(is_wait=True)):
             entries = run_sync(self._entries(blocking=True))
         try:

@@ -50,6 +50,7 @@ def in_zone_of(app: Any, schedule: S, task: str) -> S:
         return cast("S", replace(schedule, time_zone=app.time_zone))
     if isinstance(schedule, Every) and not time_zone_of(schedule):
         _warn_of_elapsed_days(schedule, app and app.time_zone, task)
+    # A schedule without any zone would read its exclusions, such as quiet hours, in UTC.
     zone = None if app is None or time_zone_of(schedule) else app.time_zone
     if zone and isinstance(schedule, Recurring) and schedule.exclude:
         exclude = [
@@ -66,6 +67,7 @@ def _with_cron_zones(app: Any, schedule: S, task: str) -> S:
         return schedule
     if app is None or app.time_zone is None:
         if _needs_zone(schedule):
+            # Django's zone is not applied, because that would move the times of existing schedules.
             _warn_of_django_zone(task, has_app=app is not None)
         return schedule
     rules = [
@@ -82,6 +84,8 @@ def _rules_of(schedule: object) -> list[Any]:
 
 
 def _lacks_zone(rule: object) -> bool:
+    # The default equals "UTC".
+    # Only `is` tells it from a "UTC" that the user wrote, which must stay.
     return isinstance(rule, Cron | CronRule) and rule.time_zone is UNSTATED_ZONE
 
 
@@ -154,5 +158,6 @@ def _warn_of_django_zone(task: str, *, has_app: bool) -> None:
 
 def _differs_from_utc(zone: str) -> bool:
     with suppress(OSError, ValueError, ZoneInfoNotFoundError):
+        # A zone such as Europe/London equals UTC for only half of the year.
         return any(datetime(2026, x, 1, tzinfo=ZoneInfo(zone)).utcoffset() for x in (1, 7))
     return False

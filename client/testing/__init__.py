@@ -45,4 +45,5 @@ __all__ = [
     "forbid_real_clusters",
 ]
 
+# Module names of earlier releases must also work as attributes of this package.
 import_paths.import_all(__name__)

@@ -32,6 +32,7 @@ def separating_loops() -> Iterator[None]:
     """Replace a connection that another loop has opened, until the block ends."""
     if hasattr(sys.modules.get("sqlalchemy"), "QueuePool"):
         _listen()
+    # The listeners are global and stay for good, so they check whether a cluster is open.
     _open_clusters.append(None)
     try:
         yield
@@ -81,7 +82,9 @@ def _replace_if_foreign(_connection: Any, record: Any, proxy: Any) -> None:
         if loop is None:
             terminate()
         else:
+            # Only the loop that has opened the connection may touch its socket.
             loop.call_soon_threadsafe(terminate)
+    # For this error, SQLAlchemy's pool repeats the checkout with a new connection.
     raise DisconnectionError("this connection belongs to another event loop")
 
 

@@ -61,6 +61,8 @@ class Catalog:
     def note(self, task: Task[..., Any]) -> None:
         """Remember a task that is being enqueued."""
         other = self._seen.get((task.queue, task.name), task)
+        # Copies from `with_options` are other objects,
+        # so tasks are compared by where they are defined.
         if _path(other) != _path(task):
             raise ValueError(
                 f"two tasks of queue {task.queue!r} are named {task.name!r}: {_path(other)} and "
@@ -70,6 +72,7 @@ class Catalog:
         self._use(task, task.queue)
         reaction = task.options.get("on_end")
         if isinstance(reaction, Reaction):
+            # The cluster creates a reaction's job, so no enqueue will ever report that task.
             reacting = defined_task(reaction.task, reaction.app, reaction.queue)
             if reacting is not None:
                 self._seen.setdefault((reaction.queue, reaction.task), reacting)
@@ -84,6 +87,7 @@ class Catalog:
     def _use(self, task: Task[..., Any], queue: str) -> None:
         if (queue, task.name) not in self._used:
             self._used.add((queue, task.name))
+            # `queue_declarations` declares only the limits of the queues that its tasks are in.
             self._new.append(task if task.queue == queue else task.with_options(queue=queue))
 
     def known(self) -> list[Task[..., Any]]:
@@ -106,6 +110,7 @@ class Catalog:
         found = _choose(self._listed.get(name, []), queue) or self._seen.get((queue, name))
         if found is not None:
             return found
+        # Importing the backend would need Django. If nothing has imported it, it has no tasks.
         backend = sys.modules.get("timeball.client.django.backend")
         if defined := getattr(backend, "DEFINED", {}).get(name):
             return self._seen.setdefault((queue, name), as_task(defined))
@@ -132,6 +137,7 @@ def _by_name(tasks: Iterable[Task[..., Any]]) -> dict[str, list[Task[..., Any]]]
 
 def _choose(tasks: list[Task[..., Any]], queue: str) -> Task[..., Any] | None:
     tasks = [each for each in tasks if each.queue == queue] or tasks
+    # A task is found once for each module that imports it. Only different functions are ambiguous.
     return tasks[0] if len({id(each.function) for each in tasks}) == 1 else None
 
 

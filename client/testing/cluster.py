@@ -188,9 +188,11 @@ class VirtualCluster:
         await self._follow_frozen_time()
         is_test = not is_in_worker()
         if is_test and request.method != "GET":
+            # What the test writes now depends on the moved time, so a later advance must add to it.
             self._settle_frozen_time()
         response = await self._parts()[1].application.handle(request)
         if is_test:
+            # The test may have waited for a job, and will now read what that has committed.
             self._refresh_rows()
         return response
 
@@ -221,6 +223,7 @@ class VirtualCluster:
                 is_switch = was_followed != self._frozen.is_followed
                 self._setting_clock = asyncio.create_task(node.set_clock(step, is_switch))
         if self._setting_clock is not None:
+            # All requests wait for the same step, and a cancelled one must not abort it halfway.
             await asyncio.shield(self._setting_clock)
             self._setting_clock = None
 
@@ -231,6 +234,7 @@ class VirtualCluster:
     def _on_change(self) -> None:
         self._changed.set()
         if self._dormancy is not None:
+            # The change may have made a job due, which the workers' held polls must then claim.
             self._dormancy.wake()
 
     async def _start_worker(self) -> Worker:
@@ -240,6 +244,7 @@ class VirtualCluster:
     async def _started(self, worker: Worker) -> Worker:
         """Start a worker, and wait for its declarations, unless they need time to pass."""
         worker.start()
+        # Schedules then exist before the test first advances the time.
         ends = worker._declarer.wait_until_settled(), self._parts()[0].rest()
         waits = [asyncio.create_task(end) for end in ends]
         try:
@@ -346,6 +351,7 @@ class VirtualCluster:
         """The current virtual time, in epoch milliseconds."""
         now_ms = self._parts()[0].now_ms
         target_ms = now_ms if self._frozen is None else self._frozen.target_ms(now_ms)
+        # The node follows a frozen time only at its next request, but the test must see it now.
         return target_ms if target_ms != now_ms and self._may_set_clock() else now_ms
 
     async def advance(

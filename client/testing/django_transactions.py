@@ -41,7 +41,9 @@ class SharedConnections:
     def lend_to(self, task: Task[..., Any]) -> Task[..., Any]:
         """Return a copy of a task that uses those which are in a transaction when it starts."""
         handling = task.handling
+        # The task itself outlives this test, and must not keep its connections.
         copy = task.with_options()
+        # A connection cannot be passed to another process.
         if handling.run_in != "process":
             run = self._await if handling.run_in == "loop" else self._call
             copy.handling = handling._replace(function=partial(run, handling.function))
@@ -70,6 +72,7 @@ class SharedConnections:
     async def _await(self, function: Handler, context: ExecutionContext) -> object:
         if not self._in_transaction():
             return await function(context)
+        # The job's `sync_to_async` calls then share one thread, which borrows the connections.
         async with ThreadSensitiveContext():
             borrowed = await sync_to_async(self._borrow)()
             try:
@@ -99,6 +102,7 @@ def treat_atomic_as_commit() -> None:
 
     def leave_and_send(block: Any, *error: Any) -> None:
         leave(block, *error)
+        # A plain `Guard` only forbids real clusters. A subclass means that a test cluster is open.
         if any(type(guard) is not guards.Guard for guard in guards.ACTIVE):
             _send(transaction.get_connection(block.using))
 
@@ -107,8 +111,11 @@ def treat_atomic_as_commit() -> None:
 
 def _send(connection: Any) -> None:
     """A rollback has already removed its callbacks."""
+    # Outside any block, Django has really committed and run the callbacks.
+    # `is_in_atomic` ignores the blocks of the `TestCase`.
     if not connection.in_atomic_block or connection.needs_rollback or is_in_atomic(connection):
         return
+    # A callback may run a job inline, whose own `atomic()` changes the list.
     while entry := next(filter(_is_ours, connection.run_on_commit), None):
         connection.run_on_commit.remove(entry)
         entry[1]()

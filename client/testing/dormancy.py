@@ -118,6 +118,7 @@ class Dormancy:
         """Hold a claim that has waited in vain."""
         sent_ms = self._time.now_ms
         reply = await sender(send)
+        # A claim that returns at once has not waited, so its caller does not expect a delay.
         if self._time.now_ms > sent_ms and isinstance(reply, Reply) and reply.status == 200:
             claimed = _decode(reply.body)
             if not (claimed.executions or claimed.instruction) and (due_ms := self._idle_until()):
@@ -137,8 +138,10 @@ class Dormancy:
             return reply
         previous = self._previous.get(task)
         self._previous[task] = (send.body, reply.body)
+        # After a wake during the request, its response may already be out of date.
         is_repeat = previous == (send.body, reply.body) and wakes == self._wakes
         if is_repeat and (due_ms := self._idle_until()):
+            # The worker cannot repeat its request during the hold, and would otherwise lapse.
             liveness.keep_declarations(subjects)
             if send.path.startswith(_WORKERS):
                 liveness.keep_worker(unquote(send.path.removeprefix(_WORKERS)))
@@ -175,6 +178,8 @@ class Dormancy:
             return None
         due_ms = node.next_due_ms()
         is_far = min([due_ms, *self._advances]) - self._time.now_ms >= _MIN_HOLD_MS
+        # If no job will ever be due, a wait for a result may depend on real I/O,
+        # so time must not leap.
         return due_ms if is_far and (may_skip or due_ms < MAX_INSTANT_MS) else None
 
     async def _delay_response(self, due_ms: int) -> None:
@@ -185,6 +190,7 @@ class Dormancy:
         if due_ms >= MAX_INSTANT_MS:
             hold_ms = hold_ms if self._advances else _LONG_HOLD_MS
         elif self._node.suspended() and due_ms - now_ms >= _LONG_HOLD_MS:
+            # A durable task may sleep for longer than `MAX_WAIT_MS`, which would fail the test.
             is_free = len(self._long_holds) < _MAX_LONG_HOLDS
             self._long_holds.add(due_ms)
         if self._alarm is not None:  # it may be set for the lapse of what this poll keeps alive

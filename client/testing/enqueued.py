@@ -60,6 +60,7 @@ def decode(recorded: InlineJob, task: Task[..., Any] | None) -> Enqueued:
     with suppress(InvalidArguments):
         envelope = envelope_of(job.payload)
         args = envelope.args
+        # Timeball's own headers and those of a trace would spoil a test's comparison.
         headers = {name: text for name, text in envelope.headers.items() if not is_reserved(name)}
         if task is not None:
             args = _arguments(task, task._arguments_in(job.payload), due)
@@ -82,6 +83,7 @@ def _arguments(task: Task[..., Any], decoded: dict[str, Any], due: datetime) -> 
         bound = _django_signature(defined).bind(*call.args, **call.kwargs)
         bound.apply_defaults()
         return dict(bound.arguments)
+    # A payload lacks the omitted arguments, but a test may expect their defaults.
     return decoded | {k: v for k, v in task._parameters.defaults.items() if k not in decoded}
 
 
@@ -89,6 +91,7 @@ def _django_signature(task: Any) -> inspect.Signature:
     """Return the parameters with which a Django task is enqueued."""
     signature = signature_of(task.func)
     parameters = list(signature.parameters.values())
+    # Django passes the context itself, as the first argument.
     return signature.replace(parameters=parameters[1:] if task.takes_context else parameters)
 
 
@@ -116,6 +119,7 @@ def differences(job: Enqueued, expected: Mapping[str, Any]) -> list[str]:
 
 def _matches(expected: Any, given: Any) -> bool:
     with suppress(Exception):  # an array has no single truth
+        # The expected value is on the left, so that a matcher such as `mock.ANY` decides.
         if (expected == given) is True:
             return True
     return have_equal_parts(expected, given)

@@ -31,6 +31,7 @@ class FlaskRows:
         session = _current_session()
         if session is None or self._seen.get(session, 0) == self._jobs or not session.is_active:
             return
+        # A job that still runs may commit later, so the next call must reload again.
         if not is_running_jobs():
             self._seen[session] = self._jobs
         _reload(session)
@@ -40,11 +41,13 @@ def _current_session() -> Any:
     if not has_flask_context():
         return None
     scoped = getattr(sys.modules["flask"].current_app.extensions.get("sqlalchemy"), "session", None)
+    # Calling `scoped` would create a session for a context that has none.
     return scoped() if scoped is not None and scoped.registry.has() else None
 
 
 def _reload(session: Any) -> None:
     """An expired object would raise if its row is gone, so each is loaded at once instead."""
+    # The test's unsaved changes must be neither written nor overwritten.
     with session.no_autoflush:
         for state in session.identity_map.all_states():
             row = state.object

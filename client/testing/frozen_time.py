@@ -70,6 +70,7 @@ class FrozenTime:
             return None
         self._followed = reading
         self._settled = None
+        # The rest passes as an advance and not as a jump, so schedules miss no run.
         return now_ms + max(by_ms - self._jumped_ms, 0)
 
     def _move_ms(self, new: _Reading | None, now_ms: int) -> int:
@@ -86,6 +87,7 @@ class FrozenTime:
         old = self._followed
         if new is None:
             return max(now_ms, wall_ms()) if old and self._returns else now_ms
+        # A new freeze or a move back sets the clock, even to a time before the cluster's.
         if old is None or new.frozen_ms < old.frozen_ms:
             return new.frozen_ms
         ticked_ms = new.real_ms - old.real_ms + _DRIFT_MS if new.is_ticking else 0
@@ -94,6 +96,7 @@ class FrozenTime:
 
 
 def _read() -> _Reading | None:
+    # Both libraries are optional, and a test that uses one has imported it.
     hatch = getattr(sys.modules.get("time_machine"), "escape_hatch", None)
     if not (
         datetime.datetime.__module__.startswith("freezegun") or (hatch and hatch.is_travelling())
@@ -103,4 +106,5 @@ def _read() -> _Reading | None:
     first, second = (datetime.datetime.now(datetime.UTC).timestamp() for _ in range(2))
     if first < 1:  # a cluster has no times before 1970
         return None
+    # Two readings differ only if the frozen clock ticks.
     return _Reading(round(first * 1e6) // 1_000, round(real_s() * 1_000), first != second)

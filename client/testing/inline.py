@@ -107,6 +107,7 @@ class RecordingCluster:
     def __enter__(self) -> Self:
         if self._started is not None:
             raise RuntimeError("this cluster was already started; create a new one")
+        # An error that the module with the `with` block catches has reached the test.
         self._opener = sys._getframe(1).f_globals
         cluster = OrderedCluster(start=self._start, queues=self._queues, seed=self._seed)
         with ExitStack() as stack:
@@ -127,6 +128,7 @@ class RecordingCluster:
             stack.enter_context(redirect.applied())
             stack.callback(worker.task_loop.close)  # leftover tasks may still use the cluster
             if self._lifespan.has_hooks:
+                # A job that a start-up hook enqueues may need what the later hooks set up.
                 with worker.holding_jobs():
                     worker.task_loop.run(self._lifespan.start())
                     stack.callback(lambda: worker.task_loop.run(self._lifespan.stop()))
@@ -142,7 +144,10 @@ class RecordingCluster:
     ) -> None:
         self._stack.close()
         worker = self._parts()[1]
+        # A replay that differs fails the test also with `raise_errors=False`.
         worker.replay_checks.raise_unseen(worker.raised)
+        # In production an enqueue never raises a task's error.
+        # So the application's `except` would hide a failure here, and the test would pass.
         hidden = next(filter(self._was_hidden, worker.raised), None)
         if hidden is not None and error is None:
             raise AssertionError(
@@ -183,6 +188,8 @@ class RecordingCluster:
         if isinstance(task, str):
             self._refuse_short_name(task)
         elif task is not None:
+            # No declared schedule runs here,
+            # so a check for no jobs would pass for the wrong reason.
             self._warn_of_declared([as_task(task)])
         name = None if task is None else _name_of(task)
         return [

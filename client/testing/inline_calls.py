@@ -48,9 +48,12 @@ def call_blocking(
     elif handler.run_in == "loop":
         call = partial(loop.call, call_handler(handler, middleware, context, _directly))
     else:
+        # Middleware is async, but the plain task must stay in this thread, outside any event loop.
         call = partial(_beside_loop, loop, partial(call_handler, handler, middleware, context))
     with loop.blocking_call():
+        # The handler's context variables must not leak into the code that enqueued it.
         variables = contextvars.copy_context()
+    # A plain task's async hooks run in the worker's loop, and an inline cluster has no worker.
     variables.run(RUN_ASYNC_HOOK.set, loop.call)
     call = partial(variables.run, call)
     if current_loop() is not None and django_project.is_ready():
@@ -120,6 +123,7 @@ def _in_database_thread(call: PlainCall) -> object:
         SyncToAsync.threadlocal.main_event_loop = None  # or `async_to_sync` would wait for it
         return call()
 
+    # This is the thread that asgiref itself would choose, and so has the test's connection.
     executor = (
         getattr(AsyncToSync.executors, "current", None)
         or AsyncToSync.loop_thread_executors.get(asyncio.get_running_loop())

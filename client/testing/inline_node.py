@@ -48,6 +48,7 @@ from timeball.cluster.dev.embedded import AT_INSTANT, Execution, ExecutionState
 T = TypeVar("T")
 
 WORKER = "inline"
+# An inline worker sends no heartbeats, so a lease must outlast the waits of its task.
 _LEASE_MS = 3_600_000
 _BACKLOG = 50
 """With this many executions due, a claim is repeated without listing them again."""
@@ -109,6 +110,7 @@ class InlineNode:
         await self.cluster.__aenter__()
         self._node = self.cluster._parts()[1]
         self.started_ms = self.cluster.now_ms
+        # The callback runs while an entry is applied, so it only notes the execution for `_record`.
         self._node.on_scheduled(self._changed.setdefault)
         return self.cluster.client()
 
@@ -126,6 +128,7 @@ class InlineNode:
 
     async def send(self, send: Send, claim: bool) -> tuple[Reply | NoReply, Delivery | None]:
         """Send a request, and with `claim` then claim a due execution."""
+        # A worker would have declared the limits, and they must apply to this request already.
         await self._declare_queues()
         if send.path.startswith("/v1/tasks"):  # other tests need not pay for schemas
             tasks = tuple(task_declarations(self._catalog.known()))
@@ -171,15 +174,18 @@ class InlineNode:
             return None
         await self.cluster.advance()  # the dispatcher makes them ready
         due = self._runnable(self._node.due())
+        # `_runnable` may have found tasks that were not in use before.
         await self._declare_queues()
         for queue in dict.fromkeys(each.job.queue for each in due):
             options = [each.job.options for each in due if each.job.queue == queue]
             claim = {
                 "queue": queue,
                 "tasks": sorted({each.task for each in options}),
+                # The test stands for every kind of worker, so it offers all required tags.
                 "tags": sorted({tag for each in options for tag in each.requires}),
             }
             if delivery := await self._claim(**claim):
+                # Listing all due executions before each claim would take quadratic time.
                 self._backlog = claim if len(options) > _BACKLOG else None
                 return delivery
         return None
@@ -271,12 +277,16 @@ class InlineNode:
             for execution in changed:
                 job = execution.job
                 due_ms = execution.due_ms
+                # An execution with a token has been claimed before,
+                # so this is a retry and no new job.
                 if execution.token or job.options.workflow is not None:
                     continue
                 if job.recurrence is not None:
                     self._planned[execution] = None
                     continue
                 if self._follows_real_time and job.delay_ms == AT_INSTANT and due_ms <= wall_ms():
+                    # The cluster's clock stands still,
+                    # so a job for `datetime.now()` would never be due.
                     await self.cluster.advance_to(max(due_ms, self.cluster.now_ms))
                 await self._add((job.id, 0), due_ms)
                 if self._skips_delays:

@@ -105,6 +105,7 @@ class InlineWorker:
     def __init__(
         self, node: InlineNode, catalog: Catalog, rules: Rules, lifespan: Lifespan
     ) -> None:
+        # A real worker installs these too, so a task gets the same warnings in its test.
         observe_threads()
         observe_sqlalchemy()
         self.errors: list[BaseException] = []
@@ -130,6 +131,7 @@ class InlineWorker:
         is_search = send.path.startswith(("/v1/erasures/", "/v1/store/"))  # which may be slow
         if send.traffic is TrafficClass.POLLS and not (awaits_bulk or is_search):
             raise RuntimeError("a Worker cannot use an inline cluster: use a virtual cluster")
+        # A job that a task enqueues runs after that task, unless the task waits for it.
         claim = self._rules.immediate and (send.method != "GET" or awaits_bulk) and not _depth.get()
         reply, delivery = self._node.step(self._node.send(send, claim))
         await self._run_from(delivery, blocking)
@@ -169,6 +171,8 @@ class InlineWorker:
             reply, _ = node.step(node.send(send._replace(headers=headers), claim=False))
             if has_ended(reply) or node.cluster.now_ms >= by_ms:
                 return reply
+            # A recording cluster runs nothing unasked,
+            # but a running task may wait for its own jobs.
             if not (self._rules.immediate or self._running):
                 raise AssertionError(
                     "the test waits for a result, reply or stream of a job that has only been "
@@ -179,6 +183,8 @@ class InlineWorker:
             if delivery := node.step(node.claim()):
                 await self._run_from(delivery, blocking)
             elif len(self._running) > _depth.get() and time.monotonic() < threads_until_s:
+                # A task that is not among the callers runs in another thread, and may yet give the
+                # result. Moving the clock could time it out.
                 if blocking:
                     time.sleep(0.001)  # noqa: ASYNC251
                 else:
@@ -220,6 +226,7 @@ class InlineWorker:
                 self._running.remove(delivery.token)
             retrying.discard(delivery.job_id)
             if error is not None:
+                # The test expects the task's own exception, and not the worker's wrapper.
                 real = original_error(error)
                 real.add_note(
                     f"In task {delivery.task!r}, attempt {delivery.attempt} of "
@@ -229,6 +236,8 @@ class InlineWorker:
                 if not is_final(error, context) and self._rules.retry:
                     retrying.add(delivery.job_id)
                 elif is_final(error, context) or not is_only(real, RetryLater):
+                    # `RetryLater` is left out while attempts remain,
+                    # because the task asks for it on purpose.
                     errors.append(real)
             if not runs_left:
                 raise NotIdle(
@@ -318,6 +327,7 @@ class InlineWorker:
     ) -> msgspec.Raw | Suspension | None:
         task = self._catalog.find(context.queue, context.delivery.task)
         assert task is not None, "only jobs with a known task are claimed"
+        # The task runs inline, but one that a worker's process could not import must fail its test.
         handler = check_importable(task.handling, f"the task {task.name!r}")
         handler = self.replay_checks.wrap(self._transaction_keys.wrap(handler, context), context)
         middleware = task.app.middleware if task.app else ()
@@ -330,6 +340,8 @@ class InlineWorker:
         result: object
         try:
             if is_empty_cleanup(context.delivery):
+                # The job is cancelled,
+                # and a handler without durable calls would do all of its work.
                 context.start_durable().skip_replay()
             if context.token in self._outcomes:
                 if isinstance(result := self._outcomes.pop(context.token), BaseException):
@@ -384,9 +396,11 @@ class InlineTransport:
         """Run a flow; return its value, or raise its exception or that of a task."""
         node = self._node
         if os.getpid() != self._pid:
+            # The child has only a copy of the node, so the test would never see its jobs.
             raise RealClusterForbidden("a forked process cannot use the test's cluster")
 
         async def pause(seconds: float) -> None:
+            # A client's deadlines count on the cluster's clock, which a real sleep would not move.
             node.step(node.move_to(node.cluster.now_ms + round(1_000 * seconds)))
 
         return await drive(steps, partial(self._worker.send, blocking=self._blocking), pause)

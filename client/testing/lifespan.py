@@ -26,6 +26,7 @@ class Lifespan:
         """Call the start-up hooks. Raises what they raise."""
         started = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run(started))
+        # If a hook raises, the task ends and `started` is never set.
         await asyncio.wait([started, self._task], return_when=asyncio.FIRST_COMPLETED)
         if self._task.done():
             self._task.result()
@@ -36,6 +37,7 @@ class Lifespan:
         await self._task
 
     async def _run(self, started: asyncio.Future[None]) -> None:
+        # The hooks run in a task of their own, so no job would see what they set.
         before = copy_context()
         async with between_hooks(*self._hooks):
             for variable, value in copy_context().items():

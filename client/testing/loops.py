@@ -79,10 +79,12 @@ class SteppedLoop:
             if running is self.loop:
                 work.close()
                 raise RuntimeError(_WOULD_BLOCK)
+            # asyncio refuses to run a loop in a thread in which another is running.
             return in_new_thread(partial(self.run, work, may_drive=may_drive))
         if may_drive and self._driving.acquire(blocking=False):
             return self._drive(work)
         future = start_from_thread(work, self.loop)
+        # The other thread leaves the loop when its own call ends, which may be before this one.
         while may_drive and not futures.wait([future], _POLL_S).done:
             if self._driving.acquire(blocking=False):  # the other thread's call has ended
                 return self._drive(_result_of(future))
@@ -102,6 +104,7 @@ class SteppedLoop:
     def _drive(self, work: Coroutine[Any, Any, T]) -> T:
         try:
             result = self._runner.run(work, context=self._context())
+            # The next call may drive the loop from another thread, where no open query can resume.
             finish_queries(self._runner)
             return result
         except TimeStood:  # it comes from the loop, which leaves the call pending
@@ -151,6 +154,7 @@ class TaskLoop(SteppedLoop):
         return True
 
     def _context(self) -> Context:
+        # Each job needs its caller's variables, and must leave none for the next job.
         return copy_context()
 
 

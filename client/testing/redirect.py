@@ -32,6 +32,7 @@ def forbid_real_clusters() -> None:
     Call it once, such as in the settings for tests. It also covers processes that this one starts.
     Test clusters and `allow_real_cluster` still work.
     """
+    # The stack keeps the context manager alive. Collecting it would end the guard.
     _for_good.enter_context(guards.forbidding())
 
 
@@ -73,6 +74,7 @@ class Redirect(Guard):
         self._spares_named = spares_named
         self._pid = os.getpid()
         self._postponed: list[Callable[[], object]] | None = None
+        # These clients replace the configured one, whose middleware the test must still run.
         middleware = configured_middleware()
         clock = environment.wall_clock_ms
         self.client = Client(
@@ -85,6 +87,7 @@ class Redirect(Guard):
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Redirect all clients, and make the cluster's own the current client."""
+        # That module imports Django, which is optional.
         if "django.db" in sys.modules:
             from timeball.client.testing.django_transactions import treat_atomic_as_commit
 
@@ -96,6 +99,8 @@ class Redirect(Guard):
     @contextmanager
     def postponing(self) -> Iterator[None]:
         """Call the actions that `when_reachable` gets only after the block."""
+        # An outbox relays at a commit,
+        # which must not raise in a simulated outage; see `unreachable`.
         outer = self._postponed
         postponed = self._postponed = []
         try:

@@ -55,6 +55,7 @@ class ReplayChecks:
         """Return the handler to call for an attempt."""
         if not self._is_enabled:
             return handler
+        # The error only fails the job, which a test may never look at. The note outlasts it.
         self._notes.append(context.notes)
         checked = _checked_async if handler.run_in == "loop" else _checked_plain
         return handler._replace(function=partial(checked, handler.function))
@@ -71,6 +72,7 @@ def _checked_plain(function: Handler, context: ExecutionContext) -> object:
     check = _Check(context, None)
     result = function(context)
     if (again := check.prepare(result)) is not None:
+        # The replay's context variables must not replace those of the real attempt.
         copy_context().run(dry_replay_blocking, function, again, check)
         check.judge()
     return result
@@ -130,13 +132,16 @@ class _Check(Replay):
         self._expected: object = None
         payload, step = copy.deepcopy((context.payload, context.step))  # the task may change them
         self._again = _ReplayContext(replace(context.delivery, payload=payload, step=step))
+        # With unchanged code, a replay that differs would otherwise go on with a warning.
         context.notes[STRICT_NOTE] = self._again.notes[STRICT_NOTE] = True
         access = context.worker_access
         assert access is not None
+        # The replay's progress must not be reported as the job's.
         self._again.worker_access = access._replace(on_progress=lambda _: None)
         if context.durable is not None:
             self._watched(context.durable)
         elif (create := access.durable) is not None:
+            # The run is created at the first durable call, which most tasks never make.
             context.worker_access = access._replace(durable=lambda x: self._watched(create(x)))
 
     def _watched(self, run: object) -> DurableRun:
@@ -185,6 +190,7 @@ class _Check(Replay):
         self._stop(line, "makes an enqueue, a message or another change that the task has not made")
 
     def _stop(self, line: str, what: str) -> NoReturn:
+        # The task may catch the error, so the difference is recorded first.
         self.differences.append((line, what))
         self._again.start_durable().fail(ReplayDiffers(what))
 
@@ -217,6 +223,7 @@ class _Check(Replay):
             f"{line}: the replay of {name!r} {what}. A replay skips the functions of checkpoints "
             "and repeats all other code, so get whatever may change from a checkpoint's value"
         ).removeprefix(": ")
+        # A retry would replay the stored calls, and could succeed and hide the difference.
         NonRetryable.mark(error := ReplayDiffers(text))
         raise error from cause
 

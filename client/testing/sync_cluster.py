@@ -66,6 +66,8 @@ class SyncVirtualCluster:
             on_startup=on_startup,
             on_shutdown=on_shutdown,
         )
+        # The inner cluster gets no tasks.
+        # Its worker starts later, once this cluster's redirect applies.
         self._tasks = listed_tasks(tasks)
         self._rng = Random(seed + 1)
         self._loop = SteppedLoop()
@@ -81,7 +83,10 @@ class SyncVirtualCluster:
             guards = stack.enter_context(ExitStack())  # they outlast the cluster
             self._run(self._cluster.__aenter__())
             stack.callback(lambda: self._run(self._cluster.__aexit__(None, None, None)))
+            # The loop stops between calls. Without this, another thread would not wait for it.
             stack.enter_context(pausing(self._loop.loop, partial(self._may_wait, get_ident())))
+            # The inner cluster's redirect needs a running loop.
+            # This one runs the loop for each call.
             self._redirect = Redirect(
                 blocking_transport(self._cluster.way, self._run),
                 DirectTransport(self._cluster.way, self._await),
@@ -146,6 +151,7 @@ class SyncVirtualCluster:
         async def begin() -> None:
             cut.__enter__()
 
+        # Cutting the network reschedules timers, which needs the running loop. Mending it does not.
         self._run(begin())
         with self._redirect.postponing():
             try:
@@ -206,6 +212,7 @@ class SyncVirtualCluster:
     async def _await(self, work: Coroutine[Any, Any, T]) -> T:
         if current_loop() is self._loop.loop:
             return await work
+        # `_run` blocks, which would stop the caller's own event loop.
         return await asyncio.to_thread(self._run, work)
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:

@@ -36,6 +36,7 @@ class VirtualNetwork:
     def __init__(
         self, handle: Callable[[Request], Awaitable[Response]], dormancy: Dormancy | None = None
     ) -> None:
+        # `Dormancy` splits a longer poll into ones that the node accepts, and skips the idle time.
         self.max_wait_s = MAX_WAIT_S if dormancy is None else _LONGEST_WAIT_S
         """The length of one long poll for a result."""
         self._dormancy = dormancy
@@ -48,6 +49,8 @@ class VirtualNetwork:
         """Drop the requests in flight, and block new ones until `mend`."""
         self._cut = True
         if self._dormancy is not None:
+            # A held response is not among the requests in flight,
+            # so its poll would miss the outage.
             self._dormancy.wake()
         now_s = asyncio.get_running_loop().time()
         for limit in self._in_flight:
@@ -96,6 +99,8 @@ class VirtualNetwork:
     async def _ask(self, send: Send) -> Response | NoReply:
         self._check()
         if self._cut:
+            # This kind tells the client that nothing was sent.
+            # After `BROKEN`, a write may be applied.
             return NoReply(FailureKind.UNREACHABLE, "the network is disconnected")
         path, _, query = send.path.partition("?")
         request = Request(

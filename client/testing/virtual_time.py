@@ -112,6 +112,7 @@ class VirtualTime:
                 f"virtual time needs asyncio's own event loop, not {type(loop).__module__}."
                 f"{type(loop).__qualname__}: run these tests without uvloop"
             )
+        # Only `_take_over` puts this method on the instance.
         if "select" in vars(selector):
             raise RuntimeError(
                 "this event loop already has virtual time: use one cluster at a time"
@@ -150,6 +151,7 @@ class VirtualTime:
         del loop.run_in_executor
         loop._clock_resolution = self._resolution_s
         really = type(loop).time
+        # Pending timers have virtual deadlines, and a loop's clock must never go back.
         ahead_s = self._now_s - really(loop)
         loop.time = lambda: really(loop) + ahead_s
         self._come_to_rest()
@@ -249,6 +251,7 @@ class VirtualTime:
 
     def _select(self, timeout: float | None = None) -> list[Any]:
         """Wait as a selector does; `timeout` is how far the next timer is away."""
+        # Real I/O that is ready comes first, or its timeout would expire in the jump.
         events = self._real_select(0)
         if events or (timeout is not None and timeout <= 0):
             return events
@@ -256,6 +259,7 @@ class VirtualTime:
             left_s = max(busy_until_s) - real_s()
             if left_s > 0 and (events := self._real_select(left_s)):
                 return events
+        # Those who wait in `rest` must go on before the time moves.
         if self._come_to_rest():
             return []
         if timeout is None:
@@ -286,6 +290,8 @@ class VirtualTime:
         self._now_s = rounded_s if rounded_s > self._now_s else self._now_s + by_s
         for work in self._outside:
             if work.is_waiting:
+                # Time spent waiting for the cluster must not use up the freeze that the work needs
+                # afterwards.
                 work.until_s = real_s() + self._max_freeze_s
 
 

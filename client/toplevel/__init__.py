@@ -74,6 +74,7 @@ if not TYPE_CHECKING:  # or type checkers would accept any name
         from timeball._allocator import gc_paused  # pytest loads this package in every project
 
         with gc_paused():
+            # Python calls `__getattr__` only for a missing name, so each is looked up once.
             value = globals()[name] = getattr(import_module("timeball.client"), name)
         return value
 

@@ -34,6 +34,7 @@ def _skip_young_collections() -> None:
     """Move a mass of new objects to the oldest generation, without visiting each of them twice."""
     is_mass = gc.get_count()[0] > _MANY_OBJECTS
     if is_mass and gc.get_freeze_count() == 0:  # what the program has frozen must stay so
+        # `unfreeze` puts all frozen objects into the oldest generation.
         gc.freeze()
         gc.unfreeze()
 
@@ -49,6 +50,7 @@ def return_large_blocks(min_bytes: int) -> None:
     By default glibc raises that size to the largest block so far, up to 32 MiB. Each thread then
     keeps several copies of a large value.
     """
+    # Setting one threshold stops glibc from adjusting either, so both are set.
     c_library.set_malloc_option(_M_MMAP_THRESHOLD, min_bytes)
     c_library.set_malloc_option(
         _M_TRIM_THRESHOLD, 2 * min_bytes
@@ -57,4 +59,5 @@ def return_large_blocks(min_bytes: int) -> None:
 
 def use_one_arena() -> None:
     """Keep each new thread from reserving 64 MiB of address space."""
+    # Reserved space counts against a limit such as `ulimit -v`. Only then does a node call this.
     c_library.set_malloc_option(_M_ARENA_MAX, 1)

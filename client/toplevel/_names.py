@@ -139,7 +139,10 @@ class _Name:
         if not isinstance(self.answer, list):
             return max(0.0, limit_s)
         if self._took_s > QUICK_S:
+            # The next answer would probably be too late as well,
+            # and each connection would wait in vain.
             return 0.0
+        # Half of the caller's time is left for connecting to the old addresses.
         return max(0.0, min(lookup.began_s + QUICK_S - _now_s(), limit_s / 2))
 
     def addresses(self) -> list[AddressInfo]:
@@ -157,6 +160,7 @@ class _Name:
             self.fresh_until_s = _now_s() + FRESH_S
         except Exception as error:  # noqa: BLE001 (the callers raise it)
             if _is_unknown_name(error) or not isinstance(self.answer, list):
+                # `fresh_until_s` stays in the past, so the next connection looks the name up again.
                 self.answer = error
         self._took_s = _now_s() - lookup.began_s
         lookup.ended.set_result(None)
@@ -187,6 +191,7 @@ _SLOW_HOSTS: set[str] = set()
 
 
 def _name(host: str, port: int) -> _Name:
+    # `setdefault` is atomic, so threads that race get the same object without a lock.
     return _NAMES.get((host, port)) or _NAMES.setdefault((host, port), _Name(host, port))
 
 

@@ -27,6 +27,7 @@ _FOLDER_NOTES = (".ds_store", ".localized", "icon\r", ".directory", "desktop.ini
 
 def is_of_file_manager(name: str) -> bool:
     """Return whether Finder, Explorer or Dolphin adds a file of this name to users' folders."""
+    # Such files appear when a user only looks at a folder, so they must not count as foreign data.
     return name.lower() in _FOLDER_NOTES or name.startswith("._")
 
 
@@ -137,8 +138,10 @@ def free_bytes(directory: Path, spare_files: int = 0) -> int:
     if sys.platform == "win32":
         return shutil.disk_usage(directory).free
     found = os.statvfs(directory)
+    # A file system without a fixed number of inodes, such as Btrfs, reports 0 of them.
     if spare_files and found.f_files and found.f_favail < spare_files:
         return 0
+    # `f_bfree` would include the blocks that are reserved for root.
     return found.f_bavail * found.f_frsize
 
 
@@ -146,6 +149,7 @@ def open_report() -> tuple[int, int]:
     """Return the reading and the writing end of a pipe, whose reads never block."""
     if sys.platform == "win32":
         return windows.open_report()
+    # A directory's node reports through it why it cannot start, and its launcher polls.
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
     return reading, writing

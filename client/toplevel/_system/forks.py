@@ -49,6 +49,7 @@ class Forked:
 
     def end_if_unused(self) -> None:
         """Kill and reap it, unless its sockets were taken."""
+        # A node forks its archive process before it starts, and may end without having used it.
         if self._sockets:
             self.kill()
             with suppress(ChildProcessError):
@@ -86,6 +87,8 @@ def _run_child(main: Callable[[list[int]], object], kept: list[int], errors: int
     """Never return, because the callers belong to the parent."""
     try:
         os.dup2(errors, 2)
+        # The child would otherwise hold the parent's file locks,
+        # and keep its pipes and sockets open.
         for descriptor in set(map(int, os.listdir(_DESCRIPTORS))) - {0, 1, 2, *kept}:
             with suppress(OSError):  # one was that of the listing
                 os.close(descriptor)
@@ -93,4 +96,5 @@ def _run_child(main: Callable[[list[int]], object], kept: list[int], errors: int
     except BaseException as error:  # noqa: BLE001
         sys.excepthook(type(error), error, error.__traceback__)
     finally:
+        # A normal exit would run the parent's exit handlers, and flush its buffers a second time.
         os._exit(0)

@@ -23,10 +23,12 @@ def waking(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     if sys.platform != "win32" or type(loop) is not asyncio.SelectorEventLoop:
         yield
         return
+    # Windows can select only sockets. Python writes a byte to this one for each signal.
     reader, writer = socket.socketpair()
 
     def discard() -> None:
         with suppress(BlockingIOError):
+            # Waking is enough: Python runs the signal's handler once `select` has returned.
             reader.recv(4_096)
 
     with reader, writer:

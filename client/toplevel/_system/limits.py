@@ -46,10 +46,12 @@ def raise_open_files_limit(choices: Sequence[int]) -> int:
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
+        # The caller divides the result among its connections, so it needs a finite number.
         return choices[0]
     for wanted in choices:
         limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         if limit > soft:
+            # macOS may refuse a value below its hard limit, so the next choice is tried.
             with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
                 return limit

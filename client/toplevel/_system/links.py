@@ -26,6 +26,7 @@ def start(
 
     `environment` gets the number that the child passes to `inherited`.
     """
+    # A supervisor starts its workers so. Ctrl-C then does not reach the subprocesses of tasks.
     command = [processes.python(), *arguments]
     ours, theirs = socket.socketpair()
     if sys.platform == "win32":
@@ -43,6 +44,8 @@ def start(
         # If the last copy closed with the child, Windows would discard what that has just sent.
         weakref.finalize(child, theirs.close)
     else:
+        # The parent closes its copy,
+        # or it would never read the end of the stream when the child dies.
         with theirs:
             child = subprocess.Popen(
                 command,
@@ -60,5 +63,6 @@ def inherited(number: int) -> socket.socket:
             link = socket.fromshare(pipe.read())
     else:
         link = socket.socket(fileno=number)
+    # A task's subprocess would otherwise keep the socket open after this process has died.
     link.set_inheritable(False)
     return link

@@ -32,6 +32,7 @@ _MAX_PATH_BYTES = 100
 
 def listen(name: str) -> socket.socket:
     """Listen, in place of a socket that a dead process has left. Serve it through `guarded`."""
+    # This would also remove a live socket, so a node first takes the lock of its data.
     files.remove(name, missing_ok=True)
     if sys.platform == "win32":
         return windows.listen(name)
@@ -71,6 +72,8 @@ def on_connection(listener: socket.socket, callback: Callable[[], object]) -> Ca
     if sys.platform == "win32":
         serving = loop.create_server(guarded(listener, partial(_Knock, callback)), sock=listener)
         return loop.create_task(serving).cancel
+    # A pending connection makes the listener readable.
+    # It is the whole message, so none is accepted.
     loop.add_reader(listener, callback)
     return partial(loop.remove_reader, listener)
 
@@ -99,6 +102,7 @@ def connect(path: Path, directory: int | None = None) -> socket.socket:
             if error.errno == errno.ENOTSOCK:  # on macOS, the file that Windows has left
                 raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused") from error
             if error.errno == errno.ECONNREFUSED and _is_bound(address):
+                # A client takes a refusal for a dead node, and would replace one that is only busy.
                 raise BlockingIOError(errno.EAGAIN, "its backlog is full") from error
             raise
 
@@ -134,6 +138,7 @@ def _short_path(path: Path, directory: int | None) -> Iterator[str]:
         import tempfile  # slow to import
 
         is_short = len(os.fsencode(tempfile.gettempdir())) < _MAX_PATH_BYTES - 20
+        # `connect` follows a link, and the connection outlasts it.
         with tempfile.TemporaryDirectory(dir=None if is_short else "/tmp") as private:
             link = Path(private, "s")
             link.symlink_to(path.absolute())

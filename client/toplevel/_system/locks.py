@@ -43,6 +43,8 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     import fcntl
 
     try:
+        # A `lockf` lock would exclude no other client in this process, and would end when the
+        # process closes any descriptor of the file.
         fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
@@ -75,12 +77,14 @@ def is_locked(path: Path) -> bool:
     with open(path, "rb", opener=files.open_descriptor) as file:
         if sys.platform == "win32":
             return windows.is_locked(file.fileno())
+        # The probe is shared, so that two probes do not take each other for the holder.
         return not try_lock(file.fileno(), shared=True)
 
 
 def try_lock_for_child(descriptor: int) -> bool:
     """Like `try_lock` on a file that is open for reading. A child that gets it keeps the lock."""
     if sys.platform == "win32":
+        # On Windows a lock stays with its process, but a handle's sharing mode goes with each copy.
         return windows.exclude_writers(descriptor)
     return try_lock(descriptor)
 

@@ -34,6 +34,7 @@ def on_stop_signals(callback: Callable[[], object], *, hangup: bool = False) -> 
     loop = asyncio.get_running_loop()
     for number in signals.stop_signals(hangup=hangup):
         if sys.platform == "win32":
+            # `add_signal_handler` is not available on Windows.
             signal.signal(number, lambda *_: _call_soon(loop, callback))
         else:
             loop.add_signal_handler(number, callback)
@@ -48,6 +49,7 @@ def on_stray_hangup(callback: Callable[[], object]) -> None:
     if sys.platform == "win32" or signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
         return
     try:
+        # This fails exactly if the process has no controlling terminal, as under a service manager.
         os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
     except OSError:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, callback)
@@ -64,9 +66,11 @@ def on_end_of_input(callback: Callable[[], object]) -> None:
         loop.remove_reader(sys.stdin)
         callback()
 
+    # The parent writes nothing to this pipe, so it becomes readable only at its end.
     loop.add_reader(sys.stdin, at_end)
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    # A signal handler or the polling thread may outlast the loop.
     if not loop.is_closed():
         loop.call_soon_threadsafe(callback)

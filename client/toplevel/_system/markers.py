@@ -16,6 +16,7 @@ def lock(descriptor: int) -> None:
     else:
         import fcntl
 
+        # The lock is shared, because the workers of several processes may use one marker.
         fcntl.lockf(descriptor, fcntl.LOCK_SH)
 
 
@@ -31,6 +32,7 @@ def is_locked(descriptor: int) -> bool:
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except (BlockingIOError, PermissionError):
+        # POSIX allows either EAGAIN or EACCES for a lock that another process holds.
         return True
     return False
 

@@ -54,6 +54,7 @@ def variables(environment: Mapping[str, str]) -> dict[str, str]:
 def quote(text: str) -> str:
     """Return a text as one word of this system's shell, which on Windows is PowerShell."""
     if sys.platform == "win32":
+        # PowerShell also ends a string at a typographic quotation mark.
         escaped = re.sub(r'([`$"“”„])', r"`\1", text)
         return f'"{escaped}"'
     return shlex.quote(text)
@@ -89,11 +90,13 @@ def _with_parent() -> Callable[[], None] | None:
         return None
     import ctypes
 
+    # It is loaded here, because loading a library between fork and exec could deadlock.
     prctl = c_library.load().prctl
     parent = os.getpid()
 
     def prepare() -> None:
         prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM))
+        # If the parent has died before the `prctl`, no signal will come.
         if os.getppid() != parent:
             os._exit(1)
 
@@ -126,6 +129,7 @@ def detach() -> int:
     """Leave the parent of `start_detached`, its umask and its blocked signals. Return the lock."""
     if sys.platform == "win32":
         return windows.receive_lock()
+    # The launcher reaps the first process at once, so the node is never its child or its zombie.
     if os.fork():
         os._exit(0)
     os.umask(0o077)
@@ -136,6 +140,7 @@ def detach() -> int:
 def start_with_sockets(module: str, sockets: Sequence[socket.socket]) -> subprocess.Popen[bytes]:
     """Run a module with this process's import path. It calls `inherited_sockets`."""
     numbers = [each.fileno() for each in sockets]
+    # Without `-P`, a file in the current directory could take the place of a module.
     command = [python(), "-P", "-m", module, *map(str, numbers)]
     environment = variables({**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))})
     if sys.platform == "win32":

@@ -50,12 +50,14 @@ def terminate(child: Child) -> None:
     """Send SIGTERM to a child that was started with `processes.python`."""
     if sys.platform == "win32" and windows.request_stop(child.pid):
         return
+    # On Windows this kills a child that does not receive stop requests yet.
     child.terminate()
 
 
 def resume(child: Child) -> None:
     """Let a child go on, in case it was suspended."""
     if sys.platform != "win32":
+        # A suspended process does not handle SIGTERM until it goes on.
         child.send_signal(signal.SIGCONT)
 
 
@@ -66,6 +68,8 @@ def cpu_limit(limit_s: float, interrupt: Callable[[], object]) -> Iterator[None]
         with windows.cpu_limit(limit_s, interrupt):
             yield
     else:
+        # Only a signal can interrupt a regular expression that backtracks.
+        # This timer counts CPU time, so a busy machine does not trigger it.
         previous = signal.signal(signal.SIGVTALRM, lambda *_: interrupt())
         try:
             signal.setitimer(signal.ITIMER_VIRTUAL, limit_s)

@@ -26,6 +26,7 @@ def prefer_utf8() -> None:
     if WINDOWS and not os.environ.get("PYTHONIOENCODING"):
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
+                # A new encoding would otherwise reset `errors` to "strict".
                 stream.reconfigure(encoding="utf-8", errors=stream.errors)
 
 
@@ -39,6 +40,7 @@ def escape_unencodable() -> None:
 
 def _escape(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeEncodeError)
+    # Output in JSON then stays valid, which it would not with the `\x` of "backslashreplace".
     return json.dumps(error.object[error.start : error.end]).strip('"'), error.end
 
 

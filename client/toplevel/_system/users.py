@@ -47,6 +47,8 @@ def is_planted(path: Path, directory: os.stat_result) -> bool:
     try:
         if sys.platform == "win32":
             return not windows.is_own(path)
+        # Another user may have put it there while the directory was open.
+        # A link counts by its own owner.
         return path.lstat().st_uid not in (0, directory.st_uid)
     except FileNotFoundError:  # a node has just removed it
         return False
@@ -99,6 +101,7 @@ def as_owner_of(path: Path) -> dict[str, Any]:
     owner = path.stat()
     if user_id() in (None, owner.st_uid):
         return {}
+    # A node that root starts would otherwise create files that the directory's owner cannot open.
     return {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": ()}
 
 
@@ -111,6 +114,7 @@ def give(descriptor: int, owner: os.stat_result) -> None:
 def give_tree(top: Path, owner: os.stat_result) -> None:
     """Like `give`, for a tree. Links are left alone, because they may lead to root's own files."""
     if sys.platform != "win32":
+        # Descriptors keep the owner from swapping a folder for a link while root walks the tree.
         for _, _, names, folder in os.fwalk(top):
             give(folder, owner)
             for name in names:

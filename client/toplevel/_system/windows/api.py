@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 
+# Type checkers and tools that import every module also load this one on other systems.
 if sys.platform == "win32":
     import ctypes
     import os
@@ -20,9 +21,11 @@ if sys.platform == "win32":
 
     def _declare(library: ctypes.WinDLL, name: str, result: Any, *arguments: Any) -> None:
         function = getattr(library, name)
+        # By default ctypes assumes 32-bit integers, which would cut handles and pointers.
         function.restype = result
         function.argtypes = arguments
 
+    # `ctypes.windll` is shared with other libraries, whose declarations would replace these.
     kernel = ctypes.WinDLL("kernel32", use_last_error=True)
     _declare(kernel, "CreateFileW", HANDLE, LPCWSTR, DWORD, DWORD, pointer, DWORD, DWORD, HANDLE)
     _declare(kernel, "CreateDirectoryW", BOOL, LPCWSTR, pointer)
@@ -60,6 +63,8 @@ if sys.platform == "win32":
         """Return the exception for an error code; by default, for that of the latest call."""
         code = ctypes.get_last_error() if code is None else code
         name = None if path is None else os.fspath(path)
+        # Python derives `errno` and the subclass, such as FileNotFoundError,
+        # from the last argument.
         return OSError(None, ctypes.FormatError(code).rstrip(". "), name, code)
 
     def check(succeeded: object, path: str | Path | None = None) -> None:

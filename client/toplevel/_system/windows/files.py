@@ -51,6 +51,8 @@ if sys.platform == "win32":
             try:
                 return call()
             except OSError as error:
+                # Windows also denies access to a file that is open while it is being replaced or
+                # deleted.
                 if error.winerror not in (_ACCESS_DENIED, _SHARING_VIOLATION):
                     raise
             time.sleep(_RETRY_PAUSE_S)
@@ -151,5 +153,6 @@ if sys.platform == "win32":
         if handle == INVALID_HANDLE:
             raise error_of()
         reopened = msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+        # A handle's sharing mode is fixed, so a new handle takes over the caller's descriptor.
         os.dup2(reopened, descriptor, inheritable=False)
         os.close(reopened)
