@@ -74,6 +74,7 @@ class ArchiveService(Archive):
         link, self._directory = location
         self._policy = policy
         self._wall_clock_ms = wall_clock_ms
+        # An inline archive is that of a virtual cluster, which runs on a test's clock.
         self._inline = isinstance(link, InlineLink)
         self._wake = asyncio.Event()
         self.feed = Feed(state, self._wake.set)
@@ -121,6 +122,8 @@ class ArchiveService(Archive):
         self._peers.close()
         if self._tasks and not self._inline:
             with contextlib.suppress(ArchiveUnavailable):
+                # A restart applies the log again, but backlog samples are in no log and would be
+                # lost.
                 await self._wait_for(self.feed.index, STOP_WAIT_S, with_samples=True)
         tasks = [*self._tasks, *filter(None, [self._filling])]
         self._tasks = []
@@ -163,6 +166,7 @@ class ArchiveService(Archive):
             pause_s = SPACING_S
             if not (self._inline and storage.summary.busy):
                 self._release_readers()
+            # `reached` lags while erasures are pending, because one write takes only some of them.
             is_busy = storage.summary.busy or storage.reached < storage.summary.index
             if self._waiting or is_busy or self.feed.bytes >= WRITE_BYTES:
                 self._wake.set()
@@ -200,6 +204,7 @@ class ArchiveService(Archive):
         queues = self.feed.take_queue_limits()
         now_ms = self._expiry_time()
         behind = self.feed.bytes >= WRITE_BYTES
+        # A compaction must follow every erasure before it, and this write may not have the last.
         write = replace(write, compact=0 if write.erasures else self._state.compaction[0])
         return replace(write, now_ms=now_ms, queues=queues, backlog=backlog, behind=behind)
 
@@ -222,6 +227,8 @@ class ArchiveService(Archive):
 
     def _expiry_time(self) -> int:
         """Return the time by which records expire; 0 while a queue's limit may be out of date."""
+        # Queues' limits come from the state. One that is being replayed may have a shorter limit
+        # than the present one, and a deletion cannot be undone.
         if not self._is_current() or self.feed.index < self.feed.stored_index:
             return 0
         if not self._state.log_time_ms:  # in a new cluster, ageing would begin in 1970
@@ -251,6 +258,8 @@ class ArchiveService(Archive):
             return
         if self._filler.has_work and (self._filling is None or self._filling.done()):
             self._filling = asyncio.create_task(self._filler.run())
+        # The feed keeps finished executions in case no peer can fill a gap. The summary shows a
+        # skip as a gap only once a write has passed it.
         if not self._lacks_records() and summary.index >= self.feed.skipped_index:
             self.feed.release_retained()
 
@@ -269,6 +278,8 @@ class ArchiveService(Archive):
             return True
         with self._views.guard(ARCHIVE, self.feed.drop):
             if self.feed.is_full():
+                # Every node buffers the same rows, so no peer could replace those dropped for their
+                # rate. A failure is usually local, and a peer then fills the gap.
                 if not self._is_down():
                     self._wake.set()
                     return False
@@ -319,6 +330,7 @@ class ArchiveService(Archive):
     # Reading.
 
     def _removals(self) -> int:
+        # `SharedReads` discards its copies when this grows. Skipped entries may hide a removal.
         counters = self._state.counters
         indexes = self.feed.skipped_index + self._state.erasures.index
         return counters.replayed + counters.purged + indexes
@@ -338,6 +350,7 @@ class ArchiveService(Archive):
 
     async def export(self, question: Question) -> Answer:
         if isinstance(question, commands.Export):
+            # `read` waits only for entries with rows, but a piece ends at the last stored entry.
             await self._wait_for(min(self.feed.index, question.through >> PLACE_BITS), SLOW_S)
             return await self.read(question, Piece)
         if self.storage.summary.gaps or self.storage.summary.adopting is not None:
@@ -388,6 +401,7 @@ class ArchiveService(Archive):
             complete_since_ms=lost_ms,
             kept_since_ms=min(summary.oldest_ms or END_MS, summary.time_ms - self._policy.keep_ms),
             partial=has_gap or summary.lacks != "nothing",
+            # A gap may hide a replay, so a letter could run twice. Evicted successes hide none.
             dead_letters_intact=not (failing or has_gap or copying)
             and summary.lacks != "dead letters",
         )

@@ -53,6 +53,7 @@ class SharedReads:
                 return shared
             if (loading := self._loading.get(key)) is None:
                 return await self._load(key, load)
+            # All waiting readers share this future, so one that is cancelled must not cancel it.
             if await asyncio.shield(loading):
                 return (await load())[0]
 
@@ -63,6 +64,7 @@ class SharedReads:
 
     async def _load(self, key: Hashable, load: Callable[[], Awaitable[tuple[T, int]]]) -> T:
         self._loading[key] = asyncio.get_running_loop().create_future()
+        # The version is read first, so a record that is removed during the load is out of date.
         version = self._version()
         is_large = False
         try:

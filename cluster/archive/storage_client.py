@@ -69,6 +69,8 @@ class StorageClient:
     async def write(self, complete: Callable[[Write], Write], through: int | None = None) -> None:
         """Store the next rows of the feed. A write that has failed is repeated first."""
         await self._open()
+        # `take` removes the rows from the feed, so the write is kept until it is confirmed. The
+        # storage ignores rows that it already has.
         if self._unconfirmed is None:
             write = self._feed.take(through)
             erasures = self._feed.erasures(self.summary.erased, write.through)
@@ -89,6 +91,7 @@ class StorageClient:
         """Execute a command that reads."""
         reply = await self.link.read(command)
         if isinstance(reply, Failure):
+            # Only damage needs a repair. Any other failed read says nothing about the writes.
             if reply.kind == "corrupt":
                 self.fail(reply)
             raise ArchiveUnavailable(f"this node's archive cannot be read: {reply.detail}")
@@ -104,15 +107,19 @@ class StorageClient:
         except OSError as error:
             raise self.fail(Failure("error", f"its process cannot start: {error}")) from error
         damage = self._damage
+        # Damage that names no block is in the file's structure, so the whole file is replaced.
         reset = damage is not None and not damage.block
+        # If the log cannot supply every entry again, an empty file is a loss and not a new archive.
         has_history = self._feed.skipped_index > 0 or self.summary.index > 0
         opening = replace(
             self.opening, reset=reset, is_only_copy=self._is_alone(), has_history=has_history
         )
         await self._send(opening)
+        # The file may be new, and the feed sends the queues' limits only when they change.
         self._feed.queues_changed = True
         if damage is not None and damage.block:
             await self._send(commands.Repair(damage.block, is_only_copy=self._is_alone()))
+        # A read may have reported further damage meanwhile, which needs another opening.
         if self._damage is damage:
             self._damage = None
             self.is_open = True

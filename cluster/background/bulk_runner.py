@@ -94,6 +94,8 @@ class BulkRunner:
                 ended = actions.get(action_id)
                 if ended is not None and ended.state != bulk.RUNNING:
                     who = ended.request.key_name or "a client"
+                    # The filter may quote sensitive arguments, which must stay out of the node's
+                    # log.
                     summary = steps.summary(replace(ended, request=ended.request.masked()))
                     _log.info("bulk action %d of %s: %s", action_id, who, summary)
                 self._debounced = {k: v for k, v in self._debounced.items() if k in actions.running}
@@ -104,6 +106,8 @@ class BulkRunner:
         """Propose one step. `again` says that the previous one was out of date."""
         try:
             selection = Selection(self._services, action.request, action.id)
+            # Only a retry reads dead letters. Any other replay or purge between its read and its
+            # step would make the step outdated, so it holds their lock.
             if action.request.kind != bulk.RETRY:
                 return await self._change(action, selection)
             async with exclusive_letters(self._services):
@@ -137,6 +141,8 @@ class BulkRunner:
         return result
 
     async def _retry(self, action: BulkAction, selection: Selection, *, again: bool) -> object:
+        # This count of replays and purges is taken before the read. The state machine cannot see
+        # the archive, so it refuses the step as outdated if the count has changed.
         moved = letters_moved(self._services.state.counters)
         debounced = self._debounced.get(action.id)
         if debounced is not None and not debounced.is_done:
@@ -147,6 +153,8 @@ class BulkRunner:
         dead = [one.execution for one in matches.letters]
         refused = {one for one in dead if not await may_replay_run(selection.call, one)}
         step, chosen = self._sort(action, selection, matches, refused)
+        # Letters are listed newest first, but a debounce key's newest payload must run last. So the
+        # debounced ones are retried first, from the oldest on.
         if debounced is None and any(map(is_debounced, chosen)):
             self._debounced[action.id] = DebouncedLetters(action.position)
             return None

@@ -73,6 +73,7 @@ class ConditionObserver:
         if now_ms - self._paused_ms < CONFIRM_MS:
             # Maintenance neither raises nor clears an alarm, until the jobs have had time to run.
             found.clear()
+        # Memory, disks and nodes are judged even by a new leader, and during a pause.
         if of_limits := by_kind[notifications.CLUSTER_NEAR_LIMIT]:
             found |= await self._limits(of_limits)
         return found
@@ -118,6 +119,7 @@ class ConditionObserver:
         for rule in rules:
             condition = rule.definition.condition
             unhealthy_ms = now_ms - unhealthy_since.get(job.id, now_ms)
+            # A new leader does not know since when it is unhealthy, and must not clear an alarm.
             is_certain = name in condition.schedules or _is_reported(rule, name)
             if status in UNHEALTHY and _has_unnamed_subjects(rule):
                 is_certain = True
@@ -132,6 +134,7 @@ class ConditionObserver:
 
     def _describe_overdue(self, job: Job, status: str, cause: str, age_ms: int) -> str:
         if status == "failing" and has_sensitive(self._services.state, job.queue, job.payload):
+            # The rest is the error's message, which may quote a sensitive argument.
             cause = cause.partition(": ")[0]
         return f"No success for {format_duration(age_ms)}. {cause}".strip()
 
@@ -146,6 +149,7 @@ class ConditionObserver:
             return {}
         self._queues_checked_ms = now_ms
         found: dict[str, Found] = {rule.definition.name: {} for rule in rules}
+        # The diagnosis ignores these, or a notification that waits would itself cause an alarm.
         own = self._waiting_notifications()
         for name in [*self._services.state.queue_names, *diagnosis.queues_without_jobs()]:
             before = diagnosis.examined
@@ -241,6 +245,7 @@ def _why_stuck(rule: NotificationRule, queue: str, delays: list[Delay], faulty_m
         # A new leader times some faults from the start of its term, which must not clear them.
         is_long = lasted_ms >= definition.condition.for_ms or _is_reported(rule, queue)
         if is_long and (is_fault or delay.is_stuck):
+            # The rule of an API key that is limited to some queues must not reveal limits' names.
             return f"{delay.describe(lambda _: not definition.scope)}. {extent_and_remedy(delay)}"
     return ""
 

@@ -55,6 +55,7 @@ class DebouncedLetters:
     def tried(self, letters: Sequence[Letter], retried: int) -> None:
         """Note that a step had the first letters of `oldest`, and how many of them it retried."""
         self._set_left(self._pages[-1][1] - len(letters))
+        # A step reports only a count. Those that it retried no longer match, so all are noted.
         if retried < len(letters):
             self._counted.update(one.execution.job.id for one in letters)
 
@@ -72,4 +73,5 @@ class DebouncedLetters:
     ) -> tuple[list[Letter], PagePosition | None]:
         page = await selection.page(after)
         debounced = filter(is_debounced, self.untried(page.letters))
+        # A letter with an obstacle is left to the ordinary steps, which count it.
         return [one for one in debounced if not selection.obstacle(one, now_ms)], page.next_after

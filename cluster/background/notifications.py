@@ -64,6 +64,7 @@ _SECTIONS = {
 
 def has_sensitive(state: StateMachine, queue: str, stored: bytes) -> bool:
     """Whether a stored payload has an argument that must not be shown."""
+    # A task may declare an argument sensitive after the job was stored without that mark.
     payload = marked(state.declarations.tasks.sensitive, queue, stored)
     return masked_payload(payload) != payload
 
@@ -121,6 +122,7 @@ class Composer:
         more = "more " if incident.total > rule.count else ""
         title = self._title(rule.count, more, examples)
         query = {"state": "failed"} if self._kind == notifications.WORKFLOW_FAILED else {}
+        # Only some events are kept as examples. A narrower link must not hide the others.
         if sum(each.count for each in examples) == rule.count and not query:
             for field in ("queue", "task"):
                 values = {getattr(each, field) for each in examples}
@@ -224,6 +226,7 @@ class Composer:
                 # A step may also receive what an earlier one was given.
                 jobs = [step.job for step in subgraph.graph.steps]
                 if any(has_sensitive(self._services.state, x.queue, x.payload) for x in jobs):
+                    # Without a colon, `partition` has put the whole text into the type.
                     error_type = error_type if message else ""
                     message = WITHHELD
                 return replace(
@@ -271,6 +274,8 @@ class Composer:
         )
         task = (definition.job.options or NO_OPTIONS).task
         args: dict[str, Any] = msgspec.msgpack.decode(definition.job.payload)
+        # The jobs that the task enqueues inherit this header, and their deaths notify nobody.
+        # Otherwise a broken receiver would cause notifications without end.
         headers = {notifications.NOTIFICATION_HEADER: definition.name}
         while True:
             args["notification"] = notification

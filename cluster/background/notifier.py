@@ -80,6 +80,7 @@ class Notifier:
                 _log.warning("could not create a notification, retrying: %r", error)
             except Exception as error:  # noqa: BLE001 — a bug must not end all notifications
                 self._services.views.failed(NOTIFICATIONS, error)
+                # The old observer's memory may be inconsistent after the failure.
                 observer = self._observer = ConditionObserver(
                     self._services, self._services.now_ms()
                 )
@@ -97,6 +98,7 @@ class Notifier:
         rules = self._rules(counted=False)
         found = await observer.observe(rules)
         for rule in rules:
+            # A rule that cannot be judged now is absent. No subjects would clear its alarm.
             if (subjects := found.get(rule.definition.name)) is not None:
                 await self._report(partial(decide_observed, found=subjects), rule)
 
@@ -117,6 +119,7 @@ def _has_paused(services: Services, rule: NotificationRule, *, backs_off: bool) 
     messages = rule.incident.messages if backs_off and rule.incident else 1
     pause_ms = rule.definition.group_ms * 2 ** min(max(messages - 1, 0), MAX_DOUBLINGS)
     is_old = services.now_ms() - rule.last.created_ms >= pause_ms
+    # No limit refuses a notification's job. One at a time bounds them, and keeps their order.
     return is_old and not is_on_its_way(rule.last, services.state.job)
 
 
@@ -130,6 +133,8 @@ def decide_events(services: Services, rule: NotificationRule) -> Notify | None:
         old = old or Incident(rule.first_ms, 0, 0)
         new = Incident(old.since_ms, old.total + rule.count, old.messages + 1)
         payload = Composer(services, rule).events(new)
+        # Applying `Notify` subtracts these counts, so events that occur meanwhile are reported
+        # next.
         counts = [e.count for e in rule.examples]
         return Notify(
             definition.name,
@@ -164,9 +169,11 @@ def decide_observed(services: Services, rule: NotificationRule, found: Found) ->
     cleared = [name for name in old.subjects if name not in found]
     if not definition.send_cleared and len(found) + len(cleared) == old.total:  # none is new
         fewer = Incident(old.since_ms, len(found), old.messages, subjects)
+        # An empty payload stores the incident, and creates no job.
         return Notify(definition.name, rule.revision, fewer, b"")
     new = Incident(old.since_ms, len(found), old.messages + 1, subjects)
     known = set(old.subjects)
+    # A message shows only the first few examples, and the new ones are its news.
     new_first = [found[name] for name in sorted(subjects, key=known.__contains__)]
     payload = composer.subjects(new, new_first, cleared)
     return Notify(definition.name, rule.revision, new, payload)

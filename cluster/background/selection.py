@@ -77,6 +77,7 @@ class Selection:
             died_before_ms=wanted.before_ms,
             visible=call.visible,
         )
+        # An archive with a gap may have missed a replay, and would offer that letter a second time.
         complete = call.services.archive.status().has_all_dead_letters
         page = await dead_page(
             call,
@@ -94,6 +95,7 @@ class Selection:
             if not page.letters:
                 raise Unavailable(f"older dead letters are in the archive, but {history.detail}")
             next_after = page.letters[-1].position
+        # Tokens and ids share the log's numbering, so a letter that has died again is above it.
         found = [one for one in page.letters if one.execution.token < self._before]
         found = await self._matching(found)
         handled = await handled_among(call, [one.execution for one in found])
@@ -119,14 +121,18 @@ class Selection:
 
     def obstacle(self, match: Letter, now_ms: int) -> str:
         """Return why the action would leave a match alone; "" if it would not."""
+        # The step of an archived workflow cannot be replayed on its own.
         if match.archived is not None and match.archived.step is not None:
             return obstacles.WORKFLOW_STEP
+        # An ancestor of this dead child has handled its failure, or is about to.
         if match.handled:
             return obstacles.HANDLED
         starts_work = self.request.kind in (RETRY, RUN_NOW, MOVE)
+        # Starting the job would use named limits that the API key was not given.
         if starts_work and not self.call.has_limits_of(match.execution.job.options):
             return obstacles.FOREIGN_LIMIT
         is_named = self._wanted.task is not None or self._wanted.job is not None
+        # Cancelling jobs creates their reactions, which emptying the queue must not cancel too.
         if not (starts_work or is_named) and is_reaction(match.execution.job):
             return obstacles.REACTION
         machine = self._machine

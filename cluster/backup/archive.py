@@ -30,8 +30,11 @@ async def archive_frames(archive: Archive, index: int) -> AsyncIterator[bytes]:
     """Yield the archive up to a log index, and its statistics. Raises ArchiveUnavailable."""
     after = end_of(0)
     while after < end_of(index):
+        # A dead letter that is replayed after `index` is in neither the backup's state nor the
+        # archive. With `for_backup`, the export fails if it no longer remembers such letters.
         piece = await archive.export(commands.Export(after, end_of(index), for_backup=True))
         assert isinstance(piece, Piece)
+        # A "lost" piece is accepted, unlike a gap: no node may have more of its range.
         if piece.source == "missing" or piece.through == after:
             raise ArchiveUnavailable("the archive has a gap")
         yield encode(piece)
@@ -76,6 +79,7 @@ def restore_archive(
         def add(frame: bytes) -> None:
             part = _decode(frame)
             is_page = isinstance(part, StatisticsPage)
+            # The writer takes only a page of its own index, and these were exported later.
             change(msgspec.structs.replace(part, index=info.index) if is_page else part)
 
         change(commands.Open(str(directory), policy))

@@ -38,6 +38,7 @@ class DamagedHistory:
         """`last_index` is the end of the intact log."""
         self._last_index = last_index
         self._target = target
+        # SQLite changes a file that it opens, so only copies are read.
         self._copies = target.with_suffix(".tmp")
         self._copies.mkdir(users.SUBDIRECTORY_MODE)
         self._open = ExitStack()
@@ -50,6 +51,7 @@ class DamagedHistory:
             self.damage = f"{source / FILE_NAME} is corrupted"
             if not current.has_all_removals:
                 earlier = None  # its dead letters may have been replayed or purged since
+        # The older file comes first, because `extend` builds on the index that it has reached.
         self._files = [file for file in (earlier, current) if file]
         self._has_lost_replays = any(file.has_replays_after(last_index) for file in self._files)
         self._is_rebuilt = bool(self.damage) or self._has_lost_replays
@@ -91,11 +93,13 @@ class DamagedHistory:
         is_complete = end_of(complete_index) >= gap.through and not self._has_lost_replays
         for piece in _pieces(merge_rows(self._files), gap):
             change(piece if is_complete else replace(piece, source="lost"))
+        # Of a lost range, the state may still hold some finished executions.
         if not is_complete:
             assert engine.writer is not None
             engine.writer.progress.lost_to_damage = True
             for chunk in feed.salvage(gap):
                 change(commands.Salvage(gap, chunk))
+        # After a gap, the archive would wait for a peer's statistics, and this node has no peer.
         return change(commands.KeepStatistics())
 
     def _read(self, path: Path) -> DamagedFile | None:
@@ -104,6 +108,7 @@ class DamagedHistory:
         for part in (path, Path(f"{path}-wal")):
             if part.exists():
                 with closing(RealDisk().create(self._copies / part.name)) as copy:
+                    # An unreadable sector comes as invalid bytes, so it costs only its blocks.
                     for sector in read_sectors(part):
                         copy.append(sector)
                     copy.sync()

@@ -68,6 +68,7 @@ def save_node(settings: Settings, name: str, recovery: Recovery, new: Path) -> S
         if not damage:
             return None
         log.load(start, recovery.state)
+        # The feed records the snapshot's entries as a gap, which the old archive may fill.
         recovery.feed.follow_the_state()
         apply_entries(log.entries_after(start), recovery.state, recovery.on_applied)
         if not recovery.state.applied_index:
@@ -99,7 +100,10 @@ def _own_cluster_id(settings: Settings, name: str, log: IntactLog) -> str:
     """Raise Misconfigured unless the data is that of a cluster with only this node."""
     identity = settings.cluster_id or cluster_id(settings.name, [name])
     stored = log.metadata or Metadata(identity, name)
+    # `ORIGIN` is stored among the founders, but is the hash of a restored state and no node.
     members = log.members.names if log.members else stored.founders.keys() - {ORIGIN}
+    # A member that is recovered by itself would become a second cluster with the same jobs. Its
+    # file may list only itself, so the stored members count too.
     if has_peers(settings, name) or len(members) > 1:
         raise Misconfigured(
             f"nothing was changed, because node {name} is a member of a cluster; {REFILL}. If a "

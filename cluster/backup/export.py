@@ -38,11 +38,13 @@ def export_state(
         created_ms=now_ms,
         jobs=sum(queue.jobs for queue in state.queues.values()),
         archive=continued is not None,
+        # A restore warns that the new cluster no longer refuses these nodes' certificates.
         removed=removed,
     )
     encoder = continued or BackupEncoder()
     with closing(state.dump()) as snapshot:
         yield encoder.start(info)
+        # The node goes on at each `yield`, and may replace its state by the leader's snapshot.
         while state.is_source_of(snapshot):
             chunk = next(snapshot, None)
             if chunk is None:

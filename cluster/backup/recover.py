@@ -31,6 +31,7 @@ class Recovery:
         self.state = StateMachine()
         self._generation = generation
         self._now_ms = now_ms
+        # No write is ever due: the rows stay buffered until the archive is written at the end.
         self.feed = Feed(self.state, lambda: None)
 
     def on_applied(self, index: int, applied: Any) -> None:
@@ -45,12 +46,16 @@ class Recovery:
         """
         state = self.state
         elapsed_ms = min(max(self._now_ms - state.log_time_ms, 0), RECOVERY_GAP)
+        # Job ids and fencing tokens derive from the index. A restore cannot use the clock, as its
+        # nodes must agree, but a recovery runs on one machine.
         index = last_index + RECOVERY_GAP + elapsed_ms + (self._generation - 1) * INDEX_GAP
         if index + INDEX_GAP > MAX_LOG_INDEX:
             raise Misconfigured(
                 f"nothing was changed. With generation {self._generation}, job ids and fencing "
                 "tokens would come too close to 2**53, the largest exact integer in JSON clients"
             )
+        # A worker of the old cluster must not complete what the lost disks may have given to
+        # another.
         applied = state.apply(index, encode_entry(state.log_time_ms, [release_all(state)]))
         if applied.halt is not None:
             raise Halted(applied.halt)

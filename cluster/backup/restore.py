@@ -109,6 +109,7 @@ def fence_old_cluster(state: StateMachine, generation: int) -> int:
         retention = state.audit.retention if state.audit.size else DEFAULT_RETENTION
         note = AuditNote(retention, detail=f"index={state.applied_index} generation={generation}")
         changes.append(Audited("", RESTORE, note=note))
+    # The entry has the backup's log time and no clock's, so that all nodes get the same state.
     applied = state.apply(index, encode_entry(state.log_time_ms, changes))
     if applied.halt is not None:
         raise BadBackup(applied.halt)
@@ -132,6 +133,7 @@ def release_all(state: StateMachine) -> Release:
 
 def _accepting_reports(state: StateMachine) -> Iterator[Execution]:
     """Yield the executions of workers, and those whose expired lease still allows a late report."""
+    # The run of a scheduled workflow counts as leased, but no worker has its token.
     yield from (one for one in state.leased.values() if one.job.options.workflow is None)
     for _, executions in state.pending.upto(MAX_TIME_MS):
         for one in executions:
@@ -176,6 +178,8 @@ def write_data_directory(
     with closing(disk.lock(directory)):
         require_empty(disk, directory)
         origin = _write_snapshot(SnapshotStore(disk, directory), state)
+        # The node is no voter yet. Restoring one node of a running cluster would otherwise create a
+        # voter that has forgotten its votes.
         metadata = Metadata(cluster_id, node, term=_TERM, founders={ORIGIN: origin})
         MetadataStore(disk, directory).save(metadata)
     return origin

@@ -54,6 +54,7 @@ class BackupSource:
 
     def prepare_rereading(self, directory: Path) -> None:
         """Copy a stream as it is read, to a file without a name on the disk of `directory`."""
+        # A restore verifies the whole backup first, and then reads it again for the archive.
         if self._file is None:
             self._copy_in = next(one for one in (directory, *directory.parents) if one.exists())
             copy = tempfile.TemporaryFile(dir=self._copy_in)  # noqa: SIM115
@@ -67,6 +68,7 @@ class BackupSource:
                 self._file.write(data)
                 self._file.flush()
             except OSError as error:
+                # The error must name the disk of the copy, or the caller would blame the backup.
                 raise OSError(error.errno, error.strerror, str(self._copy_in)) from error
         return data
 

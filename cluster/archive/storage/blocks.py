@@ -95,6 +95,7 @@ class Blocks:
         """Return a block that an index refers to."""
         block = next(self.where("id = ?", block_id), None)
         if block is None:
+            # Block 0 stands for the whole file, which the node then replaces: its indexes disagree.
             raise DamagedBlock(0)
         return block
 
@@ -182,11 +183,13 @@ class Blocks:
         jobs = _pack("q", [row.job for row in rows if not row.recurring])
         jobs += b"".join([pack.jobs for pack in packs])
         recurring = [row for row in rows if row.recurring]
+        # A pack is a run of encoded successes. One sample row per group has the terms of all.
         samples = [group.row for pack in packs for group in pack.groups]
         terms = terms_of(rows + samples, jobs, recurring)
         stored = (_pack("I", terms), jobs, self.compress(encode_rows(items)))
         size = sum(map(len, stored)) + _BLOCK_BYTES
         size += _POSTING_BYTES * len(terms) + _RUN_BYTES * len(recurring)
+        # States above `SKIPPED` mark records of workflows and ended jobs, which are no executions.
         others = [row for row in rows if row.state > SKIPPED]
         executions = sum(count_rows(items)) - len(others)
         if others:
@@ -206,6 +209,7 @@ class Blocks:
         era = self._era_for_new(block_id, len(terms))
         db.executemany("INSERT INTO postings VALUES (?, ?, ?)", [(era, t, block_id) for t in terms])
         db.executemany(
+            # Older rows can arrive later, from a peer or a rewritten block, and must not win.
             "INSERT INTO runs VALUES (?, ?, ?, ?) ON CONFLICT (job, nominal_ms) DO UPDATE SET"
             " position = excluded.position, block = excluded.block"
             " WHERE excluded.position >= position",
@@ -239,6 +243,7 @@ class Blocks:
 
     def delete(self, block: Block) -> None:
         """Delete a block, if possible without decoding it."""
+        # `runs` has no index by block, so its entries are found through the block's rows.
         self._delete(block, self.rows(block) if block.recurring else [])
 
     def delete_damaged(self, block: Block) -> None:
@@ -281,6 +286,8 @@ class Blocks:
     def _era_for_new(self, block_id: int, postings: int) -> int:
         era = self._era_of(block_id)
         sql = "SELECT postings >= ? AND last_block < ? FROM eras WHERE start = ?"
+        # A block is looked up in the last era that starts at or below its id. So a full era still
+        # takes a block that lies among its own, or the later ones would not be found.
         if not era or scalar(self.db, sql, ERA_POSTINGS, block_id, era):
             era = block_id
             self.begin_era(era)

@@ -43,6 +43,7 @@ def _serve(descriptor: int, kind: Any, execute: Callable[[Any], object]) -> NoRe
                 reply = encode(execute(decode(incoming.read(int.from_bytes(head)))))
                 link.sendall(len(reply).to_bytes(4) + reply)
     finally:
+        # Any thread must be able to end the process. The node reopens the archive in a new one.
         os._exit(0)
 
 

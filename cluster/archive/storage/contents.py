@@ -20,6 +20,7 @@ decode_body = msgspec.msgpack.Decoder(tuple[JobRecord, ExecutionRecord | None]).
 def entries_of(rows: Sequence[Row]) -> hashing.Entries:
     """Return the index entries of the executions among a block's rows."""
     try:
+        # States above `SKIPPED` mark records of workflows and ended jobs, which are no executions.
         return _entries_of([row for row in rows if row.state <= SKIPPED])
     except msgspec.DecodeError:  # the block is stored all the same
         return hashing.UNINDEXED
@@ -27,6 +28,8 @@ def entries_of(rows: Sequence[Row]) -> hashing.Entries:
 
 def _entries_of(rows: list[Row]) -> hashing.Entries:
     jobs = [decode_body(row.body)[0] for row in rows]
+    # Only these rows have names, errors or an earlier payload that their job does not show.
+    # Building the full content of every row would cost too much.
     others = [
         _content_of(row)
         for row in rows
@@ -52,6 +55,7 @@ def _entries_of(rows: list[Row]) -> hashing.Entries:
 
 def select(rows: list[Row], matcher: Matcher) -> tuple[list[Row], int]:
     """Return the executions that match, and the size of those that had to be decoded."""
+    # `narrow` searches the encoded bytes. It may keep too many rows, but never too few.
     places = matcher.narrow([row.job for row in rows], [row.body for row in rows])
     rows = [rows[at] for at in sorted(places)]
     size = sum([len(row.body) for row in rows])
@@ -71,6 +75,7 @@ def _content_of(row: Row) -> Content:
     tags = options.tags
     if (recurrence := job.recurrence) is not None:
         schedule = recurrence.name
+        # A run that began before its schedule was edited keeps the payload that it had.
         if (kept := recurrence.begun.get(row.nominal_ms)) is not None:
             payload = kept.payload
             tags = tags if kept.task is None else kept.tags

@@ -66,6 +66,7 @@ class DamagedFile:
         with suppress(*_DAMAGE):
             (data,) = self._db.execute("SELECT rows FROM contents WHERE id = ?", [block]).fetchone()
             rows = decode_rows(zstandard.decompress(data))
+            # A block's id is its first position. A damaged page may lead to another intact block.
             if rows[0].position == block:
                 return rows
         return []
@@ -76,6 +77,7 @@ class DamagedFile:
         if progress is None or not self._has_all_rows:
             return index
         holes: list[Gap | Evicted | None] = [*progress.gaps, *progress.lost, progress.evicted]
+        # A hole at or below `index` does no harm, because an older file has those rows.
         if any(hole.through > end_of(index) for hole in holes if hole):
             return index
         return max(index, progress.index)
@@ -119,6 +121,8 @@ def merge_rows(files: Sequence[DamagedFile]) -> Iterator[Row]:
     position = -1
     for row in _in_order(files):
         record = _record(row)
+        # Files may share a row. A salvaged copy has another position than its original, so it is
+        # recognized by its identity.
         if row.position > position and record not in seen:
             position = row.position
             if record in salvaged:

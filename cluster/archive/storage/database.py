@@ -161,6 +161,8 @@ def open_for_writing(directory: Path | None, *, may_be_empty: bool = True) -> sq
     db = _connect(":memory:" if directory is None else str(directory / FILE_NAME))
     try:
         version = scalar(db, "PRAGMA user_version")
+        # The caller allows an empty file only if the journal can refill it. Otherwise it counts as
+        # damage, so that the loss is reported and peers are asked.
         if version == 0 and directory is not None and not may_be_empty:
             raise Emptied("its file is empty")
         if version > SCHEMA_VERSION:
@@ -195,6 +197,7 @@ def create_file(directory: Path) -> None:
 
 
 def _create_tables(db: sqlite3.Connection) -> None:
+    # SQLite accepts this only before the first table. Without it, the file could not shrink.
     db.execute("PRAGMA auto_vacuum = INCREMENTAL")
     db.executescript(f"BEGIN; {_SCHEMA} {_VALUE_INDEX} COMMIT;")
 
@@ -207,6 +210,7 @@ def open_for_reading(directory: Path) -> sqlite3.Connection:
 
 
 def _connect(path: str) -> sqlite3.Connection:
+    # The engine opens and closes connections in the writer's thread, and other threads read.
     db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     # Large statements and sorts would use temporary files, and only the data directory is writable.
     db.execute("PRAGMA temp_store = MEMORY")
@@ -226,6 +230,7 @@ def set_aside(directory: Path) -> None:
         delete_files(directory)  # the earlier copy may have records, and this file has none
         return
     delete_files(directory, DAMAGED_NAME)
+    # The log's temporary name tells `finish_setting_aside` that a move has begun.
     with suppress(FileNotFoundError):
         files.replace(directory / f"{FILE_NAME}-wal", directory / _MOVING_LOG_NAME)
     _move_aside(directory)
@@ -239,6 +244,7 @@ def finish_setting_aside(directory: Path) -> None:
 
 def _move_aside(directory: Path) -> None:
     for source, target in ((FILE_NAME, DAMAGED_NAME), (_MOVING_LOG_NAME, f"{DAMAGED_NAME}-wal")):
+        # SQLite finds a log by its file's name, and the log may hold the latest commits.
         with suppress(FileNotFoundError):
             files.replace(directory / source, directory / target)
 
@@ -270,6 +276,7 @@ def load_progress(db: sqlite3.Connection) -> Progress:
 def save_progress(db: sqlite3.Connection, progress: Progress) -> None:
     """Write the progress record, if it has changed."""
     text = msgspec.json.encode(progress).decode()
+    # An update that matches nothing dirties no page, so an idle archive costs no sync.
     db.execute("UPDATE progress SET json = ?1 WHERE json != ?1", (text,))
 
 

@@ -85,10 +85,12 @@ class ArchiveDisk:
     def update_plan(self, db: sqlite3.Connection, free: int) -> None:
         """Set `low` and `plan`, and keep the reserve while there is space for it."""
         margin = free - _MARGIN * self._mark
+        # `low` ends only at a higher level, or copying records back would at once set it again.
         self.low = margin < 0 or (self.low and free < _SPARE * self._mark)
         if margin >= 0:
             self.plan = None
             self._below_since = {}
+            # A small archive has next to nothing to delete, so it needs no reserve.
             if not self.low and margin >= self._reserve_bytes and file_bytes(db) > 2 * MIN_BYTES:
                 self._keep_reserve()
             return
@@ -111,6 +113,7 @@ class ArchiveDisk:
         below = self._below_since
         lasting = {level for level, since in below.items() if now - since >= LASTING_S}
         used = used_bytes(db)
+        # Free pages and the write-ahead log can be given back without deleting a record.
         unused = self._size_of(FILE_NAME) + self._size_of(f"{FILE_NAME}-wal") - used
         if self.is_full(free):
             unused += self._size_of("reserve")
@@ -122,6 +125,7 @@ class ArchiveDisk:
             (_MARGIN, _LEADING in below or _MARGIN in lasting, False),
             (_LEADING_AIM, _LEADING in below, False),
             (_WRITING_AIM, _WRITING in below, False),
+            # A dead letter is work that may still be retried, so a brief shortage must not cost it.
             (_WRITING_AIM, _WRITING in lasting, True),
         ):
             needed = max(0, int(aim * self._mark) - free - unused)

@@ -69,6 +69,8 @@ class StorageEngine:
         except Exception as error:  # noqa: BLE001 — reported to the node, which logs it
             failure = self._note_failure(error)
         with ExitStack() as keeping:
+            # After an I/O error, the main file may lack pages that SQLite takes for copied. So the
+            # write-ahead log must survive the close; see `write_ahead_log`.
             if self._file is not None and failure.kind == "error" and failure.detail != _DISK_FULL:
                 keeping.enter_context(write_ahead_log.kept(self._file[1]))
             self.close()
@@ -76,6 +78,7 @@ class StorageEngine:
         opening = isinstance(command, commands.Open)
         if failure.detail == _DISK_FULL and disk is not None:
             disk.delete_damaged_copy()
+            # The reserve is for opening and for deleting. Ordinary writes would only use it up.
             if opening or disk.plan:
                 disk.release_reserve()
         return failure
@@ -88,6 +91,7 @@ class StorageEngine:
             own = self._readers[reader]
             # An export is small, and a peer or a backup must not wait behind long reads.
             if reader == SHORT and not isinstance(command, commands.Export):
+                # An interrupted read fails as "long", and is then repeated by the `LONG` reader.
                 limit.enter_context(_time_limit(own.db, SHORT_S))
             try:
                 return own.answer(command)
@@ -117,6 +121,8 @@ class StorageEngine:
         file = None
         if directory is not None:
             self._prepare_files(directory, command)
+            # This is the scrubber's. It is closed after the connections, because closing any
+            # descriptor of a file releases the process's POSIX locks on it, including SQLite's.
             file = files.open_descriptor(directory / database.FILE_NAME, os.O_RDWR)
             self._resources.callback(os.close, file)
         db = database.open_for_writing(directory, may_be_empty=not command.has_history)
@@ -133,6 +139,7 @@ class StorageEngine:
         if command.reset and command.is_only_copy:
             writer.progress.lost_to_damage = True
         summary = writer.adopt(command.incarnation, command.last_index)
+        # Earlier replays were only in memory, so a backup that began before now must fail.
         replayed.forgotten = max(writer.progress.position, end_of(writer.progress.index))
         readers = []
         for _ in READERS:
@@ -153,6 +160,7 @@ class StorageEngine:
         if self._has_set_aside is None:
             # The last process may have died before its reply. If not, the damage is found again.
             self._has_set_aside = (directory / database.DAMAGED_NAME).exists()
+        # Peers refill a deleted file. An only copy is kept for `timeball recover`.
         if command.reset and not command.is_only_copy:
             database.delete_files(directory)
         elif command.reset and not self._has_set_aside:
@@ -187,6 +195,8 @@ def _failure(error: Exception) -> Failure:
     if isinstance(error, DamagedBlock):
         return Failure("corrupt", str(error), error.block)
     code = getattr(error, "sqlite_errorcode", 0)
+    # The low byte is SQLite's primary code. A `DecodeError` means damaged stored data, because the
+    # writer turns those of a command's rows into ValueError.
     if code & 0xFF in _CORRUPT or isinstance(error, msgspec.DecodeError | database.Emptied):
         return Failure("corrupt", str(error))
     if code == sqlite3.SQLITE_INTERRUPT:
@@ -196,4 +206,5 @@ def _failure(error: Exception) -> Failure:
         return Failure("error", _DISK_FULL)
     if isinstance(error, sqlite3.OperationalError | OSError | MemoryError | database.SchemaTooNew):
         return Failure("error", str(error))
+    # The node repeats a write after an "error". This one would fail again, so it becomes a gap.
     return Failure("rejected", f"{type(error).__name__}: {error}")

@@ -49,10 +49,12 @@ def rows_of(erasure: Erasure, time_ms: int) -> list[Row]:
             job=job,
             nominal_ms=nominal_ms,
             finished_ms=time_ms,
+            # The table `removals` stores only a row's leading fields, so the id goes here.
             task=str(child),
         )
         for job, nominal_ms, child in CALL.iter_unpack(erasure.calls)
     ]
+    # An erasure affects only rows at lower positions, which must include those of its own entry.
     for position, row in enumerate(rows, end_of(erasure.index) - len(rows) + 1):
         row.position = position
     return rows
@@ -90,8 +92,10 @@ def surviving(rows: Iterable[Row], erasures: Sequence[Row]) -> list[Row]:
         if (by_time := by_job.get(row.job)) is None:
             kept.append(row)
             continue
+        # A schedule's runs are erased one by one, but a one-shot job or a workflow as a whole.
         groups = [by_time.get(row.nominal_ms, [])] if row.recurring else by_time.values()
         later = [one for group in groups for one in group if one.position > row.position]
+        # A redacted parent may serve other customers, so it loses only what it has of the child.
         if all(one.state == REDACTED for one in later):
             is_parent = bool(later) and row.state <= SKIPPED
             kept.append(_redacted(row, {int(one.task) for one in later}) if is_parent else row)
@@ -106,4 +110,5 @@ def _redacted(row: Row, children: set[int]) -> Row:
     redact_calls(parent, children)
     body = (job, parent.stored()) if run else (replace(job, execution=parent.stored()), None)
     error = parent.latest.error if parent.token else None
+    # The row has a copy of the last error's message, which may have quoted the child.
     return replace(row, message=row.message if error and error.message else "", body=as_body(body))

@@ -57,6 +57,7 @@ class TimedIndexBudget(IndexBudget):
     def renew(self, *, behind: bool) -> None:
         now_s = self._clock()
         share = SEARCHED_SHARE if now_s < self._searched_until_s else BASE_SHARE
+        # The cap keeps a long idle time from paying for a burst that would hold up writes.
         self._left_s = min(self._left_s + share * (now_s - self._renewed_s), _MAX_SAVED_S)
         self._renewed_s = now_s
         self._behind = behind
@@ -68,4 +69,5 @@ class TimedIndexBudget(IndexBudget):
     def spending(self) -> Iterator[None]:
         began_s = self._cpu_clock()
         yield
+        # The cost is known only afterwards, so the balance may go negative until time repays it.
         self._left_s -= self._cpu_clock() - began_s

@@ -60,6 +60,7 @@ def add(db: sqlite3.Connection, block_id: int, rows: Sequence[Row]) -> int:
 def stored(db: sqlite3.Connection, block_id: int) -> list[Row] | None:
     """Return a block's outline, unless it has none or that is damaged."""
     found = db.execute("SELECT rows FROM contents WHERE id = ?", (-block_id,)).fetchone()
+    # Damage here needs no repair, because the reader can compute the outline from the block.
     try:
         return None if found is None else decode_rows(zstandard.decompress(found[0]))
     except zstandard.ZstdError:

@@ -82,6 +82,8 @@ class ArchiveReader:
                     return statistics.summarize(self.db, command.query, command.unwritten)
                 case commands.Export():
                     piece = self._export(command.after, command.through)
+                    # This is checked afterwards, because the writer may forget letters during the
+                    # export.
                     if command.for_backup and self._replayed.forgotten > command.through:
                         return commands.Failure("error", _REPLAYS_FORGOTTEN)
                     return piece
@@ -96,6 +98,7 @@ class ArchiveReader:
     ) -> list[Row]:
         for block_id in self._blocks.containing(job, nominal_ms):
             rows = [row for row in (rows_of or self._rows)(block_id) if row.job == job]
+            # These rows have a workflow's id in `job`, and are no records of a job.
             rows = [row for row in rows if row.state not in (WORKFLOW, STEPS)]
             rows = [row for row in rows if nominal_ms in (None, row.nominal_ms)]
             if rows:
@@ -115,6 +118,7 @@ class ArchiveReader:
         return Found(found, len(executions))
 
     def _runs(self, command: commands.ListRuns) -> Found:
+        # `runs` also lists the record of an ended job, under `JOB_NOMINAL_MS`. It is no run.
         before_ms = min(command.before_nominal_ms, JOB_NOMINAL_MS)
         runs = self.db.execute(
             "SELECT position, block FROM runs WHERE job = ? AND nominal_ms < ?"
@@ -185,6 +189,7 @@ class ArchiveReader:
         candidates, others = self._candidates(wanted, below - 1)
         matcher = wanted.matcher()
         considered = decoded = size = 0
+        # The blocks of one segment interleave, so rows are ordered, and pages cut, per segment.
         for segment, group in groupby(candidates, _segment_of):
             rows: list[Row] = []
             blocks = list(group)
@@ -218,6 +223,8 @@ class ArchiveReader:
                 return map(blocks.get, ids), required
             required.append(terms.recurring_term(wanted.job))
         is_narrow = wanted.idempotency_key is not None or wanted.label is not None
+        # A key or a label already selects few blocks. `reveals` also matches sensitive arguments,
+        # which the index of values never has.
         if wanted.content and not (is_narrow or wanted.reveals):
             self._budget.note_search()
             holding = hashing.candidates(
@@ -257,6 +264,7 @@ class ArchiveReader:
         )
         parts: list[Any] = []
         truncated = False
+        # `dead_groups` has only these columns. Any other condition needs the rows themselves.
         if wanted == plain:
             parts = self._summarized_dead(wanted)
         else:
@@ -314,15 +322,18 @@ class ArchiveReader:
 
     def _export(self, after: int, through: int) -> Piece:
         progress = load_progress(self.db)
+        # A backup's state is older than this read, so it needs the letters replayed since then.
         replayed = sorted(self._replayed.as_of(through, after), key=by_position)
         through = max(after, min(through, end_of(progress.index)))
         for gap in progress.gaps:
             if gap.after <= after < gap.through:
                 return Piece(after, min(through, gap.through), source="missing")
+        # A piece has one `source`, so it ends wherever the archive's completeness changes.
         partial: list[Gap | Evicted] = [*filter(None, [progress.evicted]), *progress.lost]
         lost = next((gap for gap in partial if gap.after <= after < gap.through), None)
         bounds = [gap.after for gap in [*partial, *progress.gaps] if gap.after > after]
         through = min(through, *bounds, through if lost is None else lost.through)
+        # Removals travel with the records, so that the receiver deletes its own earlier copies.
         removals = [
             Row(*row)
             for row in self.db.execute(
@@ -360,6 +371,7 @@ class ArchiveReader:
         cells = statistics.cells_after(self.db, after, PAGE_CELLS)
         lost_through = progress.lost[-1].through if progress.lost else 0
         last = len(cells) < PAGE_CELLS
+        # Statistics that count part of an entry belong to no index, so no peer may adopt them.
         index = progress.index if progress.position <= end_of(progress.index) else -1
         return StatisticsPage(after, cells, last, index, lost_through)
 

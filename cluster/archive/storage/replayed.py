@@ -37,11 +37,13 @@ class Replayed:
         """Forget the oldest letters."""
         rows = self._rows
         while rows and (self._bytes > _MAX_BYTES or rows[0][0].finished_ms + _KEEP_MS < now_ms):
+            # This comes before the removal, so a reader that misses the letter sees the new mark.
             self.forgotten = max(self.forgotten, rows[0][0].position)
             self._bytes -= _ROW_BYTES + len(rows.popleft()[1].body)
 
     def drop(self, is_dropped: Callable[[Row], bool]) -> None:
         """Forget some letters, which no export may have any more."""
+        # These letters were erased. A backup must lack them, so `forgotten` stays as it is.
         self._rows = deque([pair for pair in self._rows if not is_dropped(pair[1])])
         self._bytes = sum([_ROW_BYTES + len(letter.body) for _, letter in self._rows])
 
@@ -49,6 +51,7 @@ class Replayed:
         """Return the letters above `after` that were still dead at `position`."""
         return [
             letter
+            # Iterating a deque raises if the writer's thread changes it meanwhile.
             for replay, letter in self._rows.copy()
             if after < letter.position <= position < replay.position
         ]

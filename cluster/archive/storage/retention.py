@@ -84,6 +84,7 @@ class Retention:
                 " WHERE check_ms != 0",
                 (progress.keep_ms,),
             )
+            # A lane is a queue with limits of its own. 0 has `_expire` sort a block's rows anew.
             db.execute("UPDATE blocks SET check_ms = 0 WHERE lane != ''")
         if queues is not None:
             for queue in {name for name, _ in queues.items() ^ progress.queues.items()}:
@@ -97,6 +98,7 @@ class Retention:
     def enforce(self, now_ms: int, max_bytes: int, steps: int) -> bool:
         """Delete or rewrite about `steps` blocks for each rule. Return whether more remain."""
         busy = False
+        # The node sends 0 while it replays its log, when queues' limits may be out of date.
         if now_ms:
             due = list(islice(self._blocks.where("check_ms <= ? ORDER BY check_ms", now_ms), steps))
             for block in due:
@@ -144,6 +146,7 @@ class Retention:
 
     def _expire(self, block: Block, now_ms: int) -> None:
         expired = block.check_ms != 0 and block.last_ms + self._keep_ms(block.lane) <= now_ms
+        # Runs of schedules may be exempt, so only a block without any can go unread.
         if expired and not block.recurring:
             self._drop(block, [], "age")
             return
@@ -153,6 +156,7 @@ class Retention:
         exempt = [
             row
             for row in old
+            # A queue's own age limit is strict: it makes no exception for the latest runs.
             if not self._own_keep_ms(row.queue) and row.finished_ms + LATEST_RUNS_MS > now_ms
         ]
         latest = self._latest_runs(exempt)
@@ -173,6 +177,7 @@ class Retention:
                 " ORDER BY nominal_ms DESC LIMIT ?",
                 (job, keep_runs + 1),
             ).fetchall()
+            # The record of a job's end has `JOB_NOMINAL_MS`, which sorts above all its runs.
             if not runs or runs[0][0] != JOB_NOMINAL_MS:
                 latest.update([position for _, position, _ in runs[:keep_runs]])
             elif any(block != runs[0][2] for _, _, block in runs):
@@ -220,6 +225,7 @@ class Retention:
         return True
 
     def _oldest(self, kind: int, lane: str | None = None) -> Block:
+        # SQLite uses the partial index `blocks_by_lane` only if the query repeats its condition.
         condition = "kind = ?" if lane is None else "kind = ? AND lane = ? AND lane != ''"
         parameters = (kind,) if lane is None else (kind, lane)
         oldest = f"SELECT min(id) FROM blocks WHERE {condition}"
@@ -243,6 +249,7 @@ class Retention:
         if kind is None:
             return False
         if kind == STATISTICS:
+            # This has the node copy the statistics from a peer once there is space again.
             progress.adopting = FIRST_CELL
             return statistics.evict(self._db)
         block = self._oldest(kind)

@@ -42,12 +42,14 @@ class Scrubber:
         file = self._file
         if file is None:
             return True
+        # The file is edited behind SQLite's back, so it must have the latest version of each page.
         if not empty_log(db):
             return False
         size = scalar(db, "PRAGMA page_size")
         count = scalar(db, "PRAGMA page_count")
         if count >= _MAX_PAGES:
             return True
+        # A new number is a later compaction, whose deletions may be in pages that were passed.
         end = min(self._pages_left, count) if number == self._pass else count
         start = max(end - _STEP_BYTES // size, 0)
         pages = files.pread(file, (end - start) * size, start * size)
@@ -55,6 +57,7 @@ class Scrubber:
         for at in range(0, len(pages), size):
             kind, cells, content = _LEAF.unpack_from(pages, at)
             first = at + _LEAF.size + 2 * cells
+            # In SQLite's format, an offset of 0 stands for 65,536.
             last = at + min(content or size, size)
             if kind in _LEAF_KINDS and pages.count(0, first, last) < last - first:
                 files.pwrite(file, bytes(last - first), start * size + first)

@@ -153,6 +153,7 @@ class Counting:
         """Count rows that have not been counted before."""
         cells: defaultdict[CellKey, Cell] = defaultdict(Cell)
         for second, same_second in groupby(rows, lambda row: row.finished_ms // 1_000):
+            # The order decides which series are tracked at the limit, so all nodes use the same.
             for series, cell in sorted(_cells_by_series(list(same_second)).items()):
                 if cell.states:
                     queue, task = self._tracked(second * 1_000, *series)
@@ -219,11 +220,13 @@ def _sampled(samples: Iterable[Sample], width: int) -> Iterator[tuple[CellKey, C
         first = from_ms // width
         last = through_ms // width
         buckets = {first: 0, last: 0}  # each with its `Cell.repeats`
+        # An idle archive writes one sample an hour, which would otherwise take a cell per second.
         if last > first + 1:
             buckets[first + 1] = last - first - 2
         for queue, scheduled, leased, suspended, due in counts:
             for bucket, repeats in buckets.items():
                 cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended, due=due)
+                # A suspended execution counts as scheduled, but does not wait for a worker.
                 cell.backlog = scheduled - suspended
                 cell.repeats = repeats
                 of_all, of_queue = _STEADY if repeats else (TOTAL, BACKLOG)
@@ -342,6 +345,7 @@ def summarize(
         first_ms = start_ms - start_ms % step
         end_ms = start_ms + cell.repeats * width + 1
         steps = range(max(first_ms, from_ms), min(end_ms, before_ms), step)
+        # Only the fullest queues are sampled. A sample of `OTHER` says that some were left out.
         if queue == OTHER and cell.scheduled >= 0:
             partial_steps.update(steps)
         elif steps and visible(queue) and query.queue in (None, queue):
@@ -358,6 +362,7 @@ def summarize(
 
     for kind in _kinds_for(query):
         earliest_ms = from_ms - _reach_ms(kind)
+        # A query for one queue's backlog also needs the samples of `OTHER`; see `merge`.
         also = query.queue if kind == SERIES else OTHER
         # A comparison with NULL is NULL, so `coalesce` skips each filter that is not given. The
         # newest come first, so that the limit cuts off the oldest.
@@ -391,6 +396,7 @@ def summarize(
 
 
 def _kinds_for(query: StatisticsQuery) -> tuple[int, ...]:
+    # The backlog is sampled by queue, and never by task.
     if query.task is not None or query.group_by == "task":
         return (SERIES,)
     if query.queue is not None or query.group_by == "queue":

@@ -47,6 +47,7 @@ def terms_of(rows: Sequence[Row], one_shot: bytes, recurring: Sequence[Row]) -> 
     prefixes = ("queue:", "task:", "state:", WORKER, "error:", "reason:")
     for prefix, values in zip(prefixes, columns, strict=True):
         texts.update([f"{prefix}{value}" for value in set(values)])
+    # A filter may name a family of reasons, which is the part before the colon.
     texts.update([f"reason:{reason.partition(':')[0]}" for reason in set(columns[-1])])
     texts.update([f"jobs:{start >> _JOB_RANGE_BITS}" for start in _range_starts(one_shot)])
     texts.update([f"job:{job}" for job in {row.job for row in recurring}])
@@ -56,6 +57,7 @@ def terms_of(rows: Sequence[Row], one_shot: bytes, recurring: Sequence[Row]) -> 
 def _range_starts(jobs: bytes) -> set[int]:
     """Return the first id of each range. No step of the interpreter is per job."""
     starts = bytearray(jobs)
+    # The ids are little-endian, so the bits within a range are all in each id's first byte.
     starts[::8] = jobs[::8].translate(_RANGE_START)
     return set(struct.unpack(f"<{len(jobs) // 8}q", starts))
 
@@ -66,6 +68,7 @@ def required_terms(wanted: Filter) -> list[int]:
     values = (
         ("queue:", wanted.queue),
         ("task:", wanted.task),
+        # A block needs only one of several states, so none of them is required.
         ("state:", states[0] if states is not None and len(states) == 1 else None),
         (WORKER, wanted.worker),
         ("error:", wanted.error_type),
@@ -96,6 +99,7 @@ def select(rows: list[Row], wanted: Filter) -> list[Row]:
             label = prefix + text
             rows = [row for row in rows if label in row.labels]
     if (worker := wanted.worker) is not None:
+        # `row.worker` is the last attempt's. The workers of earlier attempts are labels.
         rows = [row for row in rows if row.worker == worker or WORKER + worker in row.labels]
     if (reason := wanted.reason) is not None:
         rows = [row for row in rows if reason in (row.reason, row.reason.partition(":")[0])]
@@ -103,8 +107,10 @@ def select(rows: list[Row], wanted: Filter) -> list[Row]:
         visible = in_scope(wanted.scope)
         rows = [row for row in rows if visible(row.queue)]
     if wanted.quotes:
+        # The body is searched undecoded, so a match outside the payload counts too.
         find = re.compile(b"|".join(map(re.escape, wanted.quotes))).search
         rows = [row for row in rows if find(memoryview(row.body))]
+    # Blocks also hold records of workflows and ended jobs, which a search must not list.
     states = FINISHED if wanted.states is None else wanted.states
     from_ms = wanted.from_ms
     before_ms = wanted.before_ms

@@ -114,6 +114,7 @@ class ValueIndex:
         # A block from a deleted shard is indexed a second time, and its size has them already.
         counted = scalar(self._db, "SELECT count FROM indexed WHERE block = ?", block)
         growth = (ENTRY_BYTES * (count - counted), block)
+        # The triggers that maintain `usage` fire only when a block is inserted or deleted.
         self._db.execute("UPDATE blocks SET bytes = bytes + ? WHERE id = ?", growth)
         self._db.execute(
             "UPDATE usage SET bytes = bytes + ?"

@@ -18,10 +18,13 @@ _decode = msgspec.msgpack.Decoder(Row).decode
 def add(db: sqlite3.Connection, block_id: int, rows: Sequence[Row]) -> int:
     """Index the `WORKFLOW` rows of a block, and return about how many bytes that takes."""
     values = [
+        # In such a row, `job` is the workflow's id, `task` its name, `reason` its state, and
+        # `nominal_ms` the job that started it.
         (row.job, row.position, block_id, row.task, row.reason, row.nominal_ms, encode(row))
         for row in rows
     ]
     db.executemany(
+        # A retried workflow ends again. Its older row may be stored later, and must not win.
         "INSERT INTO workflows VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET"
         " position = excluded.position, block = excluded.block, state = excluded.state,"
         " summary = excluded.summary WHERE excluded.position >= position",
@@ -47,6 +50,7 @@ def find(db: sqlite3.Connection, command: ListWorkflows) -> Found:
     last = 0
     for scanned, (summary, last_ms) in enumerate(rows):
         if len(found) == command.limit or scanned == MAX_SCANNED:
+            # The cursor is the last workflow scanned, so a page without matches still advances.
             return Found(found, last)
         row = _decode(summary)
         last = row.job
@@ -54,6 +58,7 @@ def find(db: sqlite3.Connection, command: ListWorkflows) -> Found:
             wanted.name in (None, row.task)
             and wanted.state in (None, row.reason)
             and wanted.job in (None, row.nominal_ms)
+            # `row.queue` is set only if all steps share it, but each queue has a label.
             and (wanted.queue is None or USES + wanted.queue in row.labels)
         ):
             row.finished_ms = min(row.finished_ms, last_ms)  # log time may have been set back

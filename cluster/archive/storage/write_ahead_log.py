@@ -44,8 +44,10 @@ def checkpoint_if_due(db: sqlite3.Connection, directory: Path) -> None:
     """Copy a long log into the main file, as far as the readers and the disk space allow."""
     if (directory / _LOG_NAME).stat().st_size > LOG_BYTES:
         try:
+            # A passive checkpoint never waits for a reader, so a long search holds up no write.
             db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         except sqlite3.OperationalError as error:
+            # On a full disk the archive must stay open, because it frees space by deleting rows.
             if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
                 raise
 

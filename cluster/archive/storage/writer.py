@@ -115,6 +115,7 @@ class ArchiveWriter:
         end = end_of(last_index)
         with transaction(self._db):
             if (
+                # The incarnation changes whenever the log may have been cut.
                 progress.incarnation not in (0, incarnation)
                 and max(progress.position, end_of(progress.index)) > end
             ):
@@ -137,6 +138,7 @@ class ArchiveWriter:
             progress.incarnation = incarnation
             self._blocks.values.release_all()
             save_progress(self._db, progress)
+        # An empty write stores nothing, but yields the summary and plans for a full disk.
         return self.apply(Write(0, 0, 0, 0))
 
     def apply(self, command: Update) -> Summary:
@@ -147,6 +149,8 @@ class ArchiveWriter:
         free = disk.free_bytes()
         disk.update_plan(self._db, free)
         busy = disk.plan is not None
+        # A plan is carried out only after a summary has announced it in `lacks`. Otherwise a read
+        # could miss deleted records while the node still calls its archive complete.
         if disk.plan and announced and announced.everything >= disk.plan.everything:
             busy = self._shrink(disk.plan)
         if isinstance(command, Write) and disk.is_full(free):
@@ -211,6 +215,7 @@ class ArchiveWriter:
     def _compact(self, index: int) -> bool:
         """Scrub the files, once all deletions up to an entry are made. Return whether to go on."""
         progress = self.progress
+        # A gap may hide purges that are yet to be made here.
         if not progress.compacted < index <= progress.index or progress.gaps:
             return False
         with transaction(self._db):
@@ -278,16 +283,21 @@ class ArchiveWriter:
             after = max(end_of(progress.index), progress.position)
             through = end_of(write.after)
             gap = Gap(after, through, progress.time_ms, write.after_ms)
+            # Adjacent gaps merge, except a repaired one, whose rows are `counted` in the
+            # statistics.
             if progress.gaps and progress.gaps[-1].through == after:
                 last = progress.gaps[-1]
                 if not last.counted:
                     gap = replace(progress.gaps.pop(), through=through, through_ms=write.after_ms)
             progress.gaps = [*progress.gaps, gap]
             progress.tail = (0, 0, 0)
+            # An era cannot be split below its last block. With newer blocks in an era of their own,
+            # those that fill the gap can still begin eras as they need them.
             self._blocks.begin_era(through + 1)
             progress.index = write.after
             progress.time_ms = write.after_ms
         stored = max(end_of(progress.index), progress.position)
+        # The node repeats a write whose reply it did not get. Its rows must not count twice.
         if rows and rows[0].position <= stored:
             rows = [row for row in unpack(rows) if row.position > stored]
         self._counting.count(rows, write.backlog)
@@ -312,6 +322,7 @@ class ArchiveWriter:
         """Store rows in position order. `live` rows are newer than all that are stored."""
         changes = unpack([row for row in rows if row.state in CHANGES])
         records = [row for row in rows if row.state not in CHANGES] if changes else rows
+        # A peer that lags may still have records that were since replayed, purged or erased.
         if not live:
             records = self._surviving(unpack(records))
         for rewound in [row for row in changes if row.state == REWOUND]:
@@ -338,6 +349,8 @@ class ArchiveWriter:
             if live:
                 self.progress.tail = (segment, count + added, tail_size + size)
             for (lane, kind), group in self._retention.split(segment_rows).items():
+                # A unary plus keeps SQLite from using that column's index, so it scans only the
+                # tail.
                 same = "id >= ? AND +lane = ? AND +kind = ? AND check_ms != 0"
                 for block in list(self._blocks.where(same, segment, lane, kind)) if extends else ():
                     group = sorted([*self._blocks.take(block), *group], key=by_position)
@@ -524,6 +537,7 @@ class ArchiveWriter:
         held = self._held(rows)
         rows = [row for row in rows if _identity(row) not in held]
         sql = "SELECT max(last_position) FROM blocks WHERE id > ? AND id <= ?"
+        # The rows' true positions are unknown. They get unused ones in the gap's last entry.
         middle = gap.through - SALVAGED_PLACES
         first = max(scalar(self._db, sql, middle, gap.through), middle) + 1
         for position, row in enumerate(rows, first):
@@ -533,6 +547,7 @@ class ArchiveWriter:
 
     def _adopt_statistics(self, page: StatisticsPage) -> None:
         progress = self.progress
+        # A peer's counts replace these only at the same entry, or rows would count twice or never.
         aligned = page.index == progress.index and progress.position <= end_of(page.index)
         if aligned and page.after == progress.adopting:
             statistics.replace(self._db, page.after, page.cells, page.last)
@@ -546,6 +561,8 @@ class ArchiveWriter:
         segment = damaged.segment
         following = self._blocks.where("id >= ? ORDER BY id", segment)
         blocks = list(takewhile(lambda block: block.segment == segment, following))
+        # A gap is a range of positions, and a segment's blocks interleave. So all of them go and
+        # are copied again, unless no peer has them.
         if repair.is_only_copy:
             blocks = [damaged]
             self.progress.lost_to_damage = True
