@@ -47,12 +47,14 @@ def _choose_ports(config: Path, base_port: int | None) -> None:
         write_config(config, http_ports=http_ports, raft_ports=raft_ports, names=NODES)
         return
     settings = load_settings(config)
+    # This comes before the ports, or the user's own cluster would be reported as another's.
     _require_stopped(settings)
     ports = [node.http.port for node in settings.nodes]
     # Once the members have changed, the log holds their addresses.
     stays = base_port is None or settings.join or ports == http_ports
     ports += [node.raft.port for node in settings.nodes]
     text = config.read_text("utf-8")
+    # The text is edited in place, so that the user's other settings and comments stay.
     address = re.compile(rf'(?<="{LOOPBACK}:)\d+(?=")')
     written = set(map(int, address.findall(text)))
     can_move = not settings.join and len(ports) == len(wanted) and written.issuperset(ports)
@@ -60,6 +62,7 @@ def _choose_ports(config: Path, base_port: int | None) -> None:
         _require_free([port for port in ports if port in written], can_move)
     elif can_move:
         _require_free(wanted)
+        # All ports are replaced in one pass, because the new ones may overlap the old.
         moved = dict(zip(map(str, ports), map(str, wanted), strict=True))
         config.write_text(address.sub(lambda port: moved.get(port[0], port[0]), text), "utf-8")
     else:

@@ -63,12 +63,14 @@ def grow(url: str, config: Path) -> None:
         )
     directory = choose_directory(url, "dir:PATH")
     settings = load_settings(config)
+    # This raises unless the file has a node `a`. Data belongs to the name of its node.
     settings.node(DATA)
     target = settings.data_dir(DATA).resolve()
     if target.is_relative_to(directory):
         detail = f"choose a place outside {directory}, which the other nodes can use too"
         raise ConfigError(config, "process.data_dir", detail)
     try:
+        # An interrupted command may have moved the data away, and not yet put the new in place.
         finish_replacement(directory / DATA)
         if not (directory / DATA).exists():
             raise Misconfigured(f"no program has stored jobs in {directory}; check the path")
@@ -93,6 +95,8 @@ def _move(directory: Path, settings: Settings, target: Path) -> Path:
     if grown is not None and not is_resumed and Path(grown.moved_to, FILE).exists():
         raise Misconfigured(f"the jobs of {directory} have already moved to {grown.moved_to}")
     if is_resumed and (target / FILE).exists():
+        # The metadata is copied last, so the same disk id means that an earlier run has finished.
+        # Any other belongs to a node that was started there meanwhile.
         if _read_metadata(target).incarnation != metadata.incarnation:
             require_empty(disk, target, _NOT_EMPTY)
         return source.parent
@@ -115,6 +119,7 @@ def _read_metadata(data: Path) -> Metadata:
 
 def _check_cluster(settings: Settings, metadata: Metadata) -> None:
     names = [node.name for node in settings.nodes]
+    # A node refuses the data of another cluster, and by then the directory would be retired.
     if (settings.cluster_id or cluster_id(settings.name, names)) != metadata.cluster_id:
         detail = (
             f"a directory becomes the only node, {DATA}, of the cluster 'timeball'; write the file "
@@ -134,6 +139,8 @@ def _retire(directory: Path, grown: Grown | None, target: Path) -> Path:
     if grown is None:
         replace_data(directory / DATA, marker, keep_in=place)
     else:
+        # An earlier run has moved the data, but never completed its target. Only the marker
+        # changes.
         disk.replace(marker, directory / DATA)
         disk.sync_directory(directory)
     return place / DATA

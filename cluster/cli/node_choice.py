@@ -35,6 +35,7 @@ def choose_node(config: Path | None, name: str | None) -> tuple[Settings, str]:
         )
     settings = single_node_settings()
     _require_supported(settings)
+    # The variables describe one node on loopback, without the secret that its peers require.
     if JoinMarker(settings, NODE).found():
         detail = (
             "its node has been joined by others; use the cluster's file, with --config and --node"
@@ -51,6 +52,7 @@ def load_node_settings(config: Path) -> Settings:
 
 
 def _require_supported(settings: Settings) -> None:
+    # Only Windows has such a problem. A node there may still serve its own machine.
     if problem := production_problem():
         for node in settings.nodes:
             for address in (node.raft, node.http, node.raft_bind, node.http_bind):

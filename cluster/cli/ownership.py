@@ -31,6 +31,7 @@ def keeping_owner(
         yield
         return
     top = directory = directory.resolve()
+    # The command also creates the missing parents, through which the node's user must pass.
     while not top.parent.exists():
         top = top.parent
     owner = (top if top.exists() else top.parent).stat()
@@ -39,6 +40,7 @@ def keeping_owner(
     try:
         yield
     finally:
+        # This runs after a failure too, or root's leftovers would keep the node from starting.
         with suppress(OSError):  # nothing was written, or the file system has no owners
             if owner.st_uid != 0:
                 users.give_tree(top, owner)

@@ -84,6 +84,7 @@ def _recover(settings: Settings, name: str, recovery: Recovery, *, dry_run: bool
     data = settings.data_dir(name)
     if not is_of_directory:
         data = data.resolve()  # a link to another disk must stay one
+    # An interrupted command may have moved the data away, and not yet put the new in place.
     stopped.finish_replacement(data)
     if is_of_directory and (grown := stopped.read_grown(data.parent)):
         raise Misconfigured(f"its jobs have moved to a cluster, with its data in {grown.moved_to}")
@@ -100,6 +101,7 @@ def _recover(settings: Settings, name: str, recovery: Recovery, *, dry_run: bool
         if dry_run:
             click.echo("This was a dry run. Nothing was changed.")
             return
+        # The node's user must own the new data before it is in place, in case this is killed.
         if users.user_id() == 0 and data.stat().st_uid != 0:
             users.give_tree(new, data.stat())
         place = stopped.make_place(data.parent, "before-recovery")
@@ -115,6 +117,7 @@ def _prepare(data: Path, resources: ExitStack, *, is_of_directory: bool, dry_run
     logger.setLevel(logging.CRITICAL)
     if is_of_directory:
         resources.enter_context(stopped.without_node(data.parent, partial(click.echo, err=True)))
+    # Unlike taking the lock, this changes no file, so it suits a dry run.
     require_unlocked(data)
     if dry_run:
         return Path(resources.enter_context(TemporaryDirectory(prefix="timeball-")))

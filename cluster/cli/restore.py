@@ -140,11 +140,13 @@ def _choose_target(config: Path | None, name: str | None, url: str | None) -> tu
         return choose_node(config, name)
     address = (os.environ.get("TIMEBALL_URLS", "") if url is None else url).strip()
     source = click.get_current_context().get_parameter_source("config")
+    # The image always sets TIMEBALL_CONFIG, so only a typed --config contradicts a directory.
     if name is not None or source is ParameterSource.COMMANDLINE or not is_directory(address):
         raise click.UsageError(
             "pass --config and --node, or only --into dir:PATH, or --check to verify only"
         )
     directory = choose_directory(address, "--into")
+    # An interrupted command may have left the data staged. It must not pass for an empty directory.
     finish_replacement(directory / DATA)
     return directory_settings(str(directory), is_current=False), DATA
 
@@ -157,6 +159,7 @@ def _restore(source: BackupSource, settings: Settings, name: str, generation: in
         require_empty(disk, data, "to set its jobs aside and restore, add --replace")
     else:
         require_empty(disk, data)
+    # The backup is verified whole before anything is written, and read again for the archive.
     if settings.archive.enabled:
         source.prepare_rereading(data)
     info, state = _load(source)
@@ -183,6 +186,7 @@ def _replace(source: BackupSource, settings: Settings, name: str, generation: in
         preparing_replacement(data) as new,
     ):
         _warn_if_grown(directory)
+        # The old data may itself come from a restore, and ids and tokens must exceed its own too.
         generation = max(generation, generation_after(data_files(RealDisk(), data), state))
         _write(source, info, state, settings=settings, name=name, data=new, generation=generation)
         place = make_place(directory, "before-restore")
@@ -254,6 +258,7 @@ def _warn_if_grown(directory: Path) -> None:
 
 def _warn_of_dead_letters(state: StateMachine, reason: str) -> None:
     counters = state.counters
+    # Dead letters beyond those in memory exist only in the archive, unless they have expired.
     if left := counters.died - counters.replayed - counters.purged - len(state.dead):
         click.echo(
             f"Warning: up to {left:,} dead letters that had left memory were not restored, "

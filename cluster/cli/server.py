@@ -96,6 +96,8 @@ def server(
         raise CommandFailed(str(Removed(name)), EXIT_REMOVED)
     settings.node(name)
     if check_host and settings.process.allowed_hosts is None:
+        # Any list turns the check of host names on. Without it, a web page could reach this keyless
+        # node by DNS rebinding.
         settings = replace(settings, process=replace(settings.process, allowed_hosts=()))
     log_to_stderr(log_format, settings.process.log_level, name)
     faulthandler.enable(sys.__stderr__ or 2)  # msgspec crashes if it cannot grow its output buffer
@@ -126,6 +128,8 @@ def _stop_at_end_of_input() -> None:
 async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     configure_malloc()
     memory = plan_memory(settings.process.memory_mib, settings.nodes_on_host_of(name))
+    # An emptied data directory looks like a first start. The marker is kept outside it, so that a
+    # node whose cluster has changed starts no second, empty one.
     marker = JoinMarker(settings, name)
     marked = [] if settings.join else marker.found()
     if marked:
@@ -151,6 +155,7 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     loops.on_stop_signals(node.request_stop)
     advise_for_server(_recover_command(settings, name))
     try:
+        # An interrupted `recover` may have left the data staged. It must not pass for a new node.
         prepare_start(settings.data_dir(name).resolve())
         await node.start()
     except Corrupted as error:
@@ -232,13 +237,17 @@ def dev(
     """
     data = data or Path(DEV_DIRECTORY, "sample" if sample else "")
     config = data / "timeball.toml"
+    # The nodes stop at the end of this pipe, once this process and its companions have exited. So
+    # they end even if it is killed, and only after a worker has reported its jobs.
     read_end, write_end = os.pipe()
     for end in (read_end, write_end):
         click.get_current_context().call_on_close(functools.partial(os.close, end))
     try:
         prepare_config(config, base_port)
+        # If this directory exists, local clients use it as their object store.
         (data / DEVELOPMENT_STORE).mkdir(exist_ok=True)
         cluster = LocalCluster(config, check_host=True, lifeline=read_end)
+        # Programs of this project read this file to find the cluster without an address.
         ports = (f"{node.http.port}\n" for node in cluster.settings.nodes)
         (data / DEV_PORTS_FILE).write_text("".join(ports), "ascii")
     except OSError as error:
@@ -256,6 +265,7 @@ async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
     stopping = asyncio.Event()
 
     def signalled() -> None:
+        # A worker drains after its first SIGTERM, and interrupts its jobs at the second.
         if stopping.is_set():
             for companion in companions:
                 companion.terminate()
@@ -285,6 +295,7 @@ async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
             companion.terminate()
         for companion in companions:
             await companion.wait()
+        # The nodes stop last, because a draining worker needs them for its reports.
         await cluster.close()
 
 

@@ -40,6 +40,7 @@ class Address(msgspec.Struct, frozen=True):
         """Return one spelling of the address, to compare it. No name is resolved."""
         ip = self._ip()
         host = self.host.lower().removesuffix(".") if ip is None else str(ip)
+        # A listener on "localhost" may take either loopback address, so all three can collide.
         return Address("127.0.0.1" if host in ("localhost", "::1") else host, self.port)
 
     def _ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -58,6 +59,7 @@ def parse_address(text: str) -> Address:
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
+    # Without brackets, an IPv6 address's last group cannot be told from a port.
     elif ":" in host:
         host = ""
     is_number = port.isascii() and port.isdigit() and len(port) <= 5

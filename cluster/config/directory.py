@@ -25,6 +25,7 @@ _DEFAULTS: dict[str, dict[str, Any]] = {
 
 def given_settings(path: Path) -> dict[str, dict[str, Any]]:
     """Return the tables of a directory's settings file, if it has one. Raises ConfigError."""
+    # With `lexists`, a broken link is an error instead of a silent return to the defaults.
     given = parse_toml(read_text(path), path) if os.path.lexists(path) else {}
     for name, table in given.items():
         if name not in _DEFAULTS or not isinstance(table, dict):
@@ -37,6 +38,8 @@ def given_settings(path: Path) -> dict[str, dict[str, Any]]:
 
 def directory_settings(directory: str, *, is_current: bool = True) -> Settings:
     """Read a directory's settings. The current one's have relative paths. Raises ConfigError."""
+    # The node uses only relative paths, so that it cannot write into a new directory that has taken
+    # the name of its own.
     path = Path(SETTINGS) if is_current else Path(directory, SETTINGS)
     given = given_settings(path)
     tables = {name: defaults | given.get(name, {}) for name, defaults in _DEFAULTS.items()}

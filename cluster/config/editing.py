@@ -46,6 +46,7 @@ def with_members(
     """
     head, *tables = _TABLE.split(text.removesuffix("\n") + "\n")
     places = [place for place, table in enumerate(tables) if _NODE_HEADER.match(table)]
+    # TOML can also list nodes inline, which this edit of the text cannot follow.
     if len(places) != len(settings.nodes):
         raise ConfigError(settings.path, "nodes", "write each node as a [[nodes]] table")
     listed = {node.name for node in settings.nodes}
@@ -60,6 +61,7 @@ def with_members(
     if not settings.join:
         head = _set(head, "join", "true")
     edited = "".join([head, *tables])
+    # The edit knows only part of TOML's syntax, so the result is parsed before anyone writes it.
     return edited, parse_settings(edited, settings.path)
 
 
@@ -83,6 +85,7 @@ def _set(table: str, key: str, value: str | None) -> str:
     """Replace the line of a key, or add one after the other keys. None removes it."""
     line = "" if value is None else f"{key} = {value}\n"
     pattern = rf"""^[ \t]*["']?{key}["']?[ \t]*=.*\n"""
+    # A function keeps `re` from interpreting the backslashes in the value.
     table, found = re.subn(pattern, lambda _: line, table, count=1, flags=re.MULTILINE)
     return table if found else line.join(_split_after_keys(table))
 

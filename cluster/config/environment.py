@@ -56,12 +56,15 @@ class Expander:
         return self._expand_text(value, kind, key) if isinstance(value, str) else value
 
     def _expand_text(self, written: str, kind: inspect.Type, key: str) -> str | int:
+        # This is no error, as the text may be meant. The value may be a secret, so it is not
+        # quoted.
         if _NEAR_MISS.search(REFERENCE.sub("x", written)):
             self.warnings.append(
                 f"{key}: the value is used literally; to read an environment variable, "
                 "write ${NAME} or ${NAME:-default}"
             )
         text = REFERENCE.sub(lambda found: self._replacement(found, key), written)
+        # A reference must be in quotes, even for a number. A quoted literal stays a type error.
         if key in self.variables:
             if isinstance(kind, inspect.IntType) and _INTEGER.fullmatch(text):
                 return int(text)
@@ -85,6 +88,7 @@ class Expander:
                 "if you mean this text literally",
             )
         try:
+            # Python keeps undecodable bytes of the environment as surrogates, which fail here.
             value.encode()
         except UnicodeEncodeError:
             detail = f"the environment variable {name} is not UTF-8 text"

@@ -150,6 +150,7 @@ def _read_secret(file: ConfigFile, path: Path) -> bytes:
     if file.secret is not None and file.secret_file is not None:
         raise ConfigError(path, "secret", "set either secret or secret_file, not both")
     if file.secret_file is None:
+        # No secret is valid for some clusters; `validate` decides that.
         return (file.secret or "").encode()
     source = path.parent / file.secret_file
     try:
@@ -196,6 +197,7 @@ def _explain_type(document: dict[str, Any], error: msgspec.ValidationError) -> t
             if any(field.encode_name == name for field in table.fields):
                 return key, f"unknown key here; it belongs {place}"
     detail = re.sub(r"\A(unknown|required) field", r"\1 key", detail)
+    # Only `FilePath` has a pattern that is explained in these words.
     detail = detail.replace("a string in the required format", "a path")
     return key, detail.replace(" or null", "").replace("an object", "a table")
 

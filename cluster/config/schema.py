@@ -17,6 +17,7 @@ from timeball.cluster.state.schema.settings import ClusterSettings
 
 Name = QueueName
 Text = Annotated[str, Meta(min_length=1)]
+# A path with a NUL would raise ValueError when it is used, far from the key that has it.
 FilePath = Annotated[str, Meta(pattern=r"\A[^\x00]+\Z")]
 """Absolute, or relative to the directory of the configuration file."""
 
@@ -32,6 +33,7 @@ class ConfigError(Exception):
         self.detail = detail
 
 
+# Unknown keys are refused, so that a misspelled one does not silently leave its default.
 class ConfigSection(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Base class of the file's tables."""
 
@@ -93,6 +95,7 @@ class LimitsSection(ConfigSection, frozen=True):
 
     def for_state(self) -> ClusterSettings:
         """Return these limits as a new leader writes them to the log. The budget is separate."""
+        # These are replicated, because all nodes must apply the same limits.
         names = ClusterSettings.__struct_fields__
         return ClusterSettings(**{name: getattr(self, name) for name in names})
 
@@ -187,6 +190,7 @@ class Tls(ConfigSection, frozen=True):
     @property
     def dials_tls(self) -> bool:
         """Whether the node uses TLS to connect to other nodes."""
+        # Nodes restart one by one, so all must accept TLS before the first one dials with it.
         return self.mode != "accept"
 
 

@@ -88,6 +88,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
                 return node
         known = ", ".join(node.name for node in self.nodes)
         detail = f"no node is named {name!r}; the nodes are {known}"
+        # `join` is set once the members have changed, so the file may be older or newer than the
+        # node.
         if self.join:
             detail += "; this node was removed, or needs the file that `timeball cluster add` wrote"
         raise ConfigError(self.path, "nodes", detail)
@@ -108,6 +110,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     def nodes_on_host_of(self, name: str) -> int:
         """Return how many members have the same host as this one, including itself."""
+        # Nodes on one host divide its memory among them; see `plan_memory`.
         own = self.node(name).raft
         addresses = [node.raft for node in self.nodes]
         return sum(

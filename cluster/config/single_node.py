@@ -49,6 +49,7 @@ def single_node_settings(environ: Mapping[str, str] = os.environ) -> Settings:
         path=_SOURCE,
         has_file=False,
         name="timeball",
+        # No peer needs to know it, and no local process can then connect as one.
         secret=os.urandom(32),
         nodes=(node,),
         queues=None,
@@ -69,6 +70,7 @@ def _value(environ: Mapping[str, str], name: str) -> str | None:
     value = environ[name].strip()
     if not value:
         raise ConfigError(_SOURCE, name, "is empty; give it a value, or unset it")
+    # An env file or a platform's form may pass quotes and `$NAME` on, which a shell would not.
     if value[0] in "\"'“‘$":
         detail = f"begins with {value[0]}, which is taken literally; write the value itself"
         raise ConfigError(_SOURCE, name, detail)

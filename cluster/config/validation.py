@@ -72,6 +72,7 @@ def _validate_nodes(settings: Settings) -> None:
     if not nodes:
         raise ConfigError(settings.path, "nodes", "add a [[nodes]] table for each node")
     _reject_duplicates(settings, "name", [node.name for node in nodes])
+    # Only equal spellings are an error. `find_warnings` reports the others.
     advertised = [str(address) for node in nodes for address in (node.raft, node.http)]
     _reject_duplicates(settings, "address", advertised)
     for index, node in enumerate(nodes):
@@ -144,8 +145,10 @@ def _sign_on_errors(settings: Settings) -> Iterator[tuple[str, str]]:
         yield "header", "expected the name of the header that holds the signed token"
     if "://" in sso.keys_file:
         yield "keys_file", "a node makes no outgoing calls; download the keys, and give the path"
+    # The web UI leads there, so a `javascript:` URL must not pass.
     if sso.sign_out_url is not None and not re.match("/|https?://", sso.sign_out_url):
         yield "sign_out_url", "expected a URL, or a path such as /oauth2/sign_out"
+    # These are compared exactly, so a pattern would silently match nothing.
     if any("*" in client for client in sso.trusted_clients):
         yield "trusted_clients", "expected exact client ids, without wildcards"
     if not sso.grants:

@@ -36,6 +36,7 @@ class Position(NamedTuple):
 
 def behind(index: int) -> Position:
     """Return the position after all events of an entry."""
+    # No entry has that many events, so the caller need not know their number.
     return Position(index, 2**31)
 
 
@@ -144,6 +145,8 @@ class EventLog(Waiters):
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:
         """Record the events of an entry."""
+        # A snapshot has skipped entries. The log must have no hole, or readers would miss events
+        # unawares.
         if applied.previous != self._index:
             self._begin(applied.previous)
         self._index = index
@@ -242,6 +245,7 @@ class EventReader:
     @property
     def read_index(self) -> int:
         """The index up to which everything has been read. Valid while `at_end`."""
+        # A stream may resume on a node that lags behind its position, which must not move back.
         return max(self._event_log.index, self._begun)
 
     def next(self) -> LoggedEvent | None:
@@ -254,6 +258,7 @@ class EventReader:
             self._unpacked = self._number, EventBatch.unpack(batch.packed)
         events = self._unpacked[1]
         happening = events[self._place]
+        # Item 3 of a raw event is the job's id.
         task = events.task_of(happening[3])
         queues = events.step_queues_of(happening[3])
         found = LoggedEvent(batch.entry, self._place, batch.log_time_ms, happening, task, queues)

@@ -91,6 +91,7 @@ class DerivedViews:
         if now_s - failures.logged_s >= LOG_INTERVAL_S:
             failures.logged_s = now_s
             _log.error("derived view failed and will be rebuilt: %s", view, exc_info=error)
+        # A `drop` that has failed already has a timer. Each further failure would add another.
         if drop is not None and drop not in self._retrying:
             self._drop(view, drop)
 
@@ -155,6 +156,7 @@ class _Contained(Observer):
         with self._views.guard(self._view, self._drop):
             self._observer.on_members(members)
 
+    # The node stops after these two calls, so there is nothing to rebuild.
     def on_removed(self, reason: str) -> None:
         with self._views.guard(self._view):
             self._observer.on_removed(reason)

@@ -93,6 +93,7 @@ class EmbeddedNode(Node):
         has_store: bool = False,
     ) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="timeball-test-"))
+        # This also removes the directory if a test never stops the node.
         self._remove = weakref.finalize(self, shutil.rmtree, self._directory, ignore_errors=True)
         if has_store:
             (self._directory / DEVELOPMENT_STORE).mkdir()
@@ -152,8 +153,10 @@ class EmbeddedNode(Node):
         group = self.group
         log = self.group.consensus
         group.log_time.suspend()
+        # Entries that are under way must be applied before the clock steps.
         while group.commit.pending or log.applied_index < log.commit_index:  # noqa: ASYNC110 (brief)
             await asyncio.sleep(0)
+        # Schedules are paused across a switch, so that they do not catch up with the time between.
         schedules = list(self._active_schedules()) if is_switch else []
         for job in schedules:
             await group.commit.propose(PauseJob(job))
@@ -161,6 +164,7 @@ class EmbeddedNode(Node):
         step()
         if is_switch:
             self._switched(before_ms)
+        # Log time never goes back by itself, and a leader does not serve while it is far ahead.
         if group.log_time.ahead_ms:
             await group.commit.propose(RewindLogTime(self.wall_clock_ms()))
             group.commit.forget_log_time()
@@ -181,6 +185,8 @@ class EmbeddedNode(Node):
             if now_ms < before_ms and _is_delayed(each):
                 self._delayed[each] = each.token, loop_ms + each.due_ms - before_ms
             elif each in delayed and each.token == delayed[each][0]:
+                # The state is changed outside the log, which is safe only without peers and a
+                # journal.
                 state.pending.discard(each.due_ms, each)
                 each.due_ms = now_ms + max(delayed[each][1] - loop_ms, 0)
                 state.pending.add(each.due_ms, each)
@@ -264,6 +270,8 @@ class EmbeddedNode(Node):
 
     def is_running_jobs(self) -> bool:
         """Return whether a worker has a lease; from any thread."""
+        # `list` copies in one step, while the node's thread may change the dictionary. The run of a
+        # scheduled workflow counts as leased, but no worker has it.
         return any(x.job.options.workflow is None for x in list(self.group.state.leased.values()))
 
     def suspended(self) -> int:

@@ -23,6 +23,7 @@ class Liveness:
     def __init__(self, services: Services) -> None:
         self._dispatcher = services.dispatcher
         self._holds = services.declaration_holds
+        # Requests interleave, so a context variable tells whose request has confirmed a subject.
         self._holds.on_confirm = lambda subject: _CONFIRMED.get(set()).add(subject)
         # A reused result would confirm nothing for its own worker.
         services.recent_declarations.is_enabled = False
@@ -47,6 +48,8 @@ class Liveness:
         registry = self._dispatcher.workers()
         for presence in registry.of_worker(name):
             registry.set_expiry(presence, _FOREVER_MS)
+            # Each leader term has its own registry, so `release` needs the one that has this
+            # presence.
             self._kept[presence] = registry
 
     def release(self) -> None:

@@ -117,6 +117,7 @@ def write_config(
     `auth` turns on API keys, and writes an admin key to `admin.key`. `secure` turns on both.
     """
     if secure:
+        # An empty table is enough to turn TLS on, with its default paths and mode.
         tls = tls or {}
     lines = [f'name = "{cluster}"', f'secret = "{secrets.token_urlsafe(32)}"']
     if queues is not None:
@@ -315,6 +316,8 @@ class LocalCluster:
     async def _start_process(
         self, options: Sequence[str], log: BinaryIO
     ) -> asyncio.subprocess.Process:
+        # `-P` keeps the working directory off the path, where a user's module could shadow one of
+        # ours.
         return await asyncio.create_subprocess_exec(
             *(*self.launcher, processes.python(), "-P", "-m", *NODE_COMMAND, *options),
             stdin=self._stdin,
@@ -346,6 +349,7 @@ class LocalCluster:
         """Stop a node with SIGTERM, and kill it after `STOP_S`. Returns its exit code."""
         process = self._processes[name]
         with contextlib.suppress(ProcessLookupError):  # it has ended by itself
+            # A test may have suspended it, and it would then not act on SIGTERM.
             signals.resume(process)
             signals.terminate(process)
         try:
@@ -380,6 +384,7 @@ class LocalCluster:
         """
         from timeball.cluster.provisioning.member_files import prepare_files  # slow to import
 
+        # The port of a member that is not running looks free.
         taken = {one.port for node in self.settings.nodes for one in (node.raft, node.http)}
         ports = ports or [port for port in free_ports(len(taken) + 2) if port not in taken]
         raft, http = (f"{LOOPBACK}:{port}" for port in ports[:2])
@@ -447,6 +452,8 @@ class LocalCluster:
                 views = await asyncio.gather(*(self.view(name) for name in self.names))
                 serving = [view for view in views if view is not None and view.serving]
                 if serving:
+                    # A deposed leader may still say that it serves, until it learns of the newer
+                    # term.
                     return max(serving, key=lambda view: view.term).node
                 await asyncio.sleep(POLL_S)
 
@@ -526,6 +533,7 @@ class Companion:
 
     async def run(self, cluster: LocalCluster) -> int:
         """Start the process and return its exit code. Cancelling this leaves it running."""
+        # The shell's key and CA are for another cluster, and must not be used with this one.
         access = ("TIMEBALL_API_KEY", "TIMEBALL_API_KEY_FILE", "TIMEBALL_CA_FILE")
         inherited = {name: value for name, value in os.environ.items() if name not in access}
         own = {

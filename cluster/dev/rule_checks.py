@@ -58,9 +58,11 @@ class RuleChecks:
         if began_s - self._changed_s >= TICK_S and (skip_s := self._skip_s()) > TICK_S:
             self._changed.clear()
             with contextlib.suppress(TimeoutError):
+                # This ends half a tick early, and the sleep below completes that tick.
                 async with asyncio.timeout(skip_s - TICK_S / 2):
                     await self._changed.wait()
         waited_s = self._clock() - began_s
+        # Checks stay on whole ticks, so a notification comes when a real leader would send it.
         await asyncio.sleep(TICK_S - waited_s % TICK_S)
 
     def _skip_s(self) -> float:
@@ -69,9 +71,11 @@ class RuleChecks:
         rules = services.state.notification_rules.values()
         observes = any(rule.definition.condition.kind in OBSERVED for rule in rules)
         runs = self._scheduled() if observes else []
+        # A notification that waits never makes its queue count as stuck.
         runs = [run for run in runs if NOTIFICATION_TAG not in run.job.options.tags]
         schedules = services.state.recurring.after("", sys.maxsize) if observes else []
         waits_s = [(ms - now_ms) / 1_000 for ms in self._times_ms(runs, schedules)]
+        # A new leader begins to judge schedules and queues only after `WORKERS_KNOWN_MS`.
         waits_s += [self._started_s + WORKERS_KNOWN_MS / 1_000 - self._clock(), _MAX_SKIP_S]
         if observes:
             waits_s.append(self._next_lapse_s())
@@ -89,6 +93,8 @@ class RuleChecks:
         for rule in self._services.state.notification_rules.values():
             group_ms = rule.definition.group_ms
             for_ms = rule.definition.condition.for_ms
+            # These times mirror the tests of `notifier` and `conditions`, and must change with
+            # them.
             yield rule.event_ms + QUIET_GROUPS * group_ms
             if rule.last is not None:
                 yield from (

@@ -31,6 +31,7 @@ class SingleNodeConsensus:
     apply_s = 0.0
     waiting_reads = 0
     room: Literal["plenty"] = "plenty"
+    # 0 stands for "not measured", so no warning of a full disk is raised.
     free_bytes = 0
     cluster_id = founding_id = "in-memory"
 
@@ -94,6 +95,7 @@ class SingleNodeConsensus:
             raise NotLeader(None)
         self.last_index += 1
         self._written.append(entry)
+        # As with Raft, the caller must have the index before the entry is applied.
         asyncio.get_running_loop().call_soon(self._apply)
         return self.last_index
 
@@ -101,6 +103,7 @@ class SingleNodeConsensus:
         """There is no follower."""
 
     def _apply(self) -> None:
+        # `stop` has discarded the entry of this call.
         if not self._written:
             return
         entry = self._written.popleft()

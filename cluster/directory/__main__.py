@@ -22,6 +22,7 @@ class _Launcher:
 
     def __init__(self, start_lock: int) -> None:
         self._start_lock = start_lock
+        # Standard error is a pipe to the client, until `log_to_file` redirects it.
         self._errors: int | None = os.dup(2)
 
     def release(self, error: str = "") -> None:
@@ -52,6 +53,7 @@ def main() -> None:
         gc.freeze()
         gc.enable()
         launcher.release(serve(sys.argv[1], launcher.release, archive))
+    # A node that could not start has never taken over the archive's process.
     if archive is not None:
         archive.end_if_unused()
     os._exit(0)

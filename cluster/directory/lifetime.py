@@ -59,6 +59,7 @@ class Lifetime:
         self._is_ending = False
         self._loop = asyncio.get_running_loop()
         self._signalled = threading.Event()
+        # A successor connects here. Unlike a process id, a socket is valid in every container.
         self._successors = listen(STOP_SOCKET)
         self._ignore_successors = local_sockets.on_connection(
             self._successors, partial(self._end, "another node takes over", _HANDOVER_S)
@@ -69,7 +70,9 @@ class Lifetime:
     def _watch_users(self) -> None:
         directory = locks.open_directory_lock(Path(), USERS_LOCK)
         while True:
+            # Every client holds this lock shared, so taking it waits until the last has gone.
             locks.lock(directory)
+            # New clients may come while the node lingers. The final lock lets none arrive unseen.
             locks.unlock(directory)
             self._signalled.wait(LINGER_S)
             if locks.try_lock(directory):  # until the process ends

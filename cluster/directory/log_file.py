@@ -32,6 +32,7 @@ class _LogFile(RotatingFileHandler):
 
 def _redirect_stderr() -> None:
     with open(LOG, "ab", opener=files.open_descriptor) as file:
+        # A crash writes to descriptor 2, not through `logging`. So that must follow each rollover.
         os.dup2(file.fileno(), 2)
 
 

@@ -103,11 +103,13 @@ async def _run(
     with best_timers() as timers:
         node = _build(settings, path, disk, timers, archive=archive)
         group = node.group
+        # Nobody plans this node's upgrade, and an earlier release cannot read a raised level.
         group.upgrader.before_raise = partial(back_up, group.services)
         try:
             await node.start()
             await _wait_until_started(group, disk.progress)
             Lifetime(node.request_stop, group.dispatcher.has_lease_of_stopping_worker)
+            # Clients take a connection as the sign that the node serves, so the name comes last.
             files.replace(_UNPUBLISHED, SOCKET)
             started()
             await node.run()
@@ -168,6 +170,7 @@ def _has_started(group: RaftGroup) -> bool:
         raise Halted(group.halt_reason)
     if len(group.consensus.members.nodes) > 1:
         raise Misconfigured("its node is now one of a cluster; use the URLs of that cluster")
+    # On a full disk, or after a clock was ahead, a backup or a repair must be able to connect.
     return group.serving or not group.has_space() or group.log_time.problem is not None
 
 

@@ -18,6 +18,7 @@ def acquire(directory: Path, waiting: Callable[[], None]) -> int:
     """Return the locked file's descriptor. `waiting` is called while another process holds it."""
     path = directory / NODE_LOCK
     try:
+        # Root gives this file to the directory's owner below, so it must not follow a link.
         lock = files.open_descriptor(path, os.O_RDWR | os.O_CREAT | files.NO_FOLLOW, 0o600)
     except PermissionError:
         if not path.exists():
@@ -26,6 +27,7 @@ def acquire(directory: Path, waiting: Callable[[], None]) -> int:
         return acquire(directory, waiting)
     try:
         owner = directory.stat()
+        # A file that root's command has created would lock the directory's owner out.
         if owner.st_uid != os.fstat(lock).st_uid:
             with suppress(OSError):  # only root may, and some file systems have no owners
                 users.give(lock, owner)

@@ -31,6 +31,7 @@ class StartProgress:
 
     def end(self) -> None:
         """Ignore all later steps."""
+        # The node goes on reading files, and each read calls `note`.
         self._next_s = float("inf")
 
 
@@ -45,6 +46,7 @@ class _ImportProgress(StartProgress):
 def imports_as_progress() -> Iterator[None]:
     """Count each import of the block as a step of the start."""
     finder = _ImportProgress(_IMPORT_EVERY_S)
+    # Python asks finders in order until one succeeds, so only the first sees every import.
     sys.meta_path.insert(0, finder)
     try:
         yield

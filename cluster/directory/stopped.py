@@ -50,6 +50,7 @@ def read_grown(directory: Path) -> Grown | None:
 def without_node(directory: Path, notify: Callable[[str], None]) -> Iterator[None]:
     """Wait until the directory's own node has ended, and keep others from starting."""
 
+    # `acquire` calls this at every poll, and the cache lets the message appear once.
     @cache
     def waiting() -> None:
         notify(f"Waiting for the node of {directory} to end. Stop the programs that use it.")
@@ -67,6 +68,7 @@ def holding_data(data: Path) -> Iterator[None]:
     with ExitStack() as locks:
         if data.is_dir():
             data_lock = locks.enter_context(closing(RealDisk().lock(data)))
+            # Windows cannot move a directory that has an open file, such as the lock's.
             if not files.MOVES_DIRECTORY_IN_USE:
                 data_lock.close()  # if another process opens the data now, moving it fails
         yield
@@ -76,6 +78,7 @@ def holding_data(data: Path) -> Iterator[None]:
 def preparing_replacement(data: Path) -> Iterator[Path]:
     """Yield an empty directory for `replace_data`. It is deleted unless it has been moved."""
     backups = data.parent / BACKUPS
+    # It is beside the data, because a rename cannot cross file systems.
     new = backups / f"restoring-{data.name}.tmp"
     _remove(new)  # of a command that was killed
     backups.mkdir(users.SUBDIRECTORY_MODE, exist_ok=True)
@@ -127,6 +130,7 @@ def finish_replacement(data: Path) -> None:
     """
     staged = staged_path(data)
     if os.path.exists(staged) and not data.exists():
+        # Then someone else has removed the data, and a node may have run since the staging.
         if _was_never_moved(data):
             raise Misconfigured(
                 f"{data} is missing. An interrupted command has left {staged.name} beside it, "
@@ -163,6 +167,7 @@ def prepare_start(data: Path) -> None:
             files.replace(staged, place / data.name)
             files.sync_directory(data.parent)
         except OSError as error:
+            # The node may still start: `finish_replacement` has its own check of outdated data.
             _log.warning("delete %s, which an interrupted command has left: %s", staged, error)
         else:
             _log.warning("moved %s, which an interrupted command has left, to %s", staged, place)

@@ -41,6 +41,7 @@ class HeldDisk(RealDisk):
         return super().lock(Path(DATA), self.progress.note)
 
     def lock(self, directory: Path, waiting: Callable[[], None] = lambda: None) -> Lock:  # noqa: ARG002
+        # `taking_over` holds the lock already, and a second one would be refused.
         return ExitStack()
 
     def confirm_locks(self) -> None:
@@ -80,6 +81,7 @@ def taking_over(path: str) -> Iterator[HeldDisk]:
     if read_grown(Path()) is not None:
         raise Misconfigured("its jobs have moved to a cluster; use the URLs of that cluster")
     if os.fstat(lock).st_size == 0:  # no node has run here
+        # A user's own file stays, and one that the user has deleted does not come back.
         with suppress(OSError), open(".gitignore", "x", encoding="ascii") as file:
             file.write(_GITIGNORE)
     disk = HeldDisk()
@@ -100,6 +102,8 @@ def _wait_for_predecessor() -> int:
     try:
         local_sockets.connect(Path(STOP_SOCKET)).close()
     except ConnectionRefusedError:
+        # The socket's file exists, but nobody listens here: its node was killed, or runs on the
+        # other side of a shared folder.
         check_s = time.monotonic() + _UNREACHABLE_S
     except OSError:
         pass

@@ -25,6 +25,7 @@ async def back_up(services: Services) -> bool:
         try:
             await _write(services, with_archive=services.archive.status().state != "off")
         except StreamBroken:
+            # The archive has failed, or has a gap. That must not keep the level down for ever.
             _log.warning("%s will lack the history of finished jobs", BACKUP)
             await _write(services, with_archive=False)
     except (OSError, DiskFull) as error:
@@ -44,6 +45,8 @@ async def _write(services: Services, *, with_archive: bool) -> None:
             async for part in parts:
                 file.append(part)
         file.sync()
+    # The previous backup stays until this one is complete and synced.
     disk.replace(_UNFINISHED, BACKUP)
+    # `BACKUPS` may be new too. The path is relative, so this ends at the node's directory.
     for directory in BACKUP.parents:
         disk.sync_directory(directory)

@@ -66,6 +66,7 @@ class Crowding:
 
     def is_crowded(self) -> bool:
         """Return whether leases have been granted at the threshold's rate, until just now."""
+        # Only leases advance the window otherwise, so a leader without any would stay crowded.
         if self._busy_windows >= _BUSY_WINDOWS:
             self._advance()
         return self._busy_windows >= _BUSY_WINDOWS
@@ -79,6 +80,7 @@ class Crowding:
         self._arrived += 1
         if self._arrived <= self._max_admitted or self._overrun_ms < _OVERRUN_MS:
             return True
+        # A burst of enqueues alone is not refused: it must compete with a high rate of leases.
         return not self.is_crowded()
 
     def _advance(self) -> None:
@@ -117,10 +119,12 @@ class Crowding:
 
 def delays_nothing(state: StateMachine, execution: Execution) -> bool:
     """Whether the state has nothing that waits for an execution's success, or races with it."""
+    # A crowded leader lets workers hold back the successes of such executions for a moment.
     job = execution.job
     options = job.options
     if execution.table is not None or job.recurrence is not None:
         return False  # a parent, or the schedule's next run, may wait
+    # Other jobs may wait for its share or its key, and a deadline could cancel it meanwhile.
     if options.limits or options.concurrency_key or options.deadline_ms:
         return False
     if options.on_end is not None or options.debounce is not None:

@@ -73,6 +73,8 @@ class GateTable:
             gate.lanes += 1
         if key_gate is not None:
             key_gate.lanes += 1
+        # The home is the most specific gate, which the fewest lanes pass: a customer's key rather
+        # than a shared limit. Homes take turns.
         home = key_gate or (gates[0] if gates or batch is None else batch.gate)
         for gate in gates:
             if gate.lanes < home.lanes or (gate.lanes == home.lanes and not home.key):
@@ -166,6 +168,7 @@ class GateTable:
         limits = self._state.limits
         places = gate.places
         cost = gate.cost
+        # This is the ticket of a running lease. A place that it has already must not count twice.
         if lane.queue is None and lane.head is not None:
             places -= int(limits.has_place(lane.head.execution, use.limit, use.key))
         obstacle = limits.obstacle(use, now_ms, places, cost)
@@ -225,12 +228,16 @@ class GateTable:
                 free = free_keys.get(limit)
                 if free is None:
                     free = free_keys[limit] = self.free_keys(limit)
+                # A lane at the gate has jobs that are due already, and those go first. A rate with
+                # a burst cannot count a start ahead of time.
                 if (
                     (gate is not None and gate.lanes)
                     or limits.is_bucket(use)
                     or (len(planned) > free and self.lacks_memory(use, len(planned) - 1))
                     or limits.obstacle(use, now_ms, places, cost) is not None
                 ):
+                    # One due time is leased ahead whole or not at all: only the ready queue knows
+                    # priorities, and this job may rank above the others.
                     return [one for one in allowed if one.due_ms < execution.due_ms]
             allowed.append(execution)
         return allowed

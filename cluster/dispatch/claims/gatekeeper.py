@@ -159,6 +159,7 @@ class Gatekeeper:
             partition = ""
         places = uses if by_cost else tuple([(use.limit, use.key) for use in uses])
         resumes = is_resumption(execution)
+        # A resumption that pays no cost only continues work that has begun, so it goes first.
         is_urgent = resumes and not any(use.cost for use in uses)
         right = key_right(execution) if key else None
         kind = (job.queue, needs, key, right, resumes, is_urgent, partition, places, shared)
@@ -177,6 +178,7 @@ class Gatekeeper:
         self._join_round(lane, execution.due_ms, execution.sequence, turn)
         order = (-definition_of(execution).priority, execution.due_ms, execution.sequence)
         entry = self.entries[execution] = LaneEntry(execution, lane, order, uses)
+        # At its deadline the run resumes without the `ACQUIRE`, and so needs another lane.
         if table is not None and table.awaited_acquire(now_ms) is not None:
             deadline_ms = table.due_ms_of(table.waiting_for)
             if deadline_ms < FOREVER_MS:
@@ -212,6 +214,7 @@ class Gatekeeper:
         """Bind an execution that a claim has taken from the ready queue, or make it wait."""
         entry = self.entries.get(execution)
         if entry is None:
+            # A job with only a concurrency key gets a lane when that key first stops it.
             if self._may_pass_key(execution):
                 return True
             self.add(execution, (), now_ms, by_key=True, turn=turn)
@@ -275,6 +278,7 @@ class Gatekeeper:
         """Whether the concurrency key of an execution has room, and no lanes that wait for it."""
         job = execution.job
         key = job.options.concurrency_key
+        # Passing them would let a newer job take the place that an earlier one waits for.
         has_lanes = key in self.table.keyed.get(job.queue, NO_GATES)
         return not key or (not has_lanes and self._key_capacity(execution) > 0)
 
@@ -374,8 +378,10 @@ class Gatekeeper:
         self._withdraw_reservation(lane)
         lane.lapses += 1
         if lane.is_offered and lane.queue is not None:
+            # No claim took the head in time, so no worker is expected until one comes again.
             lane.queue.claimed.discard(lane.needs)
         elif lane.is_offered and lane.head is not None:
+            # This ticket's worker has not come for its turn. Asking again gives it a new ticket.
             self._remove(lane.head)
 
     # Moving lanes.
@@ -461,6 +467,8 @@ class Gatekeeper:
         if not self._passes(lane, left, now_ms):
             return
         lane.is_offered = True
+        # A lane that has waited keeps its share until a claim comes. One for which no worker is
+        # expected would only keep that share from others.
         if lane.queue is None or (left is not None and lane.is_expected):
             self._reserve(lane, lane.gates, lane.head.uses, now_ms)
             for _ in range(lane.batch_count - 1 if lane.reserved_shares else 0):
@@ -488,6 +496,7 @@ class Gatekeeper:
         """Return whether a lane's head fits everywhere, in its turn. If not, make it wait."""
         head = lane.head
         assert head is not None
+        # The lane's own reservation must not count against it, but still proves its turn below.
         reserved = lane.reserved_shares
         self._withdraw_reservation(lane)
         if lane.key_gate is not None and not self._key_capacity(head.execution):
@@ -514,6 +523,8 @@ class Gatekeeper:
         if closed is None:
             return self._has_memory(lane, head)
         lane.moves += int(left is not None)
+        # Otherwise a job with two busy limits might never find both open. It reserves only at gates
+        # that no more lanes pass, so it keeps no shared limit from other keys.
         if lane.moves >= _MOVES_BEFORE_RESERVATIONS and is_passing and lane.is_expected:
             kept = [gate for gate in open_gates if gate.lanes <= closed.lanes]
             self._reserve(lane, kept, [lane.use_of(gate) for gate in kept], now_ms)
@@ -539,6 +550,7 @@ class Gatekeeper:
             gate.aside_above = -1 if gate.aside and gate.aside_above != max_cost else max_cost
             self._wait(lane, gate, aside=True)
         else:
+            # Cheaper jobs may be behind this head, so it moves to a lane for its cost alone.
             self.remove(head.execution)
             self.add(head.execution, head.uses, now_ms, True, lane.key_gate is not None)
 

@@ -34,6 +34,7 @@ class KeyOrder:
         """Put a due execution with `hold_key` in the line of its key."""
         job = execution.job
         key = job.queue, job.options.concurrency_key
+        # One that holds or borrows the key must not wait behind jobs that wait for that holder.
         if key[1] and key_right(execution) is None and execution not in self.places:
             order = -definition_of(execution).priority, execution.due_ms, execution.sequence
             place = *order, job.id, execution.nominal_ms
@@ -47,6 +48,7 @@ class KeyOrder:
                 key, place = self.places.pop(record)
                 line = self._lines[key]
                 del line[bisect_left(line, place)]
+                # After a cancel no lease ends, so nothing else would wake the next in line.
                 if line:
                     self._key_changed(*key)
                 else:
@@ -61,6 +63,7 @@ class KeyOrder:
         if execution not in self.places:
             return False
         key, place = self.places[execution]
+        # A new leader loads due jobs in steps, and an earlier job of the key may be yet to come.
         return not self.is_loaded or self._lines[key][0] != place
 
     def finish_loading(self) -> None:

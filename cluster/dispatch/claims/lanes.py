@@ -137,6 +137,7 @@ class LaneLine:
         assert lane.head is not None
         self.size += 1
         own = self._by_home.setdefault(self._home(lane, gate), [])
+        # `stay` is unique, so the comparison never reaches the lanes, which have no order.
         heappush(own, (not lane.is_urgent, lane.head.order, lane.stay, lane))
         if own[0][3] is lane:
             self._compete(lane, gate)
@@ -165,6 +166,7 @@ class LaneLine:
             if lane.stay != stay or self._by_home[self._home(lane, gate)][0][3] is not lane:
                 heappop(self._firsts)
             elif rank[2] != lane.turn_at(gate):
+                # Its home has been served since. That only makes it later, so it is fixed lazily.
                 heapreplace(self._firsts, (lane.rank(gate), stay, lane))
             else:
                 return lane
@@ -425,6 +427,7 @@ class Lane:
 
     def clear(self) -> None:
         """Drop what refers back to it."""
+        # The garbage collector rarely visits old cycles, so the end of a term breaks them.
         self.head = self.gate = self.key_gate = None
         self.batch = None
         self._entries.clear()

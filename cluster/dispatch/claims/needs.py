@@ -32,7 +32,9 @@ def needs_of(execution: Execution, version: str) -> Needs:
     options = execution.job.options
     if not version:
         return options.requires, options.task
+    # Needs are keys of the ready queue, so equal sets of tags must give equal tuples.
     requires = tuple(sorted({*options.requires, VERSION_TAG + version}))
+    # A job without a task stays without one: "" lets any claim with the tags take it.
     return requires, options.task and options.task + pinned_suffix(version)
 
 

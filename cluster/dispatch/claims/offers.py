@@ -78,6 +78,7 @@ class OfferIndex:
                 break
             if ready.has(waiter.request.offered, waiter.request.tasks):
                 return waiter
+            # It need not be asked again: later work finds it through `take_arrivals`.
             del self._unchecked[waiter]
         return matched
 
@@ -85,11 +86,13 @@ class OfferIndex:
         while self._heap:
             place, requires = self._heap[0]
             match = self._matches.get(requires)
+            # `_match` leaves the entry that it replaces in the heap.
             if match is None or match[0] != place:
                 heappop(self._heap)
                 continue
             waiter = match[1]
             has_work = ready.holds(requires, waiter.request.tasks)
+            # `leave` does not touch the heap, and a claim that has rejoined has another place.
             if has_work and waiter.in_line and waiter.place == place:
                 return waiter
             heappop(self._heap)

@@ -148,10 +148,12 @@ class QueueLimiter:
                 add_count(self.bound_by_key, key, -1)
 
     def _bound_starts(self) -> int:
+        # A resumption goes on with an attempt that the rate limit has already counted.
         return self.bound - len(self._bound_resumptions)
 
     def _leased(self) -> int:
         counts = self._state.queues.get(self.queue)
+        # This leaves out the runs of scheduled workflows, and leases whose task only waits.
         return 0 if counts is None else counts.leased_to_workers
 
 
@@ -346,8 +348,12 @@ class QueueLimits:
         for at, execution in enumerate(executions):
             key = execution.job.options.concurrency_key
             of_key[key] = of_key.get(key, 0) + 1
+            # An ordered key cannot be judged early: `KeyOrder` has only the executions that are
+            # due.
             is_stopped = at == room or limiter.orders(execution.job)
             if is_stopped or of_key[key] > limiter.key_capacity(key, key_right(execution)):
+                # One due time is leased ahead whole or not at all: only the ready queue knows
+                # priorities, and this job may rank above the others.
                 return [one for one in executions[:at] if one.due_ms < execution.due_ms]
         return list(executions)
 
@@ -368,6 +374,7 @@ class QueueLimits:
             self._reconfigured(queue)
         gates = self.gates
         state = self._state
+        # This is also called between entries, when `limits.changed` has been handled already.
         if gates.waiting and self._index != state.applied_index:
             self._index = state.applied_index
             for limit, key in state.limits.changed:
@@ -381,6 +388,7 @@ class QueueLimits:
                 if record in gates.tickets:
                     gates.check_tickets(record)
                 limiter = self._limiters.get(record.job.queue)
+                # An idle lease only waits, and counts against no concurrency limit.
                 if limiter is not None and (record.state not in HELD or record.is_idle):
                     ended.setdefault(limiter, []).append(record)
         for limiter, executions in ended.items():

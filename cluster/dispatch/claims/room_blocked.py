@@ -60,6 +60,7 @@ class _ShortQueue:
         need = need or self.of_task.get(task)
         if need is None or need.is_result:
             return need
+        # A new execution needs room for a whole table, or many would start and none could end.
         return Need(max(need.size, self.table_bytes.get(task, 0)), refused=need.refused)
 
     def update(self, execution: Execution) -> None:
@@ -177,6 +178,7 @@ class RoomBlocked:
             short.needs_search = False
             for needed in self._state.needed_by(holders):
                 yield [needed] if needed in short.blocked else []
+        # A queue's oldest workflow may exceed the quota, so its steps may fit when others do not.
         if self._state.workflows.running and (oldest := self._state.workflows.oldest_of(queue)):
             yield short.families.get((oldest.id,), ())
         for rank in sorted(
@@ -194,6 +196,7 @@ class RoomBlocked:
         counts = self._state.queues.get(queue)
         if counts is None or not (counts.scheduled or counts.leased):
             return True
+        # Room for only one more value would end the shortage and begin it again at once.
         ample = AMPLE * max(short.of_task.values()).size
         return not short.running and self._state.free_bytes(queue) >= ample
 

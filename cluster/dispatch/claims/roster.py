@@ -109,6 +109,8 @@ class Roster:
         self._draining_versions = draining
         self.draining = {one for one in (*stored, *self.current) if one.is_draining(draining)}
         self.active = set(self.current - self.draining)
+        # A fleet without workers may have scaled to zero, and its jobs must wait for it. Only its
+        # latest profile counts, and a running worker of the fleet replaces that.
         absent = {one.fleet: one for one in stored if one not in self.draining}
         if absent:
             for one in self.active:
@@ -162,6 +164,7 @@ class Roster:
                 needs = tuple(sorted({*tags, APP_TAG + app})), task
             leftover = needs[0], task + LEFTOVER
             has_taker = self.any_takes(needs, self.active)
+            # A draining version gets only what no active one can run, or it would never drain.
             if task and not has_taker and self.able(leftover, self.replaced):
                 needs = leftover
             if len(self._needs) < _MAX_CACHED:
@@ -175,6 +178,7 @@ class Roster:
         if tasks is not None and (versions := versions_in(tags)):
             tasks = task_names(tasks, versions, profile.is_draining(self._draining_versions))
         if self.shared_tasks:
+            # A worker that names no app takes the jobs of any, so it offers all of them.
             tags = tags.union(APP_TAG + app for app in profile.apps or self._sharing_apps)
         return tags, tasks
 
@@ -184,6 +188,7 @@ class Roster:
         (requires, task) = needs
         if task and tasks is not None and task not in tasks:
             return False
+        # A job that some code has declined requires `unlike:CODE`, which all other code offers.
         has_tags = all(tag in tags or tag.startswith(UNLIKE_TAG) for tag in requires)
         return has_tags and UNLIKE_TAG + profile.code not in requires
 

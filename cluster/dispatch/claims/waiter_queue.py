@@ -72,6 +72,7 @@ class WaiterQueue:
                 for one in self._indexes[queue].candidates(requires)
             )
         for waiters in self._queues.get(queue, _NO_GROUPS).values():
+            # The claims of a group have the same offer, so the first stands for all.
             if _fits(next(iter(waiters)), requires, task):
                 for waiter in waiters:
                     if waiter.request.worker != holder:
@@ -149,6 +150,7 @@ class WaiterQueue:
             waiters = groups[request.offer] = OrderedDict()
         waiters[waiter] = None
         if first:
+            # The matcher puts a claim back in front if its turn has brought it nothing.
             waiters.move_to_end(waiter, last=False)
             self._first_place -= 1
             waiter.place = self._first_place
@@ -187,6 +189,8 @@ class WaiterQueue:
         waiter.in_line = False
         self.count -= 1
         self.ahead -= int(request.ahead)
+        # A claim that leaves may be bound to an entry, and must not time out with leases on the
+        # way.
         for listener in waiter.listeners:
             self._cancel_timer(listener)
 
@@ -200,6 +204,8 @@ class WaiterQueue:
         """Remove a listener. Return True if that removed its claim from the line."""
         waiter.listeners.remove(listener)
         self._cancel_timer(listener)
+        # Listeners are the request and its retries. The claim keeps its place while any of them
+        # waits.
         if waiter.listeners or not waiter.in_line:
             return False
         self.leave(waiter)
