@@ -30,6 +30,8 @@ def read_backlog(state: StateReader, now_ms: int) -> list[Counts]:
     is_partial = len(queues) > BACKLOG_QUEUES or len(state.queues) > _QUEUES_SCANNED
     if is_partial:
         queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
+    # The buckets mix all queues. Their sizes are free, but a look at each item would stall the
+    # loop.
     buckets = state.pending.before(now_ms)
     total = sum(map(len, buckets))
     examined = islice(chain.from_iterable(buckets), MAX_EXAMINED)
@@ -37,12 +39,14 @@ def read_backlog(state: StateReader, now_ms: int) -> list[Counts]:
 
     def due_in(queue: QueueCounts) -> int:
         """The executions that were not examined may all be this queue's, unless it has too few."""
+        # Each active schedule has one execution that is planned, and usually not due.
         planned = state.recurring.per_queue.get(queue.name, 0) - state.paused_count(queue.name)
         possible = queue.scheduled - queue.suspended - planned
         known = by_queue[queue.name]
         return max(known, min(known + total - MAX_EXAMINED, possible))
 
     return [
+        # The entry with an empty name has the totals, including the queues that were left out.
         ("", len(state.pending), len(state.leased), state.durable.suspended, total),
         *[(q.name, q.scheduled, q.leased, q.suspended, due_in(q)) for q in queues],
         *([(OTHER, 0, 0, 0, 0)] if is_partial else []),
@@ -81,6 +85,7 @@ class BacklogSamples:
 
     def take(self, *, everything: bool) -> list[Sample]:
         """Remove the samples to write: `everything`, or none while there is only a growing one."""
+        # An idle archive thereby needs a write only every `MAX_SAMPLE_MS`.
         if not everything and len(self.unwritten) <= 1:
             return []
         taken = self.unwritten

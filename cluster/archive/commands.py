@@ -33,6 +33,7 @@ DROP_CAUSES = {
 """Why the archive deletes dead letters that were neither replayed nor purged."""
 
 
+# The tag is the name of the class, so a type that travels to peers must keep its name.
 class Message(msgspec.Struct, frozen=True, tag=True):
     """Base class of commands and replies."""
 

@@ -105,8 +105,10 @@ class Feed(StateObserver):
             purged = _NOTHING_PURGED
             if applied.deleted_runs:
                 capture.deleted_runs = applied.deleted_runs
+            # Only a repair sets log time back. The archive then corrects the times of earlier rows.
             if time_ms < self._time_ms:
                 capture.rewound()
+            # The counters spare most entries a scan of their events.
             if removed != self._removed:
                 purged = capture.removals(applied.events)
             if state.workflows.running or applied.workflows:
@@ -116,10 +118,14 @@ class Feed(StateObserver):
                 if workflow.finished_ms:  # or the same entry has retried it
                     capture.workflow(workflow)
             for part in capture.parts:
+                # A large entry is encoded later, one write at a time, so that it does not stall the
+                # loop.
                 if part is capture.parts[-1] and part.size < WRITE_BYTES:
                     data = encode(part.rows)
                     self._append(_Chunk(index, time_ms, len(data) + _CHUNK_BYTES, data))
                 else:
+                    # Only an entry's last part may claim it, or a restart would skip its other
+                    # rows.
                     through = index if part is capture.parts[-1] else self.index
                     self._append(_Chunk(through, time_ms, part.size, part.rows))
                 self.changed_index = index
@@ -130,6 +136,7 @@ class Feed(StateObserver):
         self.index = index
         self._time_ms = time_ms
         self._removed = removed
+        # An erasure changes the archive even without rows, so reads must wait for this entry.
         if state.erasures.index == index:
             self.changed_index = index
             self._due()
@@ -204,6 +211,7 @@ class Feed(StateObserver):
 
     def take_queue_limits(self) -> RetentionByQueue | None:
         """Return the queues' limits if they have changed, and are no older than the archive's."""
+        # After a restart the log is applied again, and an old limit could delete records for good.
         if not self.queues_changed or self.index < self.stored_index:
             return None
         self.queues_changed = False
@@ -215,6 +223,7 @@ class Feed(StateObserver):
         """Keep the finished executions that are in memory now, unless older ones are kept."""
         if not self._in_memory:
             oldest = self._state.oldest_finished(MAX_SALVAGED)
+            # A recurring job forgets these details when retention deletes the run.
             self._in_memory = {one: run_details(one) for one in oldest}
 
     def release_retained(self) -> None:
@@ -227,6 +236,8 @@ class Feed(StateObserver):
         kept = sorted(details, key=attrgetter("finished_ms"))
         start = 0
         while start < len(kept):
+            # The storage assigns the positions of salvaged rows, and drops those that it has
+            # already.
             capture = Capture(0, 0, self._state.keys, self._state.workflows)
             capture.deleted_runs = details
             for execution in kept[start : start + _SALVAGE_STEP]:

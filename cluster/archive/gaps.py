@@ -103,6 +103,7 @@ class GapFiller:
             try:
                 progressed = await self._step()
             except ArchiveUnavailable:
+                # This node's own trouble does not count towards giving up on the peers.
                 progressed = False
                 self._progress_at = self._clock()
             if progressed:
@@ -114,6 +115,8 @@ class GapFiller:
     def _set_copying(self, is_copying: bool) -> None:
         if is_copying and not self.is_copying:
             self._began_at = self._progress_at = self._clock()
+            # Retention goes on while the peers are asked, and would remove what may be the last
+            # copies.
             self._feed.retain_for_salvage()
             _log.info("the archive lacks some records, and asks its peers for them")
         elif self.is_copying and not is_copying:
@@ -146,6 +149,7 @@ class GapFiller:
         if piece is None:
             return False
         await self._change(piece)
+        # A counted gap comes from a damaged block. Salvaged rows would be counted a second time.
         lost = [] if gap.counted else self._lost
         if piece.source != "archived":
             start = lost.pop() if lost and lost[-1].through == gap.after else gap
@@ -171,6 +175,8 @@ class GapFiller:
         pieces: list[Piece] = []
         all_answered = True
         for peer, keeps_archive in self._peers.known().items():
+            # None is a peer that is not connected. It may have the range, so it counts as
+            # unanswered.
             if keeps_archive is False:
                 continue
             question = commands.Export(gap.after, gap.through)
@@ -233,6 +239,7 @@ class GapFiller:
         gap = replace(gap, through=end_of(((gap.through + 1) >> PLACE_BITS) - 1))
         if gap.counted or gap.through <= gap.after:
             return
+        # The storage drops the salvaged rows that it has already, so it must have all applied ones.
         await self._caught_up()
         for chunk in self._feed.salvage(gap):
             await self._change(commands.Salvage(gap, chunk))
@@ -248,6 +255,7 @@ class GapFiller:
             async with storage.lock:
                 page = await self._ask_for_page(peer, after)
                 own_lost = storage.summary.lost[-1].through if storage.summary.lost else 0
+                # The page would replace this node's statistics, so its sender must not lack more.
                 if page is not None and (page.unfit or page.lost_through > own_lost):
                     continue
                 hopeful = True

@@ -175,6 +175,7 @@ class Archive:
         async def load() -> tuple[Job | None, int]:
             rows = (await self._look_up(commands.Lookup(job_id, None))).rows
             job = rebuild.job_of(rows[0]) if rows else None
+            # A size of 0 keeps it out of the cache: a recurring job changes with each further run.
             return job, 0 if job is None or job.recurrence is not None else len(rows[0].body)
 
         return await self._shared.get(job_id, load)
@@ -216,6 +217,7 @@ class Archive:
             return await self._rebuild(row)
         async with self._rebuilding:
             last = self._last_rebuilt
+            # A workflow that is retried and ends again has a new row, so its id would not do.
             if last is None or last[0] != row.position:
                 last = (row.position, await self._rebuild(row))
             self._last_rebuilt = last if last[1] else None
@@ -228,6 +230,8 @@ class Archive:
         while builder.parts:
             command = commands.ListSteps(after, after + builder.parts, outline=True)
             rows = (await self.read(command, Found)).rows
+            # The steps have the positions right after the summary, so a hole means that some are
+            # gone.
             if not rows or rows[-1].position != after + len(rows):
                 return None
             for row in rows:
@@ -301,6 +305,7 @@ def archived(row: Row) -> Archived:
     record = record or job_record.execution
     assert record is not None, "the row is an execution's"
     execution = Execution.from_record(record, Job.from_record(job_record))
+    # A repair of log time corrects only the row, and not the times in its body.
     if execution.finished_ms > row.finished_ms:
         execution.job.rewind(row.finished_ms)
         execution.rewind(row.finished_ms)

@@ -96,6 +96,7 @@ class _Channel(asyncio.Protocol):
 
     def _reply(self, reply: Reply) -> None:
         future = self.waiting.popleft()
+        # Replies are matched by order, so a cancelled call stays in the queue until its own comes.
         if not future.done():
             future.set_result(reply)
 
@@ -126,6 +127,7 @@ class ProcessLink:
     async def connect(self) -> None:
         if all(channel.transport is not None for channel in (self._changes, *self._reads)):
             return
+        # The child ends when any of its sockets closes, so all are replaced together.
         await self.close()
         loop = asyncio.get_running_loop()
         self._changes = _Channel()
@@ -154,6 +156,7 @@ class ProcessLink:
                 end.close()
             raise
         finally:
+            # The child has its own copies. With these open, its death would not close our ends.
             for end in theirs:
                 end.close()
         return ours
@@ -178,6 +181,7 @@ class ProcessLink:
             if channel.transport is not None:
                 channel.transport.abort()
         if (process := self._process) is not None:
+            # This is safe: confirmed changes are durable, and the next start rolls back any other.
             process.kill()
             for _ in range(round(1 / _REAP_S)):
                 await asyncio.sleep(_REAP_S)

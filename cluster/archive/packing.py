@@ -53,6 +53,7 @@ _COMPLETED: Final = JobState.COMPLETED
 _INT_64: Final = 0xD3
 _BIN_16: Final = 0xC5
 _STR_16: Final = 0xDA
+# MessagePack never uses 0xC1 as a type, but a value may contain these bytes; see `learn`.
 _HOLE: Final[Any] = msgspec.Raw(b"\xc1hole\xc1")
 _HOLES: Final = 21
 _LIMITS_HOLE: Final = 10
@@ -134,11 +135,14 @@ class Templates:
             and not (execution.cancel_requested or execution.reason or job.idempotency_key)
             and job.state is (_COMPLETED if job.recurrence is None else _ACTIVE)
             and (job.recurrence is None or job.size <= _MAX_SCHEDULE_BYTES)
+            # This also keeps both lengths within the 16 bits that `_write_sized` has for them.
             and len(job.payload) + len(execution.result) <= MAX_VALUE_BYTES
         ):
             return None
         options = job.options
         if options is not NO_OPTIONS and options.limits:
+            # Limit keys differ from job to job, so they are a hole, and must not multiply the
+            # shapes.
             options = replace(options, limits=_ANY_LIMITS)
         shape: Shape = (
             job.queue,
@@ -196,6 +200,7 @@ class Packer:
         """Return whether an execution may be the next in this pack."""
         return (
             self._count < PACK_ROWS
+            # The archive stores a pack without decoding it, under one time and one queue.
             and execution.finished_ms == self._finished_ms
             and execution.job.queue == self._queue
         )
@@ -274,6 +279,7 @@ def duration_ms(last: Attempt) -> int:
 
 def _write_int(out: BytesWriter, before: bytes, value: int) -> None:
     out.write(before)
+    # The widest form decodes like the shortest, and needs no test of the value.
     out.append(_INT_64)
     write_i64_be(out, value)
 

@@ -73,6 +73,7 @@ class Peers:
         try:
             self._channel.send_aside(peer, encode(_Request(self._number, question)))
             async with asyncio.timeout(REPLY_TIMEOUT_S):
+                # Nothing signals a disconnect, so this polls, and gives up long before the timeout.
                 while not future.done() and self.known().get(peer):
                     await asyncio.wait([future], timeout=_CONNECTION_CHECK_S)
         except TimeoutError:
@@ -106,6 +107,7 @@ class Peers:
         assert self._channel is not None
         try:
             answer = await self._answer(request.question)
+        # An empty response lets the asker go on to another peer without waiting for its timeout.
         except ArchiveUnavailable:
             answer = None
         self._channel.send_aside(peer, encode(_Response(request.number, answer)))

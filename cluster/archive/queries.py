@@ -64,6 +64,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
 
     def matcher(self) -> Matcher | None:
         """Return the test of `content`, if it has a condition."""
+        # A record may be older than the declaration that has made one of its arguments sensitive.
         return Matcher(self.content, self.sensitive, reveals=self.reveals) if self.content else None
 
 
@@ -93,6 +94,7 @@ class DeadGroup(msgspec.Struct, frozen=True):
     latest_message: str
 
 
+# This and `Statistics` have tags, because they are decoded as members of `commands.Reply`.
 class DeadGroups(msgspec.Struct, frozen=True, tag=True):
     """The largest groups, largest first."""
 

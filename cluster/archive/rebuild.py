@@ -74,6 +74,7 @@ class WorkflowBuilder:
         workflow = self.workflow = Workflow(row.job, record.name, record.created_ms)
         SUMMARY_FIELDS.load(record, workflow)
         workflow.finished_ms = row.finished_ms
+        # The row has only the names, which are all that views and checks of access read.
         workflow.queues = dict.fromkeys(record.queues, 1)
         workflow.rewind(row.finished_ms)  # a repair of log time changes only the row
         self._jobs: dict[tuple[str, str], NewJob] = {}
@@ -88,6 +89,7 @@ class WorkflowBuilder:
             if step.begins is not None:
                 self._end_subgraph()
                 self._begun = step.begins
+            # Views read only a step's queue and task, so the steps of a large workflow share these.
             job = self._jobs.get((step.queue, step.task))
             if job is None:
                 job = NewJob(step.queue, b"", options=Options(task=step.task))
