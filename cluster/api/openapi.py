@@ -157,6 +157,7 @@ def _security(permission: Permission) -> tuple[str, list[dict[str, list[str]]]]:
     roles = " or ".join(f"`{role}`" for role in permission.roles)
     text = f"With `[auth]` enabled, needs an API key{queues} with the role {roles}."
     schemes: list[dict[str, list[str]]] = [{_SCHEME: [role]} for role in permission.roles]
+    # The empty requirement makes the key optional, as it is in a cluster without `[auth]`.
     return text, [*schemes, {}]
 
 
@@ -185,6 +186,7 @@ def _reply(reply: Reply, schemas: Schemas, *, idempotent: bool) -> dict[str, Any
     else:
         content = {media: {"schema": schemas.of(reply.message)} for media in CONTENT_TYPES.values()}
     headers = {"headers": _headers(*names)} if names else {}
+    # An empty media type declares a response without a body.
     body = {} if "" in content else {"content": content}
     return {"description": reply.description, **headers, **body}
 
@@ -200,6 +202,7 @@ def _problems(
     problems: Iterable[ErrorReply], schemas: Schemas, responses: dict[str, Any]
 ) -> dict[str, Any]:
     """Return references by status, adding each distinct error response to `responses` once."""
+    # OpenAPI allows one response for each status, so the problems that share one are merged.
     by_status: dict[int, list[str]] = {}
     for problem in problems:
         by_status.setdefault(problem.status, []).append(problem.kind.code)
@@ -214,6 +217,7 @@ def _problems(
 def _problem(status: int, codes: Sequence[str], schemas: Schemas) -> dict[str, Any]:
     retry = ("Retry-After",) if status in _WITH_RETRY else ()
     types = [PROBLEM_PREFIX + code for code in codes]
+    # Generated clients thereby keep one class `Problem` for all errors.
     schema = narrowed(schemas.of(Problem), {"type": {"enum": types}, "status": {"const": status}})
     return {
         "description": f"{HTTPStatus(status).phrase}: {', '.join(f'`{code}`' for code in codes)}.",

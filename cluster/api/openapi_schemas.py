@@ -35,6 +35,7 @@ class Schemas:
 
     def of(self, kind: Any) -> Schema:
         """Return a type's schema, or a reference to it."""
+        # Callers add keywords, such as a parameter's default, so each gets a copy.
         return dict(self._schemas[kind])
 
     def of_parameter(self, kind: Any) -> Schema:

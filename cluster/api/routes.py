@@ -118,12 +118,14 @@ def all_routes(services: Services) -> list[Route]:
 
 def route_of(endpoint: Endpoint, services: Services) -> Route:
     """Derive an endpoint's route from its declaration."""
+    # Other handlers wait for room for their decoded bodies, which bounds the node's memory.
     keeps_body = endpoint.handler is not jobs.create_jobs  # which has slots, and sheds load
     names, decoder, audit_rule = _request_rules(endpoint)
     bound = BoundHandler(services, endpoint.handler, names, decoder, audit_rule, keeps_body)
     handler: Handler = bound.handle
     if endpoint.idempotent:
         handler = marking_idempotent(handler, services)
+    # A follower may be behind, so a read that finds nothing is repeated as a strong read.
     if endpoint.kind == "read":
         handler = confirming_not_found(handler, services.replica)
     return Route(
@@ -132,6 +134,7 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
         handler=handler,
         permission=endpoint.permission,
         long_poll=endpoint.long_poll,
+        # Kind "leader" needs what only the leader has in memory, such as the list of workers.
         leader=endpoint.kind in ("write", "leader"),
         prefers_leader=endpoint.prefers_leader,
         plain=endpoint.kind == "plain",
@@ -147,6 +150,7 @@ def _request_rules(
     """Return an endpoint's query parameters, body decoder and audit rule, which nodes share."""
     query = frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
     body = endpoint.body
+    # An optional body that is absent decodes as the message with its defaults.
     decoder = (
         None if body is None else BodyDecoder(body, None if endpoint.body_required else body())
     )

@@ -127,7 +127,9 @@ async def trigger_job(call: ApiCall) -> HandlerResult:
     call.body()  # it has no fields; this rejects any that are sent
     request_id = call.scoped(parse_request_id(request))
     job_id = parse_job_id(request)
+    # A run uses its job's named limits, so a limited API key must have been given them.
     call.require_limits_of(call.job(job_id))
+    # A hidden job gets an id that no job has, so the response does not reveal that it exists.
     operation = operations.TriggerJob(call.accessible_id(job_id), request_id)
     triggered: Triggered = await call.propose(operation)
     status = _STATUSES.get(triggered.status)
@@ -135,6 +137,8 @@ async def trigger_job(call: ApiCall) -> HandlerResult:
         raise _trigger_error(triggered.status, call, call.job(job_id))
     execution = services.state.execution(job_id, triggered.nominal_ms)
     if status == "duplicate":
+        # The first attempt's run may have left memory. It only refines the status, so a failing
+        # archive must not fail the repeat.
         with suppress(Unavailable):
             execution = await find_execution(call, job_id, triggered.nominal_ms)
     if execution is not None and execution.reason in _SKIPPED_BY_OVERLAP:
@@ -159,6 +163,7 @@ def _trigger_error(status: TriggerStatus, call: ApiCall, job: Job | None) -> Exc
         case TriggerStatus.KEY_REUSED:
             return request_id_reused()
         case _:
+            # The remaining statuses are refusals for lack of room, named alike in both enums.
             return no_room(ChangeStatus[status.name], "" if job is None else job.queue, state)
 
 
@@ -205,6 +210,7 @@ async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
     if until_ms > services.now_ms():
         raise InvalidRequest.at("until", "must not be in the future: a backfill covers the past")
     write = Write(call, Backfilled)
+    # Backfills take turns, so that each finds the executions of those before it.
     async with services.backfill_lock:
         filled = await write.run(lambda: _backfill(call, write, start_ms, until_ms))
     job_id = parse_job_id(request)
@@ -229,6 +235,7 @@ async def _backfill(
         call.require_limits_of(job)
         version = job.version
         nominals = _nominal_times(job, start_ms, until_ms, call.request)
+        # The context is stored with the receipt. A repeat skips this function, and still warns.
         existing, write.context = await _look_up(call, job, nominals)
         rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in existing]
         filled = await write.propose(operations.BackfillJob(job.id, version, rest))
@@ -252,6 +259,7 @@ async def _look_up(call: ApiCall, job: Job, nominals: list[int]) -> tuple[set[in
     skipped = [
         nominal_ms
         for nominal_ms, one in found.items()
+        # One that has a token was leased before it was skipped, so it may have run.
         if one.state is ExecutionState.SKIPPED and not one.token
     ]
     warnings = [
@@ -277,6 +285,7 @@ def _nominal_times(job: Job, start_ms: int, until_ms: int, request: Request) -> 
             " trigger it instead"
         )
     try:
+        # The walk excludes its lower bound, and one extra time shows that the range has too many.
         nominals, reached_ms = walk_far(job.timetable, start_ms - 1, until_ms, MAX_BACKFILL + 1)
     except TimetableError as error:
         detail = f"the schedule of job {job.id} cannot be evaluated ({error}): update the job"
@@ -332,6 +341,8 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     services.require_capacity()
     body: messages.RerunRequest = call.body()
     request_id = call.scoped(parse_request_id(call.request))
+    # The copy may reuse the original's references to the object store. An erase raises the barrier
+    # before it deletes such values, so it is read before the job is.
     barrier = services.state.erasures.barrier
     job = await _find_original(call)
     call.require_limits_of(job)
@@ -359,6 +370,7 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
 async def _warnings_of_run(call: ApiCall, job: Job) -> list[str]:
     """Warn if the path names a run of a schedule whose arguments have changed since."""
     given = call.request.parameters["job_id"]
+    # Only the id of an execution has a "-", and a job at version 1 was never edited.
     if job.recurrence is None or job.version == 1 or "-" not in given:
         return []
     with suppress(Unavailable):  # without the archive, the arguments may differ
@@ -372,6 +384,7 @@ def copy_of(call: ApiCall, job: Job, options: Options, payload: Any) -> messages
     """Return a one-time job with another's settings, without its key, debounce and `expires_at`."""
     settings = render_settings(call, job, options)
     settings["tags"] = tuple(tag for tag in options.tags if not tag.startswith(_OWN_TAGS))
+    # The parser takes the task from a call, and refuses a `task` that an edit has made differ.
     settings["task"] = "" if called_task(payload) else options.task
     return messages.NewJob(payload=payload, retry=render_policy(job.retry), **settings)
 

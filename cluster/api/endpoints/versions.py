@@ -50,9 +50,12 @@ async def decline_executions(call: ApiCall) -> messages.Reports:
         execution = services.state.execution(job, nominal_ms)
         reason = clip(item.message, _MAX_REASON)
         is_held = execution is not None and services.state.leased.get(item.token) is execution
+        # The dispatcher must know of the decline before it is applied, or the same code could get
+        # the job again. A lease that is not held is proposed too, to get its verdict.
         if is_held and not services.dispatcher.decline(item.token, item.code, reason, item.wait_ms):
             refused.add(place)
         else:
+            # `Decline` borrows this type for its items. It fails no attempt.
             proposed.append(operations.Failure(job, nominal_ms, item.token, message=reason))
     verdicts = iter(await report_all(call.proposer, operations.Decline, proposed))
     return messages.Reports(
@@ -99,6 +102,7 @@ async def move_runs(call: ApiCall) -> messages.RunsMoved:
     if (body.version is None) == (body.execution_id is None):
         raise InvalidRequest.at("version", "give either `version` or `execution_id`")
     call.services.require_level(feature_levels.PINNED_RUNS, "moving runs")
+    # The runs are chosen from this node's state, which on a deposed leader may lack some.
     await call.services.confirm_current()
     root = None if body.execution_id is None else _pinned_run(call, body.execution_id)
     source = checked_version(body.version or "") if root is None else root.version
@@ -159,6 +163,7 @@ async def _move_with_children(call: ApiCall, root: Execution, source: str, targe
 
 
 async def _move(call: ApiCall, runs: list[Execution], source: str, target: str) -> int:
+    # The state moves only runs that are still pinned to `source`, so the list may be stale.
     operation = operations.MoveRuns([(one.job.id, one.nominal_ms) for one in runs], source, target)
     moved: int = await call.propose(operation)
     return moved
@@ -182,6 +187,8 @@ def _declare_state_change(verb: str, draining: bool, summary: str) -> None:
         call.services.require_level(feature_levels.PINNED_RUNS, "draining a version")
         write = Write(call, ChangeStatus)
         write.context = "".join(_warnings(call, name))  # so that a repeat gets the same
+        # Workers' declarations take this lock too, so none comes between the change and its
+        # handover.
         async with call.services.versions_lock:
             await write.propose(operations.DrainVersion(name, draining))
             changes, warnings = await (after_drain if draining else after_resume)(call, name)
@@ -200,6 +207,7 @@ _declare_state_change(
 
 def _warnings(call: ApiCall, version: str) -> list[str]:
     queues = call.services.dispatcher.workers().queues_by_version().get(version, ())
+    # A limited API key must not learn of the workers in other queues.
     if any(map(call.may_use, queues)):
         return []
     return [f"no current worker has the version {version}. See `timeball versions list`"]

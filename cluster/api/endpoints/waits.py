@@ -48,11 +48,13 @@ async def check_waits(call: ApiCall) -> messages.ReadyWaits:
         execution = _in_memory(call, target.execution_id)
         view = None
         if execution is not None:
+            # A crowded leader lets workers delay their reports, but not those of awaited tasks.
             services.awaited_tasks.note(execution.job)
         if _goes_on(call, target, execution):
             continue
         if execution is not None and target.message_id is None:
             free_bytes -= rendered_size(execution)
+            # One that does not fit is still listed, and the client gets its view with a GET.
             if free_bytes >= 0:
                 view = render_execution(call, execution, services.wall_clock_ms())
         ready.append(messages.ReadyWait(index, view))
@@ -64,11 +66,14 @@ def _in_memory(call: ApiCall, execution_id: str) -> Execution | None:
         execution = call.services.state.execution(*decode_execution_id(execution_id))
     except ValueError:
         return None
+    # A hidden, unknown or malformed id is listed as ready alike, so nothing is revealed. The
+    # client's GET then finds it in the archive, or gets the error.
     return execution if execution is not None and call.may_see(execution.job) else None
 
 
 def _goes_on(call: ApiCall, target: messages.WaitTarget, execution: Execution | None) -> bool:
     if execution is None:
+        # A wait that names no workflow decodes to an id that none has.
         workflow = call.services.state.workflows.get(decode_workflow_id(target.workflow_id))
         return (
             workflow is not None

@@ -156,6 +156,7 @@ async def get_other_fleet(call: ApiCall) -> messages.OtherFleet:
     workers = [one for one in present if _runs(one.profile, app, task)]
     is_unknown = any(one.profile is UNKNOWN for one in present)  # busy, so it sends no claims
     is_undescribed = any(one.own_queues is None for one in workers)
+    # The registry is only in the leader's memory, so a count of 0 could be wrong this early.
     if task and not registry.is_complete and (is_unknown or is_undescribed):
         raise Unavailable("the leader is new, and does not know this queue's workers yet")
     # A worker before 0.22 does not say whether it has a task only for `with_options(queue=…)`.
@@ -186,6 +187,8 @@ async def list_worker_executions(call: ApiCall) -> messages.ExecutionList:
     held = [
         execution
         for execution, attempt in (await leases_by_worker(call)).get(name, [])
+        # Tokens rise with each lease, so they serve as the cursor. A lease may have ended while
+        # `leases_by_worker` yielded.
         if attempt.token > after and not attempt.finished_ms
     ]
     page = limit_page_by_size(held[:limit])
@@ -213,6 +216,7 @@ async def await_cancellations(call: ApiCall) -> messages.Cancellations:
     wait_ms = call.query.number(_WAIT)
     if wait_ms and not waiters.has_capacity:
         raise cluster_full("too many workers wait for cancellations at this node")
+    # A half-close or a revoked API key then ends the wait.
     call.request.long_poll = True
     leases = await waiters.wait(name, after, wait_ms)
     tokens = [token for queue, token in leases if visible is None or visible(queue)]
@@ -251,9 +255,12 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
         tags = frozenset(served.tags) or known.tags
         apps = frozenset(served.apps) or known.apps
         profile = Profile(offered.tasks, tags, apps, served.code or known.code)
+        # `UNKNOWN` equals an empty profile, but is compared by identity, so it must be replaced.
         if profile != known or known is UNKNOWN:
             rosters.set_profile(entry, profile)
         registry.set_store_problem(entry, (problem.store, problem.detail) if problem else None)
+    # The executions that wait for the object store get a warning. `Success` only carries it:
+    # `annotate` completes nothing.
     if problem is not None:
         warnings = (messages.outage_warning(problem.store),)
         held = [
@@ -263,6 +270,8 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
     state = call.services.state
     profiles = rosters.to_record(entries)
     writes: list[Operation] = [] if profiles is None else [profiles]
+    # The state remembers these for good, so that a submit can be warned of a queue that has never
+    # had a worker, but not of one whose workers have scaled to zero.
     new = [served.queue for served in body.queues if served.queue not in state.served]
     if (
         new
@@ -396,6 +405,7 @@ async def leases_by_worker(call: ApiCall) -> dict[str, list[Held]]:
             await asyncio.sleep(0)
         for execution in leased[start : start + _LEASES_PER_STEP]:
             attempt = execution.latest
+            # The run of a scheduled workflow is leased by that workflow, and not by a worker.
             if execution.job.options.workflow is not None:
                 continue
             if not attempt.finished_ms and call.may_use(execution.job.queue):
@@ -413,6 +423,7 @@ def worker_view(
 ) -> messages.WorkerView:
     """Render a worker that has entries or leases. `clock_ms` is the time of the entries' clock."""
     if entries:
+        # The registry's clock is monotonic, so only the age carries over to the wall clock.
         seen_ms = now_ms - (clock_ms - max(one.seen_ms for one in entries))
     else:
         seen_ms = min(held[-1][1].claimed_ms, now_ms)

@@ -127,6 +127,7 @@ async def _create(
 ) -> WorkflowResult:
     require_workflows(call.services)
     key = parse_idempotency_key(call.request, body.idempotency_key)
+    # Decoding has kept only the last of the steps that share a name, so this reads the raw body.
     require_unique_names(call)
     parsed = await parse_workflow(call, body, key or body.idempotency_key or "")
     return parsed if isinstance(parsed, WorkflowResult) else await write.propose(parsed)
@@ -222,6 +223,7 @@ async def get_workflow(call: ApiCall) -> HandlerResult:
     if wait_s and services.completion_waiters.has_capacity:
         request.long_poll = True
         await services.completion_waiters.wait_for_workflow(workflow, wait_s)
+        # Meanwhile the record may have left memory, or been replaced by loading a snapshot.
         workflow = await find_workflow(call, with_steps=with_steps)
         headers[APPLIED] = f"wait={wait_s}"
     state = services.state
@@ -234,6 +236,7 @@ async def get_workflow(call: ApiCall) -> HandlerResult:
         )
         if not workflow.subgraphs:  # it was read from the archive without its steps
             rest = (number, place)
+    # An archived workflow comes without its large results. Reading them may shorten the page.
     steps, rest = await with_results(call, steps, rest)
     view = messages.WorkflowView(
         **views.summary_fields(workflow, len(views.running_steps_of(state, workflow))),
@@ -275,6 +278,7 @@ async def get_workflow_graph(call: ApiCall) -> messages.WorkflowGraph:
     await call.wait_until_fresh()
     workflow = await find_workflow(call)
     suspended = await _suspended_steps(call, workflow)
+    # This comes after the last await, so that it agrees with the counts and states below.
     running = views.running_steps_of(call.services.state, workflow)
     return messages.WorkflowGraph(
         **views.summary_fields(workflow, len(running)),
@@ -305,6 +309,7 @@ async def cancel_workflow(call: ApiCall) -> messages.WorkflowChanged:
 
     async def attempt() -> WorkflowResult:
         workflow = await _find_current(call)
+        # Only ended workflows leave memory, and the state would report this one as unknown.
         if _is_archived(call, workflow):
             return WorkflowResult(ChangeStatus.UNCHANGED, workflow.id)
         return await write.propose(operations.CancelWorkflow(workflow.id, body.force))
@@ -344,13 +349,17 @@ async def retry_workflow(call: ApiCall) -> messages.WorkflowChanged:
                 " not retried: create it again"
             )
         steps = (step for each in workflow.subgraphs.values() for step in each.graph.steps)
+        # A retry would use the steps' named limits, which a limited API key must have been given.
         if call.scope is not None and not all(call.has_limits_of(x.job.options) for x in steps):
             raise PermissionDenied(f"a step of this workflow {FOREIGN_LIMIT}")
+        # The state cannot read the archive, so the operation carries the durable steps. It is
+        # refused if a replay or purge has changed this count since, so the count is read first.
         moved = letters_moved(call.services.state.counters)
         family = await family_of(call, workflow)
         retry = operations.RetryWorkflow(workflow.id, moved if family else 0, family)
         return await write.propose(retry)
 
+    # Retries, replays and purges take turns, or they would outdate each other's reads.
     async with exclusive_letters(call.services):
         return _render_change(call, await write.run(attempt))
 
@@ -416,6 +425,7 @@ async def list_parents(call: ApiCall) -> messages.ParentResults:
         found, rest = parents_page(*step, cursor, limit, MAX_PAGE_BYTES)
     except LookupError as error:
         raise invalid_cursor() from error
+    # A worker that cannot load from the object store would take a reference for the result.
     if not loads_values(call.request) and has_stored_result(found):
         raise Conflict(messages.CANNOT_LOAD)
     parents = render_parents(found, call.request.response_format)

@@ -58,6 +58,7 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
             return Unavailable(str(error), retry_after_ms=ELECTION_MS, leader=leader_url)
         case consensus.NotCaughtUp():
             return NotCaughtUp(str(error), retry_after_ms=RETRY_MS)
+        # No member is known to be too old, so the level may yet rise, and a retry succeed.
         case consensus.LevelTooLow() if error.awaited:
             return Unavailable(str(error), retry_after_ms=RETRY_MS)
         case consensus.LevelTooLow() | consensus.ChangeRefused():
@@ -70,6 +71,7 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
             return TooLarge(str(error))
         case consensus.SnapshotInProgress():
             return Conflict(str(error))
+        # Unlike the errors above, the write may have been applied, which the client must know.
         case consensus.OutcomeUnknown():
             return OutcomeUnknown(str(error), retry_after_ms=ELECTION_MS)
         case consensus.Halted():

@@ -97,9 +97,12 @@ def create_error(
             return cluster_full(KEYS_FULL)
         case CreateStatus.TOO_MANY_REQUIREMENTS:
             return too_many_requirements(prefix)
+        # The parser lets a job whose time has passed through, because it may repeat an earlier
+        # create, which only the state knows. The state then says no more than "invalid".
         case CreateStatus.INVALID:
             return over or InvalidRequest.at(prefix.rstrip(".") or "body", BEYOND_LIMITS)
         case status:
+            # The remaining statuses are refusals for lack of room, named alike in both enums.
             return no_room(ChangeStatus[status.name], rejected.queue, services.state)
 
 
@@ -148,6 +151,7 @@ def no_room(status: ChangeStatus, queue: str = "", state: StateMachine | None = 
     """Return the error for work in one queue that was refused with one of `NO_ROOM`."""
     text = _describe(status, f"queue {queue!r}" if queue else "the queue")
     if state is not None and (cause := _schedules_as_cause(state, status, queue)):
+        # This replaces the remedy, which begins with ": let " in every text of `_NO_ROOM`.
         text = f"{text.partition(': let ')[0]}: {cause}"
     return cluster_full(text)
 
@@ -173,6 +177,7 @@ def _schedules_as_cause(state: StateMachine, status: ChangeStatus, queue: str = 
         what = f"it has {schedules:,} schedule{'' if schedules == 1 else 's'}"
         paused = state.paused_count(queue)
         runs = counts.scheduled + counts.leased
+    # Each active schedule has one run pending, so this asks whether those are the majority.
     if 2 * (schedules - paused) <= runs:
         return ""
     if status in (ChangeStatus.NO_MEMORY, ChangeStatus.OVER_MEMORY_SHARE):
@@ -236,6 +241,7 @@ def _reused(field: str, what: str, kind: str, job: int) -> InvalidRequest:
 
 def not_recurring(request: Request) -> TimeballError:
     """Return the error for a request that needs a recurring job, but names a one-shot job."""
+    # An edit gets here by giving a recurring schedule to a one-shot job.
     if request.method in ("PATCH", "PUT"):
         detail = f"{_job(request)} runs once: its schedule must be `at` or `after`"
         return conflict_at("schedule", detail)
@@ -282,6 +288,7 @@ def _immutable_fields(job: Job | None) -> Conflict:
     )
     if job is None:
         return Conflict(rule)
+    # A key may repeat a sensitive argument, which an error must not show.
     shown = masked_texts(outline_of(job.payload), [job.partition_key, job.options.concurrency_key])
     keys = " and ".join(map(repr, shown))
     return conflict_at("queue", f"{rule}; job {job.id} is in {job.queue!r}, with {keys}")
@@ -324,6 +331,7 @@ def refusal_error(
 
 
 def _no_workflow_capacity(state: StateMachine, limit: str) -> TimeballError:
+    # A large graph is uploaded in parts. A retry begins a new draft, so it can succeed.
     if limit == workflows.DRAFT:
         return Unavailable(
             "the upload of the steps was interrupted, and nothing was created: retry the request",

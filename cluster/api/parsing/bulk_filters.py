@@ -27,6 +27,7 @@ def parse_conditions(
         ) from error
     if parameters.get("state", "any") != "any":
         conditions["state"] = parameters["state"]
+    # These two states select too much to count as a condition: the action could hit every job.
     names_state = conditions.get("state", "unfinished") not in ("unfinished", "finished")
     if not (content or names_state or parameters.keys() - {"q", "state"}):
         raise InvalidRequest.at("filter", "it is empty: name a queue, a task or another condition")

@@ -32,6 +32,7 @@ def edit_warnings(job: Job | None, new: Timetable | None, now_ms: int) -> list[s
     if job is None or job.recurrence is None or new is None:
         return []
     record = job.recurrence
+    # Programs repeat their puts at every start, and one that changes no time is no edit.
     if new == record.timetable and not record.ended:
         return []
     obstacles = (
@@ -101,6 +102,7 @@ def _moved_skips(record: Recurrence, new: Timetable, now_ms: int) -> str:
     """Skips are a count. They keep their meaning if they, and the run after, keep their days."""
     if not record.skips:
         return ""
+    # Jitter delays every run by this offset, so this is the nominal time that is due now.
     present_ms = now_ms - record.offset_ms
     former = replace(record.timetable, until_ms=0)
     from_ms = record.passed_ms if record.after_end else min(record.planned_ms, present_ms)

@@ -39,6 +39,7 @@ def with_references(old: bytes, new: Any) -> Any:
 
 
 def _repeats_reference(old: bytes, new: Any) -> bool:
+    # A reference holds bytes that begin with this mark, and an editor sees those in Base64.
     return STORED_MARK in old and _MARK_IN_JSON in pack_value(new, "payload")
 
 
@@ -81,6 +82,7 @@ def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[s
 def _edited(old: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:
     if not changed and not removed:
         return old
+    # The node has only the reference, so it cannot edit a part of the value.
     if is_reference(old):
         raise InvalidRequest.at("args", "the payload is in the object store: replace all of it")
     if not isinstance(old, dict):

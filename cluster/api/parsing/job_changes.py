@@ -28,6 +28,7 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
         "retry": (job.retry, new.retry or DEFAULT_POLICY),
         "timeout_ms": (job.timeout_ms, new.timeout_ms),
     }
+    # A schedule file names no app, and a put then keeps the job's, so that is no difference.
     options = msgspec.structs.asdict((new.options or NO_OPTIONS).replacing(job.options))
     pairs["steps"] = (job.options.workflow, options.pop("workflow"))
     pairs |= {name: (getattr(job.options, name), value) for name, value in options.items()}
@@ -36,6 +37,7 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
 
 def require_same_keys(call: ApiCall, job: Job, new: operations.NewJob) -> None:
     """Raise Conflict if a definition has another queue, partition key or concurrency key."""
+    # The state refuses such a put too. This predicts it, for dry runs and before any is proposed.
     wanted = (new.queue, new.partition_key, (new.options or NO_OPTIONS).concurrency_key)
     if wanted != (job.queue, job.partition_key, job.options.concurrency_key):
         raise change_error(Changed(ChangeStatus.FIXED), call.request, job)
@@ -74,5 +76,6 @@ def require_name_prefix(call: ApiCall, name: str, queue: str) -> None:
 def require_own_name(call: ApiCall, name: str, queue: str) -> None:
     """Check the name of a new job. It may belong to a job that the caller cannot see."""
     require_name_prefix(call, name, queue)
+    # The caller has found no job that it may see. A put would replace the hidden one.
     if call.services.state.named(name) is not None:
         raise conflict_at("name", "this name is taken: choose another one")

@@ -86,6 +86,7 @@ def parse_changed_options(
 
 def as_set(tags: Collection[str]) -> tuple[str, ...]:
     """Return the tags sorted and without duplicates."""
+    # `Options` are compared and hashed as they are stored, so equal sets must be equal tuples.
     return tuple(sorted(set(tags))) if tags else ()
 
 
@@ -103,6 +104,7 @@ def weight_of_options(options: definitions.Options | None) -> int:
         texts += [options.batch.key, str(options.batch.wait_ms)]
     for use in options.limits:
         texts.append(f"{use.limit}{use.key}{use.cost}")
+    # A character takes up to 4 bytes in UTF-8.
     weight = sum(4 * len(text) + 2 for text in texts)
     reaction = options.on_end
     return weight if reaction is None else weight + len(msgspec.msgpack.encode(reaction))
@@ -110,6 +112,7 @@ def weight_of_options(options: definitions.Options | None) -> int:
 
 def _parse_expiry(expires_at: str | int, first_ms: int, prefix: str) -> int:
     expires_ms = parse_timestamp(expires_at, "expires_at", prefix)
+    # Without `first_ms` the due time depends on log time, so only the state can compare it.
     if first_ms and expires_ms <= first_ms:
         raise InvalidRequest.at(
             f"{prefix}expires_at",
@@ -155,6 +158,8 @@ def parse_debounce(
         raise InvalidRequest.at(f"{field}.key", "required for a job that has no task")
     arguments = payload.get("args", {}) if called else payload
     values = {path: _value_at(arguments, path, bool(called), f"{field}.per") for path in paths}
+    # The digest identifies the submits that are merged. With the task in it, two tasks that choose
+    # the same key stay apart.
     digest = fingerprint(task, debounce.key, values)
     max_wait_ms = debounce.max_wait_ms or 0
     return definitions.Debounce(digest, debounce.delay_ms, max_wait_ms, debounce.key, paths)

@@ -68,5 +68,6 @@ def _with_overrides(call: ScopedCall, use: messages.LimitUse, declared: Allowanc
     limits = call.services.state.limits
     known = limits.definitions.get(use.name)
     of_key = limits.override(use.name, use.key)
+    # An operator's overrides outlast a deploy, so they apply on top of the planned declaration.
     allowance = declared if known is None else known.override.over(declared)
     return allowance if of_key is None else of_key.over(allowance)

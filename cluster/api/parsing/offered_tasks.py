@@ -63,8 +63,10 @@ class _Cache:
         given = own_queues or {}
         own = {task: given[task] for task in tasks if task in given}
         offered = OfferedTasks(
+            # None means that the worker takes any task.
             tasks=task_set(tasks) if tasks else None,
             own_queues=own or _NO_OWN_QUEUES,
+            # A worker before 0.22 omits the field, which differs from sending an empty one.
             reports_own_queues=own_queues is not msgspec.UNSET,
         )
         size = _BYTES_PER_LIST + len(key[1]) + len(key[2])
@@ -85,6 +87,7 @@ def decode_claim(call: ApiCall) -> tuple[Any, Tasks]:
     """Return a `messages.Claim`, whose field `tasks` must not be read, and its tasks."""
     request = call.request
     claim = _claims.decode(request.body, request.body_format)
+    # A `Raw` is a view of the whole request body, which the cache must not keep alive.
     key = request.body_format, bytes(claim.tasks), b""
     offered = _cache.lists.get(key)
     if offered is None:

@@ -74,6 +74,7 @@ class IfMatch(msgspec.Struct, frozen=True):
                 continue
             if found["job"] in (None, str(job.id)):
                 versions.append(int(found["version"]))
+        # An operation carries one version, so of several tags it gets the one that matches now.
         if job.version in versions:
             return job.version
         return versions[0] if versions else None

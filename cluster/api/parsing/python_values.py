@@ -125,6 +125,7 @@ class ValueParser:
             self._parse = partial(_OTHERS[facts.type], **constraints)
         self._steps = _STEPS.get(facts.type, 10 if facts.type in _OTHERS else 4)
         is_fraction = "fraction" in (facts.type, facts.core.get("type"))
+        # These compute all digits of a number such as "1e999999999", which would stall the node.
         self._expands_exponent = is_fraction or "multiple_of" in facts.core
         if "email" in facts.type:
             _email("a@example.com")  # its imports must not count toward a call's budget
@@ -144,6 +145,7 @@ class ValueParser:
         is_nested = any(isinstance(each, dict) for each in core.values())
         if is_nested or core.get("multiple_of") == 0:
             raise ValueError("`core` does not describe a single value")
+        # Python's `re` can take exponential time, and inside Pydantic it would run without a timer.
         if "pattern" in core and "python-re" in (x.get("regex_engine") for x in (core, config)):
             raise ValueError("only a pattern in `constraints` can be interrupted")
         validator = pydantic_core.SchemaValidator(core, config)
@@ -185,6 +187,7 @@ class ValueParser:
 
 def parser_for(facts: PythonFacts) -> ValueParser | None:
     """Return None if there is nothing to parse, or if only a newer Python or Pydantic can."""
+    # The value then passes unparsed, which is safe: the worker checks its arguments again.
     with suppress(Exception):
         if facts.type or facts.core:
             return ValueParser(facts)
@@ -242,6 +245,7 @@ def _email(text: str) -> str:
     from email_validator import validate_email
 
     _require(len(text) <= 2_048)  # as Pydantic does, because longer ones are slow
+    # Checking deliverability would block the event loop on a DNS query.
     return validate_email(text.strip(), check_deliverability=False).normalized
 
 
@@ -261,6 +265,7 @@ _OTHERS: dict[str, Callable[..., Any]] = {
     "email": _email,
     "name-email": partial(_unchanged, lambda text: _email(parseaddr(text[:2_048])[1])),
     "json": partial(_unchanged, msgspec.json.decode),
+    # Compiling a long pattern could stall the node, so that is left to the worker.
     "regex": partial(_unchanged, lambda text: len(text) > 200 or re.compile(text)),
     "base64": partial(_unchanged, base64.b64decode),
     "base64url": partial(_unchanged, base64.urlsafe_b64decode),

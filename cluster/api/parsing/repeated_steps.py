@@ -39,6 +39,7 @@ class _Body(_Holder):
     jobs: list[_NamedJob] | None = None
 
 
+# msgspec calls the hook with the type and the value, so this builds a `_Name` from each key.
 _call: Any = operator.call
 _json = msgspec.json.Decoder(_Body, dec_hook=_call)
 _msgpack = msgspec.msgpack.Decoder(_Body, dec_hook=_call)
@@ -59,7 +60,9 @@ def repeated_name_errors(call: ApiCall) -> dict[int, InvalidRequest]:
         return {}
     errors = {}
     named = [each.job for each in body.jobs or () if each.job]
+    # Steps come in a batch of completions, in the named jobs of a file, or in the body itself.
     for place, holder in enumerate(body.items or named or [body]):
+        # Plain strings compare by value again.
         names = list(map(str, holder.steps or ()))
         if len(set(names)) < len(names):
             name = next(name for name, count in Counter(names).items() if count > 1)

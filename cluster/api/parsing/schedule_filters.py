@@ -47,6 +47,8 @@ class ScheduleFilter:
         self._tag = query.tag()
         self._state = query.choice("state", get_args(messages.ScheduleState))
         self._search = query.get("search", "").lower()
+        # A job's name is the given one after a queue, perhaps shortened with a hash. It is computed
+        # once for each queue, and not for each job.
         self._job_name_in = cache(partial(schedule_job_name, name=query.get("search", "")))
         self._health = query.choice("health", get_args(messages.HealthFilter))
         self._due = query.time_range("due")

@@ -155,10 +155,13 @@ class _TimetableParser:
             schedule.catch_up,
             schedule.catch_up_window_ms or 0,
             schedule.catch_up_limit,
+            # Runs that count from the end of the previous one never overlap.
             definitions.SKIP if getattr(schedule, "after_end", False) else schedule.overlap,
             schedule.pause_on_failure,
         )
         timetable = definitions.Timetable(tuple(map(_rule, spec)), *bounds)
+        # This is taken before `edited` fills in anchors from the clock, so that a later repeat
+        # under the same idempotency key has the same fingerprint.
         meaning = ("timetable", spec, *canonical_settings(timetable)[1:])
         unanchored = [n for n, rule in enumerate(spec) if rule[0] == "every" and rule[2] is None]
         try:
@@ -179,6 +182,7 @@ class _TimetableParser:
             meaning=meaning,
             first_ms=_NEVER_MS if first_ms is None else first_ms,
             delay_ms=0,
+            # Older nodes cannot store a `BegunInterval`. A moved start gives the same times.
             timetable=timetable if level >= SCHEDULE_RECORDS else to_level_18(timetable),
             over=over,
             warning=warning and f"{self._field}.start: {warning}",
@@ -232,6 +236,7 @@ class _TimetableParser:
                     yield definitions.Window(text, time_zone)
 
     def _bound(self, name: str, value: str | int | None) -> int:
+        # 0 means "no bound" in the log, and 1 is just as far in the past.
         return 0 if value is None else max(parse_timestamp(value, f"{self._field}.{name}"), 1)
 
     # --- errors ------------------------------------------------------------------------------
@@ -268,6 +273,7 @@ def _interval_options(rule: messages.Every | messages.EveryRule, field: str) -> 
     name = rule.time_zone or ("UTC" if rule.months else "")
     time_zone = _zone(name, f"{field}.time_zone") if name else ""
     options = (rule.months, time_zone, rule.after_end, rule.immediately)
+    # Without options it stays an `Every`, which every feature level can store.
     return options if any(options) else ()
 
 

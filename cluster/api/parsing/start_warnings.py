@@ -24,6 +24,8 @@ def start_warning(former: Timetable, new: Timetable, now_ms: int) -> str:
     if start_ms in (0, former.start_ms) or start_ms > now_ms + CLOCK_ERROR_MS or new.after_end:
         return ""
     is_recent = start_ms >= now_ms - _RECENT_MS
+    # An interval in a time zone counts from its start, so an edit moves it. Any other keeps its
+    # anchor. A `start` of "now" may thus move the first by accident, and a past one not the second.
     if zone_of(rule):
         before = _next_time(former, now_ms)
         after = _next_time(new, now_ms)
@@ -41,6 +43,7 @@ def start_warning(former: Timetable, new: Timetable, now_ms: int) -> str:
 
 
 def _next_time(timetable: Timetable, now_ms: int) -> str:
+    # A parked schedule must stay editable, so a failure only costs the warning.
     with suppress(TimetableError):
         next_ms = first_after(replace(timetable, until_ms=0), now_ms)
         if next_ms is not None and not timetable.after_end:

@@ -71,6 +71,8 @@ class ArgumentSchema:
         schema = copy.deepcopy(schema)
         if KEYWORD in schema:
             try:
+                # Where a parser checks a value, these keywords only approximate it, and could
+                # refuse what Python accepts.
                 _remove_parser_checks(schema)
                 defined = schema.get("$defs", {}).items()
                 self._parts = {f"#/$defs/{name}": _Part(self, each) for name, each in defined}
@@ -91,8 +93,10 @@ class ArgumentSchema:
         return jsonschema_rs.validator_for(
             whole,
             formats=_FORMATS,
+            # With `x-python`, the second pass checks formats as Python does.
             validate_formats=self._root is None,
             mask="the value",  # which may be sensitive
+            # Any worker can declare a schema, and its `$ref` must not make the node fetch a URL.
             offline=True,
         )
 
@@ -143,6 +147,7 @@ class ArgumentSchema:
         budget = Budget()
         if self._root is None:
             _refuse(errors)
+            # `enqueue` sends UUIDs in lower case, and keys that are derived from them must agree.
             return args | {x: args[x].lower() for x in self._uuids if type(args.get(x)) is str}
         # The smallest first, so that a large one leaves no other unchecked.
         for name, value in sorted(args.items(), key=lambda item: len(_encode(item))):
@@ -205,6 +210,8 @@ class _Part:
         """Return a value that the standard keywords accept in the form for `reading`."""
         if type(value) is self._unchanged or not self._schema:
             return value
+        # The application's validator gets the value first, and may accept other spellings. The node
+        # cannot run it, so it neither refuses nor respells such a value in the payload.
         if not self._facts.has_validator:
             return self._read(value, reading, budget)
         with suppress(Altered):
@@ -318,6 +325,7 @@ class _Part:
             items = items + [each._default(reading, budget) for each in omitted]
         if self._schema.get("uniqueItems"):
             if reading is Reading.DEBOUNCE:
+                # A debounce hashes the list as it is, so the order must be that of `enqueue`.
                 return others._in_set_order(items, budget)
             if reading is not Reading.PAYLOAD:
                 with suppress(TypeError):  # they are records

@@ -83,6 +83,7 @@ def job_of_call(
         headers = checked_headers(body.headers, task.name)
     except (TypeError, ValueError) as error:
         raise InvalidRequest.at("headers", str(error)) from None
+    # An alias is a former name of a renamed task, and the job gets the present one.
     name = definition.alias_of or task.name
     sensitive = list(task.sensitive) if args else []
     call = {"task": name, "args": args, "headers": headers, "sensitive": sensitive}
@@ -95,6 +96,8 @@ def job_of_call(
         **{k: v for k, v in given if v is not msgspec.UNSET and k not in _NOT_OPTIONS},
     )
     if headers and (key or job.idempotency_key):
+        # Headers such as a trace context differ between two calls with one key, which must still
+        # count as duplicates.
         rule = job.idempotency or messages.Idempotency()
         if rule.ignore_headers is msgspec.UNSET:
             job = replace(job, idempotency=replace(rule, ignore_headers=True))

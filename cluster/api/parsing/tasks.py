@@ -36,11 +36,13 @@ def called_task(payload: Any) -> str:
     name = payload.get("task")
     if not isinstance(name, str) or len(name) > MAX_TASK_NAME:
         return ""
+    # A call without arguments has no `args`. Other keys then mark it as a program's own payload.
     return name if "args" in payload or _CALL_KEYS.issuperset(payload) else ""
 
 
 def without_headers(call: dict[Any, Any]) -> dict[Any, Any]:
     """Return a task's payload without its context. The types of a step's inputs are no context."""
+    # Two uses of one idempotency key are compared in this form.
     rest = dict(call)
     headers = rest.pop("headers", None)
     if isinstance(headers, dict) and _OUTPUTS_HEADER in headers:
@@ -57,6 +59,7 @@ def split_app(call: dict[Any, Any]) -> tuple[dict[Any, Any], str]:
     if not isinstance(app, str) or len(app) > MAX_QUEUE_CHARS:
         return call, ""
     rest = call.copy()
+    # The result must equal the payload of a client that sends no such header.
     if len(headers) == 1:
         del rest["headers"]
     else:
@@ -111,6 +114,8 @@ class TaskNamer:
 
     def accepts(self, queue: str, called: str) -> bool:
         """Whether a job gets the name in its payload. If not, it is created without a task."""
+        # The caller has not asked for a `task`, so neither the level nor the limit may refuse its
+        # job.
         return self._state.level >= feature_levels.TASKS and self._admit(queue, called)
 
     def _admit(self, queue: str, task: str) -> bool:

@@ -84,11 +84,13 @@ class Withdrawals:
     def forget(self, request_id: str, authorization: str = "") -> None:
         """Cancel a withdrawal because the claim was retried. One already sent is not undone."""
         self._pending.pop((authorization, request_id), None)
+        # The retry may get the same leases, so a failed batch must not be sent again with this one.
         self._in_flight.pop((authorization, request_id), None)
 
     async def wait_until_sent(self, timeout_s: float) -> None:
         """Wait until no withdrawal is pending or in flight, for at most `timeout_s`."""
         if self._task is not None:
+            # Unlike `wait_for`, this leaves the task running after the timeout.
             await asyncio.wait([self._task], timeout=timeout_s)
 
     async def stop(self) -> None:
@@ -143,6 +145,7 @@ class Withdrawals:
                 left,
                 failure,
             )
+        # The oldest stay first, and a claim that was abandoned again keeps its newer forward id.
         self._pending = {**kept, **self._pending}
         return False
 

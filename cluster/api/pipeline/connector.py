@@ -61,6 +61,7 @@ class PacedConnector(aiohttp.TCPConnector):
             limit=limit,
             keepalive_timeout=30,
             resolver=_Resolver(),
+            # `_names` has the process's cache, which `connect` can expire.
             use_dns_cache=False,
             socket_factory=partial(_new_socket, reserved_from),
         )
@@ -69,6 +70,7 @@ class PacedConnector(aiohttp.TCPConnector):
         )
 
     async def connect(self, req: aiohttp.ClientRequest, *args: Any, **kwargs: Any) -> Any:
+        # With separate turns, a flood of claims does not delay creates and reports.
         turns = self._turns[req.url.raw_authority, req.url.raw_path == "/v1/claims"]
         try:
             async with asyncio.timeout(TURN_TIMEOUT_S) if turns.locked() else nullcontext():
@@ -78,6 +80,7 @@ class PacedConnector(aiohttp.TCPConnector):
         try:
             return await super().connect(req, *args, **kwargs)
         except BaseException:  # a timeout arrives here as a cancellation
+            # The node's machine may have been replaced, so its name is looked up again.
             _names.expire(req.url.raw_host or "", req.url.port or 0)
             raise
         finally:
@@ -87,6 +90,8 @@ class PacedConnector(aiohttp.TCPConnector):
 def _new_socket(reserved_from: float, address: aiohttp.AddrInfoType) -> socket.socket:
     family, kind, protocol, _, _ = address
     new = socket.socket(family, kind, protocol)
+    # A new file gets the lowest free descriptor, so this keeps the highest ones for the node's
+    # storage and peers. The forwarder reports EMFILE as an overload.
     if new.fileno() >= reserved_from:
         new.close()
         raise OSError(errno.EMFILE, "the remaining open files are reserved")

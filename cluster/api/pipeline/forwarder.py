@@ -133,6 +133,7 @@ class Forwarder:
             connector=PacedConnector(self._max_connections, files.reserved_from),
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
             auto_decompress=False,
+            # All clients share this session, so it must keep nothing of one for the next.
             cookie_jar=aiohttp.DummyCookieJar(),
         )
 
@@ -201,6 +202,8 @@ class Forwarder:
         from yarl import URL
 
         assert self._session is not None, "start() comes first"
+        # A node does not forward a request with this header. During an election, two nodes may each
+        # take the other for the leader.
         headers = {**_forwarded_headers(request), HOPS: "1"}
         target = f"{url}{request.path}" + (f"?{request.query}" if request.query else "")
         may_hand_over = write and request.path.startswith(_HANDOVER_PATHS)
@@ -215,6 +218,7 @@ class Forwarder:
                     allow_redirects=False,
                     ssl=True if self._tls_context is None else self._tls_context(),
                     middlewares=(_never_resend,) if write else (),
+                    # The leader chooses formats by these headers, so aiohttp must add no defaults.
                     skip_auto_headers=("Content-Type", "User-Agent", "Accept"),
                 ) as reply,
             ):
@@ -223,6 +227,7 @@ class Forwarder:
                     body = await reply.read()
         except aiohttp.ClientSSLError as error:
             raise self._tls_error(url, error) from error
+        # Nothing was sent in these cases, so even a write is known to have had no effect.
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             if error.errno == errno.EMFILE:
                 raise Overloaded(
@@ -287,9 +292,11 @@ class Forwarder:
     # --- claims: leases granted to a disconnected client must be released ----------------
 
     async def _claim(self, url: str, request: Request) -> Response:
+        # A half-close then cancels the claim, so no job is leased to a worker that has left.
         request.long_poll = True
         if self._closing:
             raise Unavailable("this node is stopping", retry_after_ms=ELECTION_MS)
+        # Waiting claims must leave connections for creates and reports.
         limit = min(self._max_connections * 2 // 3, MAX_CLAIMS)
         if len(self._claims) >= limit:
             raise Overloaded(
@@ -302,6 +309,7 @@ class Forwarder:
         # By its request id, the claim's leases can be found again.
         unique = uuid.uuid4().hex
         claim = request.with_headers({REQUEST_ID: unique, **request.headers, FORWARD_ID: unique})
+        # A repeat gets the leases of its first attempt, so those must no longer be withdrawn.
         if self._withdrawals and (request_id := self._request_id(claim)):
             self._withdrawals.forget(request_id, claim.headers.get(AUTHORIZATION, ""))
         sending = asyncio.create_task(self._send(url, claim, write=True))

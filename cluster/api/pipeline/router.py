@@ -110,6 +110,7 @@ class Router:
                 return shape.methods_at(segments)
         shape = _Shape(places)
         shapes.append(shape)
+        # `find` takes the first match, so the shape whose parameters come latest is first.
         shapes.sort(key=lambda shape: shape.places, reverse=True)
         return shape.methods_at(segments)
 
@@ -124,6 +125,7 @@ class Router:
         if len(path) > MAX_PATH:
             raise NotFound("the path is too long for any route")
         allowed: set[str] = set()
+        # The path is split before it is decoded, so that a name can contain an escaped slash.
         given = path.split("/")
         for shape in self._shapes.get(len(given), ()):
             found = shape.match(given)

@@ -93,6 +93,7 @@ def delivered_table(
             execution, one, form, remaining_ms=_remaining_ms(one, now_ms), caller=caller
         )
         for one in table.checkpoints.values()
+        # These are replies of earlier generations, which are no calls of this one.
         if not one.name.startswith(KEPT_PREFIX)
         and (caller is None or caller.may_resume(execution, one))
     ]
@@ -113,6 +114,8 @@ def delivered_table(
 
 
 def _arrivals_ms(table: ExecutionTable) -> dict[str, list[int]] | None:
+    # A worker needs the times only to tell whether a message came within a time limit, which is
+    # stored as a receive of this name.
     if not any(one.message == DEADLINE_MESSAGE for one in table.checkpoints.values()):
         return None
     by_name = groupby(table.messages, lambda message: message.name)
@@ -130,6 +133,8 @@ def _digests(streams: Streams, written: Iterable[tuple[str, str, int]]) -> tuple
     found: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for name, stream in streams.by_name.items():
         for chunk in stream.chunks:
+            # A replay repeats the task's own writes, and the worker recognises them by these
+            # digests.
             if chunk.source.startswith(durable.OWN_PREFIX):
                 found[chunk.source, name] += map(crc32, split_items(chunk))
     lists = (found[source, name] for source, name, _ in written)
@@ -169,6 +174,7 @@ def worker_checkpoint(
         end_ms=checkpoint.end_ms,
         acquisition=_acquisition(caller, checkpoint),
         message_id=reply[1] if reply else checkpoint.message_id,
+        # A value was created at `end_ms`, so the worker needs no second time.
         created_ms=0 if checkpoint.kind is CheckpointKind.VALUE else checkpoint.created_ms,
     )
 
@@ -262,6 +268,7 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
             title=wait_in_words(one.name, KIND_NAMES[one.kind], one.message),
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
+        # This wait is the worker's own: it only starts a slow replay in time for a deadline.
         if not one.name.startswith(RESUME)
     ] or None
 
@@ -315,6 +322,8 @@ def _child_id(checkpoint: Checkpoint) -> str:
 
 
 def _is_in_another_queue(parent: Execution | None, checkpoint: Checkpoint) -> bool:
+    # Readers of the parent may not see that queue, so its worker must keep the child's error out of
+    # its own.
     if checkpoint.awaited is not None and parent is not None:
         return checkpoint.awaited.queues[-1] != parent.job.queue
     if checkpoint.child is None or parent is None or parent.table is None:

@@ -236,6 +236,7 @@ def with_schedule(
         previous_ms = previous_success_of(execution)
         return replace(delivery, time_zone=zone, previous_success_ms=previous_ms)
     workflow = step[0].workflow
+    # A step is a one-shot job, so these fields come from the run that has started its workflow.
     if workflow.started_by is None or workflow.time_zone is None:
         return delivery
     return replace(
@@ -254,6 +255,7 @@ def _batch_group(execution: Execution, groups: dict[object, int]) -> int:
 
 def _shared_batch(execution: Execution) -> messages.Batch | None:
     batch = options_of(execution).batch
+    # The size shrinks after lost attempts, until a job that may crash its worker runs alone.
     if batch is None or (size := batch_size(execution)) == 1:
         return None
     return messages.Batch(size, 0, batch.key)
@@ -271,6 +273,7 @@ def expiries(leases: list[Lease]) -> tuple[int, ...]:
 
 def repeated_expiries(leases: list[Lease], counts: tuple[int, ...]) -> tuple[int, ...]:
     """Return the field `repeated_expiries`, given the field `expiries`."""
+    # These were claimed and released since they expired, so a worker does not log the loss again.
     tokens: list[int] = []
     for place, lease in enumerate(leases):
         attempts = lease.execution.attempts
@@ -281,6 +284,7 @@ def repeated_expiries(leases: list[Lease], counts: tuple[int, ...]) -> tuple[int
 
 def _expiries_in_a_row(execution: Execution) -> int:
     """Count the latest attempts that ended without a report. Releases are skipped."""
+    # Workers use the count to suspect a job of having crashed its previous worker.
     count = number = 0
     for attempt in execution.attempts:
         if attempt.number != number + 1:  # only a suspension is dropped from the middle

@@ -95,6 +95,7 @@ def job_view(
     """
     counts: dict[str, int] = {}
     options = job.options
+    # The job may be older than the declaration that has made one of its arguments sensitive.
     payload = marked_call(call, job)
     for execution in executions:
         name = execution_state(execution)
@@ -122,6 +123,7 @@ def job_view(
         summary=summarize(payload) if listed else "",
         suspended=sum(execution.suspended for execution in executions),
     )
+    # Keys, tags and headers may repeat a sensitive argument, so they are masked too.
     return without_repeats(view, payload, form) if listed or masked else view
 
 
@@ -157,6 +159,7 @@ def _key_view(key: IdempotencyKey) -> messages.KeyView:
     if key.window_ms != UNTIL_ENDED:
         expires_at = render_timestamp(min(key.since_ms + key.window_ms, MAX_TIME_MS))
     return messages.KeyView(
+        # The name of a key that is local to a queue is a pair of the queue and the key.
         scope="cluster" if isinstance(key.name, str) else "queue",
         until="window_ends" if expires_at else "job_ends",
         expires_at=expires_at,
@@ -219,6 +222,7 @@ def render_settings(call: ScopedCall, job: Job | NewJob, options: Options) -> di
         "hold_key": options.hold_key,
         "pin": options.pin,
         "batch": options.batch and messages.Batch(*msgspec.structs.astuple(options.batch)),
+        # A limited API key must not learn of the named limits that it was not given.
         "limits": visible_uses(call, options.limits),
         "deadline_ms": options.deadline_ms or None,
         "on_end": render_reaction(call, options),
@@ -244,6 +248,7 @@ def render_policy(policy: RetryPolicy) -> messages.Retry:
 def _schedule(job: Job, executions: list[Execution]) -> messages.ShownSchedule | None:
     if job.timetable is not None:
         return render_timetable(job.timetable)
+    # A one-shot job stores no schedule. One that was due at its creation is shown without any.
     if executions and executions[0].nominal_ms != job.created_ms:
         return messages.At(time=render_timestamp(_first_due_ms(executions[0])))
     return None

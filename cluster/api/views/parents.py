@@ -44,6 +44,8 @@ class StepContexts:
             )
             size = sum([_size_of(at, position) for at, position in found])
             fits = rest is None and size <= min(INLINE_BYTES, self._free_bytes)
+            # A worker that cannot load stored values must not take a reference for the result.
+            # Without `parents` it reads pages, and that endpoint refuses it.
             if fits and (self._loads_values or not has_stored_result(found)):
                 self._free_bytes -= size
                 parents = render_parents(found, self._form)
@@ -63,6 +65,7 @@ def parents_page(
     """
     after = subgraph.graph.steps[place].after
     if not after:
+        # An added step that names no parent has the step that added it as its parent.
         return [] if subgraph.owner is None else [(subgraph.owner, subgraph.owner_place)], None
     which = 0
     at = subgraph
@@ -71,6 +74,7 @@ def parents_page(
         which = cursor[0]
         at = subgraph.workflow.subgraphs[cursor[1]]
         position = cursor[2]
+        # The cursor comes from the client, which may read only the results of this step's parents.
         _require_below(at, position, subgraph, after[which])
     found: list[tuple[Subgraph, int]] = []
     while True:
@@ -116,6 +120,7 @@ def _size_of(subgraph: Subgraph, place: int) -> int:
 def has_stored_result(found: list[tuple[Subgraph, int]]) -> bool:
     """Return whether the result of any of these steps is a reference to the object store."""
     ends = [subgraph.ends[place] for subgraph, place in found]
+    # No text and no value from JSON can contain these bytes, so nothing has to be decoded.
     return any(end is not None and messages.ENCODED_REFERENCE in end.result for end in ends)
 
 

@@ -49,6 +49,7 @@ def render_timetable(timetable: definitions.Timetable) -> messages.Timetable:
     match timetable.rules:
         case (definitions.Every(interval_ms, anchor_ms) as rule,):
             if isinstance(rule, definitions.Interval):
+                # Older clients cannot decode an `Interval`. Newer ones read `exact_schedule`.
                 interval_ms += rule.months * 30 * DAY_MS
             anchor = None if timetable.after_end else render_timestamp(anchor_ms)
             return messages.Every(interval_ms=interval_ms, anchor=anchor, **recurring)
@@ -88,6 +89,8 @@ def render_reset(
     """Render the field `reset` of an update."""
     if old is None or new is None:
         return {}
+    # An update replaces the whole schedule. This lists the former settings that have thereby fallen
+    # back to their defaults, and the exclusions that are gone.
     before, after, plain = (
         _recurring_fields(one) | {"overlap": one.overlap, "exclude": None}
         for one in (old, new, definitions.Timetable(new.rules))
@@ -113,6 +116,7 @@ def _recurring_fields(timetable: definitions.Timetable) -> dict[str, Any]:
         "catch_up": cast(messages.CatchUp, timetable.catch_up),
         "catch_up_window_ms": timetable.catch_up_window_ms or None,
         "catch_up_limit": timetable.catch_up_limit,
+        # Older clients cannot decode `buffer_all`. Newer ones read `exact_overlap`.
         "overlap": definitions.BUFFER_ONE if render_overlap(timetable) else timetable.overlap,
         "pause_on_failure": timetable.pause_on_failure,
     }
@@ -168,6 +172,7 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
         skipped, next_ms = times_to_skip(recurrence, after_ms)
         if skipped:
             return _render_from(timetable, next_ms, coming) if next_ms and coming else []
+    # An edit or a pause has withdrawn the immediate run, whose time no rule may name.
     if immediate_ms := owed_immediate_ms(job, recurrence):
         return _render_from(timetable, immediate_ms, coming)
     if coming and timetable.after_end and not recurrence.awaits_end:
@@ -228,6 +233,7 @@ def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple
 
 def _render_from(timetable: definitions.Timetable, first_ms: int, count: int) -> list[str]:
     """Render a planned time, and as many of the following ones as are known and make `count`."""
+    # With `after_end`, each later time depends on when the run before it ends.
     are_known = count > 1 and not timetable.after_end
     later = _render_next(timetable, first_ms, count - 1) if are_known else []
     return [render_timestamp(first_ms), *later]

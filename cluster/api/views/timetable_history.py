@@ -54,6 +54,7 @@ def history_views(
 ) -> list[messages.FateView]:
     """Render the latest `limit` outcomes, newest first, starting with a planned occurrence."""
     if archived:
+        # An execution is archived when it finishes, so it may be in both. Memory is more recent.
         in_memory = {one.nominal_ms for one in executions}
         archived = [one for one in archived if one.nominal_ms not in in_memory]
     end_ms = MAX_TIME_MS + 1 if before_ms is None else before_ms
@@ -190,6 +191,7 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
         fires = [explain_from(timetable, time_ms, 1, offset_ms)[0] for time_ms in skipped]
         fires = [fire._replace(excluded=True, why=["skipped on request"]) for fire in fires]
         return fires + (explain_from(timetable, next_ms, count, offset_ms) if next_ms else [])
+    # An edit or a pause has withdrawn the immediate run, whose time no rule may name.
     if immediate_ms := owed_immediate_ms(job, recurrence):
         return explain_from(timetable, immediate_ms, count, offset_ms)
     if not begins_with_planned(recurrence, after_ms):
@@ -206,6 +208,7 @@ def fire_view(fire: Fire) -> messages.FireView:
         nominal_at=render_timestamp(fire.nominal_ms),
         local=fire.local,
         time_zone=fire.time_zone,
+        # Jitter may push the time beyond the last one that can be rendered.
         due_at=render_timestamp(min(fire.due_ms, messages.MAX_INSTANT_MS)),
         excluded=fire.excluded,
         why=why,

@@ -32,6 +32,7 @@ async def find_workflow(call: ApiCall, *, with_steps: bool = True) -> Workflow:
     workflow_id = decode_workflow_id(text)
     workflow = services.state.workflows.get(workflow_id)
     if workflow is None and may_be_archived(call, workflow_id):
+        # Rebuilding the steps is expensive, so access is checked on the summary first.
         workflow = await required(services.archive.workflow(workflow_id, with_steps=False))
         if with_steps and workflow is not None and may_see_workflow(call, workflow):
             workflow = await required(services.archive.workflow(workflow_id, with_steps=True))
@@ -52,6 +53,7 @@ async def with_results(
         cut = steps.index([*ends][len(whole)])
         rest = (steps[cut][0].number, steps[cut][1])
         steps = steps[:cut]
+    # Requests share a rebuilt workflow, so the results go into copies.
     copies = {subgraph: subgraph.copy() for subgraph in {subgraph for subgraph, _ in steps}}
     for (subgraph, at), one in zip(ends, whole, strict=False):
         copies[subgraph].ends[at] = one
@@ -67,6 +69,7 @@ async def workflows_page(
     found, memory_end = _from_memory(call, wanted, below, limit)
     archive_end = None
     problem = ""
+    # The archive has only workflows that have ended.
     if wanted.state != "running":
         try:
             archived, archive_end = await services.archive.workflows(wanted, below, limit)
@@ -74,8 +77,10 @@ async def workflows_page(
             problem = str(error)
         else:
             in_memory = services.state.workflows
+            # Memory decides for those that it has: a retry may have made the archived end obsolete.
             gone = {one.id: one for one in archived if in_memory.get(one.id) is None}
             found |= {one.id: one for one in gone.values() if may_see_workflow(call, one)}
+    # Both scans are bounded. Below the higher of their ends, the page could miss workflows.
     end = max(memory_end or 0, archive_end or 0)
     ids = sorted((one for one in found if one >= end), reverse=True)
     if len(ids) > limit:

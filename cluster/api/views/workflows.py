@@ -76,6 +76,7 @@ def suspended_steps(state: StateMachine, subgraph: Subgraph, start: int, count: 
 
 def summary_fields(workflow: Workflow, running: int = 0) -> dict[str, Any]:
     """Return the fields of a `WorkflowSummary`. `running` of the active steps are leased."""
+    # The state counts scheduled and leased steps together, as `ACTIVE`.
     counts = workflow.counts.copy()
     counts[ACTIVE] -= running
     counts[RUNNING] = running
@@ -149,6 +150,7 @@ def step_view(
     current = step_state(state, subgraph, place)
     after = [subgraph.name_of(parent) for parent in step.after]
     if not after and subgraph.owner is not None:
+        # Its parent is the step that added it, whose name is the prefix without the separator.
         after = [subgraph.prefix[:-1]]
     fields: dict[str, Any] = {}
     job_id = nominal_ms = 0
@@ -160,6 +162,7 @@ def step_view(
         fields["error"] = shown_error(end)
         fields["started_at"] = render_optional(end.started_ms)
         fields["finished_at"] = render_timestamp(end.finished_ms)
+        # This is MessagePack's nil, so a step without a result omits the field.
         if end.result != b"\xc0":
             fields["result"], fields["result_types"] = render_result(end.result, form)
     elif current == WAITING:
@@ -225,6 +228,8 @@ def graph_fields(
         edges = edges + len(parents)
         size = size + len(names[-1])
     return {
+        # New subgraphs are appended, so only a removal shifts positions. This counts removals, and
+        # a client reads the shape again when it changes.
         "layout": workflow.subgraphs_made - len(workflow.subgraphs),
         "states": bytes(states).translate(_DIGITS).decode(),
         "start": start,

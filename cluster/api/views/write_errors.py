@@ -42,10 +42,12 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
                 " received some",
                 reason=INBOX_FULL,
             )
+        # The leader's lookup was outdated when the write was applied, so a retry can succeed.
         case WriteStatus.NO_ROOM if written.refusal is ChangeStatus.OUTDATED:
             return Overloaded("the awaited job has just moved to the archive: ask again")
         case WriteStatus.NO_ROOM:
             assert written.refusal is not None
+            # No workflow is involved. The wrapper only reuses the wording for each lack of room.
             return refusal_error(state, WorkflowResult(written.refusal, subject=queue), [queue])
         case _:
             return InvalidRequest.at("body", BEYOND_LIMITS)

@@ -60,6 +60,7 @@ def marking_idempotent(handler: Handler, services: Services) -> Handler:
             return await respond(handler, request)
         try:
             response = await respond(handler, request)
+        # These are rendered here, because the pipeline's error response would lack the header.
         except _FINAL_ERRORS as error:
             response = problem_response(error, request.response_format)
             response.headers[APPLIED_INDEX] = str(services.applied_index)
@@ -134,6 +135,7 @@ class Write(Generic[T]):
 def _request_id(services: Services, request: Request) -> str:
     """Return the id under which the request gets a receipt, or "" if it gets none."""
     request_id = parse_request_id(request)
+    # Nodes below this level cannot apply `Idempotent`.
     return request_id if request_id and services.state.level >= feature_levels.RECEIPTS else ""
 
 
@@ -141,6 +143,7 @@ def _fingerprints(request: Request) -> Iterator[bytes]:
     """Yield the hash of a request, and then that of its encoding by another release."""
     conditions = (request.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH))
     head = "\n".join((request.method, request.path, *conditions, ""))
+    # Releases of the client encode the same message with a short or a long map header.
     for body in with_each_header(request.body):
         yield blake2b(head.encode(errors="replace") + body, digest_size=8).digest()
 
@@ -181,6 +184,7 @@ async def record_on_any_node(call: ApiCall) -> None:
                 await record_action(call, node, once=False)
             elif services.forward and services.state.level >= feature_levels.AUDIT_LOG:
                 body = msgspec.json.encode({"action": action, "node": node})
+                # The caller's headers go along, so the leader records the action under its API key.
                 headers = {**request.headers, "content-type": _JSON, "accept": _JSON}
                 response = await services.forward(
                     Request(method="POST", path="/v1/audit", query="", headers=headers, body=body)

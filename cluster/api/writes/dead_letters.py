@@ -77,9 +77,12 @@ async def move_by_id(
                 call, action, named=named[start:], start=start, rewind=rewind
             )
         except (TimeballError, ConsensusError) as error:
+            # Earlier operations have taken effect, so the error must not say that nothing has.
             if verdicts:
                 raise OutcomeUnknown(f"{PARTLY_APPLIED} ({error})") from error
             raise
+    # The state says only "unknown" for what is not in memory or was withheld from the operation.
+    # These lookups find a more exact verdict.
     unknown = [place for place, one in enumerate(verdicts) if one is ItemResult.UNKNOWN]
     with suppress(Unavailable):  # the request has taken effect
         for start in range(0, len(unknown), MAX_ARCHIVED):
@@ -141,6 +144,8 @@ async def _move_some(
 
     async def propose(again: bool) -> LettersMoved:
         await services.confirm_current()
+        # The state cannot check what was read from the archive. It refuses the operation if a
+        # replay or purge has changed this count since, so the count is read first.
         moved = letters_moved(services.state.counters)
         read[:] = await _look_up(call, named, again)
         await _warn_of_handled(call, action, read)
@@ -182,6 +187,7 @@ async def move_matching(
         targets = []
         for one, _, archived, _ in page.letters:
             if is_deferred(one) or one in handled:
+                # No job has this id, so the letter is left alone and still has its place.
                 targets.append(Target(NO_JOB, 0))
             else:
                 targets.append(Target(one.job.id, one.nominal_ms, one, archived))
@@ -195,9 +201,11 @@ async def move_matching(
                 targets = await with_records(call, targets[:MAX_ARCHIVED])
             operation, count = await operation_for(call, action, moved, targets)
             read[:] = targets[:count]
+            # The cursor must follow the last letter that fitted into the operation.
             page = page.first(max(count, 1))
         deferred = [one.execution for one in page.letters if is_deferred(one.execution)]
         ids = [encode_execution_id(str(one.job.id), one.nominal_ms) for one in deferred]
+        # These are stored with the receipt. A repeat could not read the same page again.
         write.context = " ".join([page.cursor or "", *ids])
         # An empty page needs a receipt too: a delayed attempt must not move anything later.
         if not targets and not write.gets_receipt:
@@ -231,6 +239,7 @@ async def _warn_of_lost_children(call: ApiCall, action: Action, targets: Sequenc
     """Without an archive, a child that has left memory is gone."""
     for job_id, _, dead, _ in targets:
         if action is Replay and job_id != NO_JOB and dead and dead.state is ExecutionState.DEAD:
+            # This is called only for the warnings that it adds to `call`.
             await children_of(call, dead.table)
 
 
@@ -267,6 +276,8 @@ async def _look_up(call: ApiCall, named: Sequence[tuple[int, int]], again: bool)
         execution = state.execution(job_id, nominal_ms)
         dead = execution if execution and execution.state is ExecutionState.DEAD else None
         missing = execution is None and elsewhere and may_be_archived(call, job_id)
+        # After an outdated read, letters in memory get their records too: retention may remove them
+        # before the operation is applied.
         if missing or (again and dead is not None):
             if len(unknown) == MAX_ARCHIVED:
                 break
@@ -276,5 +287,6 @@ async def _look_up(call: ApiCall, named: Sequence[tuple[int, int]], again: bool)
     for place, target in zip(unknown, found, strict=False):
         targets[place] = target
         if target.dead is None:
+            # An archive with a gap cannot show that there is no such letter.
             require_complete(call)
     return targets if len(found) == len(unknown) else targets[: unknown[len(found)]]

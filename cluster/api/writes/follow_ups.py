@@ -96,6 +96,7 @@ async def _wait_for_room(call: ApiCall, success: operations.Success) -> bool:
         return False
     delay_ms = _FIRST_WAIT_MS << min(waits, _MAX_DOUBLINGS)
     lease = (success.job, success.nominal_ms, success.token)
+    # The completion is not stored, so the task runs again after this snooze.
     wait = Suspension(*lease, (), delay_ms, started_ms=success.started_ms, output=success.output)
     (verdict,) = await call.proposer(operations.Suspend([wait]))
     return verdict in (ItemResult.ACCEPTED, ItemResult.DUPLICATE)
@@ -110,6 +111,8 @@ async def _operation(
     part = None
     if item.steps:
         has_level = call.services.state.level >= feature_levels.LAST_RESORT
+        # The state needs to know whose completion a draft belongs to, which older nodes cannot
+        # read.
         follows = (success.job, success.nominal_ms) if has_level else None
         part = await upload_draft(call.services, await parse_graph(call, item.steps), follows)
     return operations.SucceedWithFollowUps(success, jobs, part)

@@ -149,6 +149,7 @@ async def earlier_recipient(call: ApiCall, body: messages.NewMessage) -> Executi
     message_id = body.message_id
     if key is None or message_id is None or message_id.startswith(RANDOM_ID_PREFIX):
         return None
+    # A limited API key must not learn of the jobs that have this key in other queues.
     wanted = Filter(queue=body.queue, idempotency_key=key, scope=call.patterns)
     # In this order, a job that ends between the two searches is found by the second.
     for search in (find_unfinished, _find_finished):

@@ -50,8 +50,10 @@ class Proposals:
         self._commit.submit(
             operation,
             proposal,
+            # Group commit bounds an entry by its items as well as its bytes.
             weight=operation.item_count(),
             size=len(encoded) + _OVERHEAD_BYTES,
+            # Under load, operations on existing work go first.
             is_new_work=operation.is_new_work(),
             encoded=encoded,
         )

@@ -62,6 +62,7 @@ def parse_put(
 
 def require_replaceable(call: ScopedCall, name: str, workflow: StoredWorkflow | None) -> None:
     """Raise if the job of this name exists, and the caller cannot give it these steps."""
+    # Replacing a job could drop a named limit that the API key was not given.
     call.require_limits_of(job := call.named_job(name))
     if job is not None and (workflow is None) != (job.options.workflow is None):
         detail = "a job cannot gain or lose its steps: cancel it and create it again"
@@ -104,6 +105,8 @@ class PutParser:
             new = parsed.job
             if workflow is not None:
                 new = replace(new, options=replace(new.options or NO_OPTIONS, workflow=workflow))
+            # A task's schedule gets the declared options, so that a put by old code undoes no
+            # deploy.
             new = Following(services).for_put(call, name, new, body.of_task)
             warnings = list(parsed.warnings or ())
             if moved is None or new.timetable != former:  # a move alone is no edit
@@ -114,6 +117,8 @@ class PutParser:
 
         if moved is not None:
             return edit_of(moved)
+        # The state remembers an ended schedule, so that a program that puts it at every start does
+        # not run it again.
         finished = call.ended_schedule(name)
         former = finished or call.named_job(name)
         put = edit_of(former)
@@ -127,9 +132,12 @@ class PutParser:
             if repeat is not None and ((goes_on and has_records) or not restarts):
                 return SchedulePut(repeat, [], None, is_repeat=True)
             if not goes_on:
+                # It begins a new round, so it is parsed again without the former timetable's
+                # anchors.
                 return edit_of(None)
             if not has_records:
                 return _from_next_time(put, services.now_ms())
+        # Nodes below this level cannot apply a put with `own_job`.
         return put._replace(own_job=own_job) if has_records else put
 
 

@@ -55,6 +55,8 @@ async def parse_steps(call: ApiCall, body: messages.JobPut) -> StoredWorkflow | 
     for field in _OF_STEPS:
         if getattr(body, field) != getattr(_DEFAULTS, field):
             raise InvalidRequest.at(field, _NOT_WITH_STEPS)
+    # Each run starts its whole workflow within one log entry, so the limits are lower than those of
+    # a workflow that is uploaded in parts.
     _check_size(body.steps, bounds.MAX_STORED_STEPS, "steps")
     _check_size([name for step in body.steps.values() for name in step.after], MAX_EDGES, "links")
     for name, step in body.steps.items():
@@ -65,6 +67,7 @@ async def parse_steps(call: ApiCall, body: messages.JobPut) -> StoredWorkflow | 
     steps = [step for part in (await parse_graph(call, body.steps)).parts for step in part]
     packed = encode_steps(steps)
     _check_size(packed, bounds.MAX_STORED_STEPS_BYTES, "bytes")
+    # The count and the queues are kept beside the steps, so that they can be read without decoding.
     return StoredWorkflow(packed, len(steps), tuple(sorted({step.job.queue for step in steps})))
 
 
@@ -93,6 +96,7 @@ def render_steps(
     rendered = {}
     for step in steps:
         job = step.job
+        # The step may be older than the declaration that has made one of its arguments sensitive.
         marked = marked_call(call, job)
         payload = masked_call(marked) if masked else marked
         view = messages.NewStep(
@@ -103,5 +107,6 @@ def render_steps(
             after=tuple(steps[parent].name for parent in step.after),
             when=_WHENS[step.when],
         )
+        # Keys, tags and headers may repeat a sensitive argument, so they are masked too.
         rendered[step.name] = without_repeats(view, marked, form) if masked else view
     return rendered

@@ -174,6 +174,7 @@ def parse_one_shot(
     if spec.schedule is not None and not isinstance(spec.schedule, messages.At | messages.After):
         detail = "must be `at` or `after`, because a step or follow-up job runs once"
         raise InvalidRequest.at(f"{prefix}schedule", detail)
+    # `confine` checks the queue, and keeps an idempotency key from revealing other queues' jobs.
     return parser.build(spec if call.scope is None else call.scope.confine(spec, prefix), prefix)
 
 
@@ -226,6 +227,7 @@ class _Builder:
         if job.options is not None and job.options.requires:
             self.requirements.add((job.queue, job.options.requires))
         if self._hashed:
+            # XOR makes the fingerprint independent of the order of the steps.
             self.digest ^= _digest_of(name, spec, job, self._ignore_headers)
         return parsed.slow or len(after) > _STEPS_PER_CLOCK_CHECK
 
@@ -234,6 +236,8 @@ def _digest_of(
     name: str, spec: messages.NewStep, job: operations.NewJob, ignore_headers: bool
 ) -> int:
     """Hash a step. The packed payload would depend on the order of its keys."""
+    # The fingerprint must survive a deploy or an upgrade between a request and its repeat. So it
+    # leaves out the derived task, the app, the reaction and the list of sensitive names.
     compared = job.options and replace(job.options, task=spec.task, app="", on_end=None)
     options = None if compared is None else compared.stored()
     timing = (job.first_ms, job.delay_ms, job.timeout_ms, canonical_settings(job.retry))

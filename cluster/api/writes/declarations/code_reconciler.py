@@ -85,6 +85,7 @@ async def reconcile_schedules(
     check_jobs(call, body.jobs)
     for declared in body.jobs:
         require_name_prefix(call, declared.name, declared.job.queue)
+    # A key with only the role `work` may confirm declarations, but must gain no way to submit.
     if (body.force or body.prune or body.submit) and not (preview or call.may(permissions.SUBMIT)):
         raise PermissionDenied(
             "`force`, `prune` and `submit` need an API key with the role `submit`"
@@ -130,6 +131,8 @@ class CodeReconciler:
         self._submitted: dict[str, list[tuple[Job, bool]]] = {}
         self._moves = Moves(rule, body, self._names, self._queues)
         self._moves_schedules = body.prune and self._state.level >= feature_levels.DECLARED_MOVES
+        # `others` are declared by the code, but not in this request. A prune must spare the jobs
+        # that may yet move to them.
         for name in body.others if self._moves_schedules else ():
             self._moves.postpone(name)
         self.removals: list[Step] = []
@@ -202,6 +205,7 @@ class CodeReconciler:
         force = self._body.force
         known = self._state.declarations.get(name)
         job = self._state.named(name)
+        # Names are cluster-wide. The refusal reveals nothing else about a job of another queue.
         hidden = job is not None and self._call.named_job(name) is None
         if hidden or any(each and each.queue != declared.job.queue for each in (known, job)):
             return Step(DeclarationResult(name, "refused", detail="another queue uses this name"))
@@ -215,6 +219,8 @@ class CodeReconciler:
         wanted = _wanted(declared, may_put=may_put_any)
         if self._body.submit:
             return self._plan_put(declared, known, job, prefix)
+        # The job is not compared, so an operator's edit or cancellation outlasts a worker's
+        # restart.
         if known is not None and known.fingerprint == declared.fingerprint and not force:
             return self._plan_unchanged(declared, job, wanted)
         if rejection := self._rule.rejection(wanted, name):
@@ -254,6 +260,7 @@ class CodeReconciler:
         new = parsed.job
         assert new.timetable is not None
         if moved is not None and self._has_last_runs(moved):
+            # It has no future time, but its waiting runs need a job in the new queue.
             parsed = parsed._replace(over=None)
         if parsed.over is not None:
             has_end = new.timetable.until_ms or At in map(type, new.timetable.rules)
@@ -393,6 +400,7 @@ class CodeReconciler:
         job = self._reconciler.owned_job(name, messages.CODE_OWNER)
         if known is None or job is None:
             return []
+        # A worker that lacks the schedule may simply be older than the code that declares it.
         if rejection := self._rule.rejection(_removal_of(known), name):
             return [_leave(name, rejection.status, job, rejection.detail)]
         operation = _operation(
@@ -428,6 +436,8 @@ class CodeReconciler:
 
     async def apply(self, steps: list[Step]) -> list[DeclarationResult]:
         """Propose the steps' operations, and return what happened."""
+        # The declarations are held and recorded before any change, so that no failover leaves a
+        # change that a rollback does not know of.
         for step in steps:
             if step.wanted is not None:
                 await self._call.services.time_slice.begin()
@@ -463,6 +473,7 @@ def _wanted(declared: DeclaredJob, *, may_put: bool) -> Wanted:
         return _decoded(declared) if is_genuine else None
 
     subject = ("schedule", declared.name, declared.job.queue)
+    # A handover later puts the recorded content, with the rights of another caller.
     return Wanted(subject, app_of_module(declared.module), declared.fingerprint, content)
 
 
@@ -518,6 +529,8 @@ def _definition_of(declared: DeclaredJob, prefix: str) -> messages.JobPut:
 def _operation(
     new: Declaration, known: Declaration | None, job: Job | None, put: operations.NewJob | None
 ) -> operations.DeclareJob:
+    # Planning yields to other requests, so the state applies this only if the fingerprint and the
+    # job are still those that were seen.
     expected = None if known is None else known.fingerprint
     return operations.DeclareJob(new, put, expected, 0 if job is None else job.id)
 

@@ -23,9 +23,11 @@ async def declare(
     """Both functions get the decoded body. With `reads_jobs`, results describe recurring jobs."""
     services = call.services
     request = call.request
+    # The workers of a fleet send equal bodies. The result depends on the API key's rights too.
     key = call.principal, request.path, request.body_format, request.body
     recent = services.recent_declarations.find(key)
     if recent is not None and recent.changes == _changes(services, reads_jobs):
+        # A deposed leader would not see the changes that its successor has made.
         await services.confirm_leadership()
         return recent
     body: Declarations = call.body()
@@ -44,4 +46,5 @@ async def declare(
 def _changes(services: Services, reads_jobs: bool) -> tuple[int, ...]:
     state = services.state
     of_jobs = state.recurring.changes if reads_jobs else 0
+    # Results also depend on which declarations are held, and a new term forgets that.
     return services.replica.term, state.declaration_changes, of_jobs

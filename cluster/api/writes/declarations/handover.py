@@ -57,12 +57,14 @@ async def after_drain(call: ApiCall, version: str) -> _Outcome:
         return [], [
             f"no version of {app} is in charge, so its declarations stay: resume or deploy one"
         ]
+    # The latest version has rank 0, and an unknown one -1. So a higher rank is an older version.
     is_rollback = known.rank(successor) > known.rank(version)
     if is_rollback and known.is_recorded(version) and not known.is_recorded(successor):
         return [], [_no_record(successor)]
     variants = []
     for variant in known.of_version(successor):
         current = in_effect(state, variant.subject).fingerprint
+        # A rollback also brings back what the drained version has removed.
         if version in known.declaring(app, variant.subject, current) or (
             is_rollback and not current
         ):
@@ -88,6 +90,7 @@ def _successor(call: ApiCall, drained: str) -> str | None:
 
 
 async def _restore(call: ApiCall, version: str, variants: list[Variant]) -> _Outcome:
+    # An operator has asked for this, so it does not wait for the other version's workers to stop.
     rule = Precedence(call, [version], force=True)
     app = app_of(version)
     results = []
@@ -95,6 +98,7 @@ async def _restore(call: ApiCall, version: str, variants: list[Variant]) -> _Out
         await call.services.time_slice.begin()
         (kind, name, _) = variant.subject
         current = in_effect(call.services.state, variant.subject)
+        # What another app has taken over is not this app's to restore.
         if current.fingerprint == variant.fingerprint or (
             current.fingerprint and current.app != app
         ):
@@ -113,6 +117,7 @@ async def _restore(call: ApiCall, version: str, variants: list[Variant]) -> _Out
 def _place_in_handover(variant: Variant) -> tuple[int, bool]:
     """A task moves back to its former queue before it is removed from the other."""
     kind = variant.subject[0]
+    # Limits come first in `KINDS`, because a job's cost must fit its limit.
     return KINDS.index(kind), kind == "task" and not variant.fingerprint
 
 

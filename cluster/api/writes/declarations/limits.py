@@ -53,10 +53,13 @@ async def reconcile_limits(
             await declare_queue(rule, x.queue, x.app, _settings(call, x.limits))
             for x in body.queues
         ]
+        # These are the program's queues for which its code declares no limits.
         for queue in filter(call.visible, body.others):
             known = services.state.declarations.queues.get(queue)
             if known is None or known.app not in body.apps:
                 continue
+            # Only a prune removes limits, because a worker that lacks them may simply be older. An
+            # earlier removal is confirmed, so that an old worker does not undo it.
             if body.prune or not known.has_limits:
                 results.append(await declare_queue(rule, queue, known.app, DEFAULT_QUEUE_SETTINGS))
             elif rule.may_advise_removal(("queue", queue, queue), known.app):
@@ -96,8 +99,10 @@ async def declare_queue(
         if known.app:
             rule.confirm(wanted)
         names = known.overridden_in(settings_of(services, queue)[0])
+        # Below this level, `force` also resets an operator's overrides, which needs a write.
         if not (names and rule.force and state.level < feature_levels.LASTING_OVERRIDES):
             return DeclarationResult(queue, "unchanged", detail=_overridden(names))
+    # The state applies it only if the declared limits are still `known.limits`.
     operation = DeclareQueue(queue, app, limits, known.limits, rule.force)
     if rejection := await _change(rule, wanted, queue, operation):
         return rejection
@@ -149,6 +154,8 @@ async def _change(
         return rejection
     detail = _obstacle(rule, operation.LEVEL)
     if not (detail or rule.dry_run):
+        # It is recorded first, so that no failover leaves a change that a rollback does not know
+        # of.
         rule.confirm(wanted)
         await rule.save()
         status = await rule.call.services.propose(rule.call.audited(operation, emits_event=True))

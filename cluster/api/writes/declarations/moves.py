@@ -60,6 +60,7 @@ class Moves:
         """Return a schedule's declaration and job in its former queue. Each is found once."""
         left = self._left_by(declared.module)
         app = app_of_module(declared.module)
+        # A submit only creates, and a draining version declares nothing, so neither moves a job.
         if not left or self._body.submit or self._rule.drains(app):
             return None
         payload = decode_value(declared.job.payload, "payload")
@@ -75,6 +76,7 @@ class Moves:
             return True
         app = app_of_module(known.module)
         app_queue = (self._body.app_queues or {})[app]  # `former` has matched it
+        # Fleets that outlast a deploy are probably two environments, and each keeps its schedule.
         if has_lasting_fleets(self._call.services, app, app_queue):
             return False
         return (declared.job.queue, _task_of(declared)) not in self._scheduled_tasks
@@ -142,6 +144,7 @@ class Moves:
         if module not in self._left:
             left = self._left[module] = {}
             for known in self._state.declarations.of_module(module):
+                # A declaration without a fingerprint only remembers a removal.
                 if known.fingerprint and known.name not in self._names:
                     job = self._call.named_job(known.name) or self._call.ended_schedule(known.name)
                     if job is not None and owner_of(job) == messages.CODE_OWNER:
@@ -183,6 +186,7 @@ def _is_same(declared: messages.DeclaredJob, payload: Any, known: Declaration, j
 
 def _arguments_agree(name: str, payload: Any, known: Declaration, job: Job) -> bool:
     """Where a name has a hash, only the arguments show that it is the same schedule."""
+    # Of an ended schedule's payload, the state keeps only a digest.
     if job.timetable_ended or not (_HASH.search(name) or _HASH.search(known.name)):
         return True
     call = msgpack.decode(job.payload)

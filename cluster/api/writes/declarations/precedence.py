@@ -89,6 +89,7 @@ class Precedence:
         self._holds = call.services.declaration_holds
         self._versions = {app_of(version): version for version in versions}
         self._unsaved: dict[str, list[Variant]] = {}
+        # This forgets the confirmations of an earlier term, which another leader has outdated.
         self._holds.enter(call.services.replica.term)
 
     def may(self, permission: Permission) -> bool:
@@ -146,6 +147,7 @@ class Precedence:
         known = self._state.declarations.versions
         version = self._versions.get(app, "")
         owners = known.declaring(app, subject, in_effect(self._state, subject).fingerprint)
+        # The latest version has rank 0. An unknown one has -1, so none is later than it.
         return [
             x for x in owners if known.rank(x) < known.rank(version) and not self._is_draining(x)
         ]
@@ -195,10 +197,12 @@ class Precedence:
             return
         sharing = known.declaring(wanted.app, wanted.subject, wanted.fingerprint)
         variant = Variant(wanted.subject, wanted.fingerprint)
+        # Old versions keep no declarations, and a worker's repeat must cost no log write.
         if known.rank(version) >= MAX_RECORDED_VERSIONS or (
             version in sharing and not self._replaced_by([variant])
         ):
             return
+        # A removal has no content, and a variant that another version shares is stored already.
         if wanted.fingerprint and not sharing:
             if (content := wanted.content()) is None:
                 return
@@ -218,6 +222,8 @@ class Precedence:
             ):
                 continue
             for part in _parts(variants):
+                # Earlier versions that have no record of a subject get this one, so that a rollback
+                # to them undoes the change.
                 replaced = self._replaced_by(part)
                 status = await self.call.services.propose(RecordVersion(version, part, replaced))
                 if status is ChangeStatus.NO_MEMORY:
@@ -245,6 +251,7 @@ async def precedence_for(
 ) -> AsyncIterator[Precedence]:
     """Serve one request on the current state. No version is drained or resumed meanwhile."""
     versions = [checked_version(version, "versions") for version in body.versions or ()]
+    # Most requests propose nothing, so a deposed leader would answer them from old state.
     await call.services.confirm_current()
     rule = Precedence(call, versions, force=body.force, dry_run=body.dry_run, preview=preview)
     async with call.services.versions_lock if versions and not rule.dry_run else nullcontext():

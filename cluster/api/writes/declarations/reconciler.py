@@ -116,6 +116,7 @@ class Reconciler:
             if job is None:
                 require_own_name(self._call, named.name, named.job.queue)
             require_replaceable(self._call, named.name, workflow)
+            # Applying an unchanged file again must not restart a schedule that has ended.
             parsed = self.parser.parse(named.name, named.job, workflow, restarts=False)
             if parsed.is_repeat:
                 return Put(CheckedJob("ended"))
@@ -173,6 +174,8 @@ class Reconciler:
             name = listing_key(job)
             if prune.queue in (None, job.queue) and self.owned_job(name, prune.owner):
                 owned.append(result_for(name, "removed", job))
+                # The jobs that the request declares or keeps are among these, and will be taken
+                # out.
                 if len(owned) > declared + len(prune.keep) + messages.MAX_BATCH:
                     break
         return owned
@@ -183,6 +186,7 @@ class Reconciler:
         if checked.status == "create":
             return operations.PutJob(name, new)
         change = replacement(new, self._state.level)
+        # Unlike a put, this is refused if the job has changed since its owner was checked.
         return operations.UpdateJob(int(checked.job_id), checked.version, change)
 
     async def _propose(self, planned: Sequence[operations.AnyOperation]) -> list[Any]:
@@ -212,6 +216,7 @@ class Reconciler:
             known = state.queues.get(new.queue) or QueueCounts(new.queue)
             if not known.jobs:
                 self._new_queues += 1
+            # The prediction changes the counts, so it needs a copy of the replicated ones.
             counts = self._queues[new.queue] = dataclasses.replace(
                 known, requirements=dict(known.requirements)
             )

@@ -27,6 +27,7 @@ def note_rival(services: Services, task: TaskDeclaration, queue: str) -> None:
     now_s = asyncio.get_running_loop().time()
     holds = services.declaration_holds
     _, since_s, _ = services.rivals.pop(subject, (queue, now_s, now_s))
+    # Once the hold has lapsed, the other fleet had stopped, so its time starts again.
     services.rivals[subject] = queue, since_s if holds.is_held(subject) else now_s, now_s
     holds.confirm(subject)
     if len(services.rivals) > MAX_UNAPPLIED:
@@ -36,6 +37,7 @@ def note_rival(services: Services, task: TaskDeclaration, queue: str) -> None:
 def rivalry(services: Services, task: TaskDeclaration) -> str:
     """Return the warning for the workers of both fleets, once both have lasted; else ""."""
     queue = _lasting_queue(services, _subject(task.name, task.app, app_queue_of(task)))
+    # A deploy may have put the rival's queue in effect, and then there is no other to name.
     if queue in ("", task.queue):
         return ""
     return (
@@ -53,6 +55,7 @@ def has_lasting_fleets(services: Services, app: str, app_queue: str) -> bool:
 
 def _subject(task: str, app: str, app_queue: str) -> Subject:
     """Return the subject that is held while the other fleet runs."""
+    # Nothing declares this kind. It only borrows the holds' tracking of live workers.
     return "rival", task, f"{app}/{app_queue}"
 
 

@@ -38,6 +38,8 @@ class TaskOptions:
     def __init__(self, call: ApiCall, named: messages.NamedJob) -> None:
         self._call = call
         self._job = named.job
+        # It lists the options that the file states, by step, or under "" for a job without steps.
+        # Work without an entry has not asked for its task's options.
         self._given = named.task_options or {}
         self.warnings: list[str] = []
 
@@ -93,8 +95,11 @@ class TaskOptions:
         """Add `on_end`, and name the other options that the job lacks."""
         if task.queue != work.queue:  # it may be another program's
             return work
+        # The file has not asked for the reaction, so one that would get the job refused is left
+        # out.
         if work.on_end is None and options["on_end"] and self._may_create(options["on_end"]):
             work = replace(work, on_end=options["on_end"])
+        # The file's owner tag is no choice of tags.
         own = replace(work, tags=tuple(x for x in work.tags if not messages.owner_of([x])))
         lacking = [
             name.removesuffix("_ms")
@@ -119,6 +124,7 @@ class TaskOptions:
         """Return the task's declaration in a queue, or else its only one."""
         known = self._call.services.state.declarations.tasks.named(name)
         own = [x for x in known.values() if self._call.may_use(x.queue)]
+        # A copy is declared in another queue than that of its decorator, so it is no default.
         own = [x for x in own if x.queue == queue] or [x for x in own if not lineage_of(x).is_copy]
         return own[0] if len(own) == 1 else None
 

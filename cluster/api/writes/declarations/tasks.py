@@ -65,6 +65,7 @@ async def apply_task_steps(rule: Precedence, steps: list[_Step]) -> list[Declara
     """Propose the steps' operations, and return what happened."""
     results = [result for result, _ in steps]
     changes = {at: change for at, (_, change) in enumerate(steps) if change and not rule.dry_run}
+    # They are recorded first, so that no failover leaves a change that a rollback does not know of.
     for change in changes.values():
         rule.confirm(_wanted(change.declaration))
     await rule.save()
@@ -81,17 +82,20 @@ def _plan(
     new = TaskDeclaration(declared.name, declared.queue, declared.app, declared.fingerprint)
     own_queues = body.own_queues or {}
     is_copy = own_queues.get(new.name, new.queue) != new.queue
+    # Clients omit an app whose queue is `default`. One without `own_queues` is too old to say.
     app_queue = (body.app_queues or {}).get(new.app, "default") if own_queues else ""
     if rule.call.services.state.level >= feature_levels.TASK_SCHEDULES:
         new = replace(new, lineage=Lineage(is_copy=is_copy, app_queue=app_queue))
     known = predecessor(rule.call, new)
     services = rule.call.services
+    # A check or a forced deploy is no sign of a running fleet.
     is_worker = not (rule.dry_run or rule.force)
     if known is not None and (known.queue, known.fingerprint) == (new.queue, new.fingerprint):
         rule.confirm(_wanted(known))
         warning = rivalry(services, known) if is_worker else ""
         result = DeclarationResult(new.name, "unchanged", detail=warning)
         return result, _new_lineage(known, new, own_queues)
+    # A task that moves competes with its declaration in the former queue.
     if rejection := rule.rejection(_wanted(replace(new, queue=(known or new).queue)), new.name):
         is_rival = is_worker and not rule.drains(new.app)
         if is_rival and known and known.queue != new.queue and app_queue_of(known) == app_queue:
@@ -136,6 +140,7 @@ def _lineage(
     new: TaskDeclaration,
     tasks: Collection[str],
 ) -> Lineage:
+    # The leader later rewrites schedules without a caller, and must stay within this key's scope.
     own = replace(lineage_of(new), scope=() if call.scope is None else call.scope.stored)
     if known is None:
         return own
@@ -240,6 +245,8 @@ def predecessor(call: ApiCall, new: TaskDeclaration) -> TaskDeclaration | None:
     by_queue = call.services.state.declarations.tasks.named(new.name)
     if new.queue in by_queue or lineage_of(new).is_copy:
         return by_queue.get(new.queue)
+    # A task without an app may be another program's, and a limited key must not move the task of a
+    # queue that it may not use.
     of_app = (x for x in by_queue.values() if x.app and x.app == new.app and call.may_use(x.queue))
     return next((one for one in of_app if not lineage_of(one).is_copy), None)
 

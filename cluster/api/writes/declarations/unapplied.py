@@ -43,6 +43,7 @@ async def noting_unapplied(
     try:
         results = await reconciling
     except (Conflict, InvalidRequest, NotFound, PermissionDenied) as error:
+        # A forced request comes from a deploy and not from a worker, and its caller sees the error.
         for subject in () if body.force else subjects.values():
             _note(call, subject, "refused", f"its request was rejected: {error.detail}")
         raise
@@ -67,6 +68,7 @@ def _note(call: ApiCall, subject: Subject, status: str, detail: str) -> None:
         )
         # A key cannot put findings before the keys of a queue that it may not use.
         is_own = may_use_subject(call, subject)
+        # Inserting it again keeps the least recently repeated one first, which is dropped below.
         known.pop(subject, None)
         known[subject] = (finding, is_own, asyncio.get_running_loop().time() + HOLD_S)
         if len(known) > MAX_UNAPPLIED:

@@ -12,6 +12,7 @@ from timeball.cluster.state.schema import feature_levels
 
 def spared_ms_of(call: ScopedCall, job_id: int, caller: str) -> int | None:
     """Return the nominal time of the job's run that an execution is, or is a part of."""
+    # Nodes below this level cannot spare a run, so the delete then cancels its caller too.
     if call.services.state.level >= feature_levels.SPARED_RUNS:
         run = _run_of(call, caller)
         if run is not None and run.job.id == job_id:
@@ -39,6 +40,7 @@ def _run_of(call: ScopedCall, caller: str) -> Execution | None:
         if (step := state.workflows.steps_by_job.get(job.id)) is not None:
             identity = step[0].workflow.started_by
         elif execution.table is not None and (parent := execution.table.parent) is not None:
+            # Job ids rise over time, so following only lower ones ensures that the walk ends.
             identity = (parent.job, parent.nominal_ms) if parent.job < job.id else None
         else:
             break

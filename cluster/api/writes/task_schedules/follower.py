@@ -64,6 +64,7 @@ class ScheduleFollower:
             self._following = Following(self._services)
             has_any = state.recurring.has_task_schedules or state.finishing_schedules()
             self._after = "" if has_any else None
+        # These are the schedules that the entry has put. The state clears them for each entry.
         if state.recurring.defined:
             self._due.update(dict.fromkeys(state.recurring.defined))
         for record in touched if self._waiting else ():
@@ -125,6 +126,8 @@ class ScheduleFollower:
             moves = changes_place(job, new.queue, new.partition_key, new.options)
             if job.timetable_ended and not moves:
                 continue
+            # A leased run counts against its queue and keys, and a pinned one needs its version's
+            # workers. So the change waits for that run.
             if must_wait(job, new.queue, new.partition_key, new.options):
                 self._waiting.add(job.id)
                 continue
@@ -155,14 +158,18 @@ class ScheduleFollower:
             withheld += runs
             payload = None if new.payload == job.payload else new.payload
             change = Change(payload, new.retry, new.priority, new.timeout_ms, options=new.options)
+            # A claim does not name its queue, so the state refuses a move unless all runs are among
+            # these.
             sequences = tuple(run.sequence for run in runs)
             items.append(
                 Redefinition(job.id, job.version, new.queue, new.partition_key, change, sequences)
             )
+        # The runs stay withheld until the outcome is known, because the move may yet be applied.
         statuses = await self._propose(FollowTasks(items))
         dispatcher.restore(withheld)
         for item, status in zip(items, statuses, strict=True):
             if status is ChangeStatus.OTHER_VERSION:
+                # The job has changed since it was compared, or a claim has taken one of its runs.
                 self._due[item.job] = None
             elif status not in _DONE:
                 self._refused.add(item.job)

@@ -88,6 +88,7 @@ class Following:
         elif job is not None and job.options.put is not None:
             app = options.app or job.options.app
             task = present(call.services.state, options.task, app, *anchor_of(job))
+            # An older client's put does not say what it gives, so only its real changes count.
             edited = differences(settings_of(new), settings_of(job)) & self._unlike_baseline(new)
             put = with_given(job.options, edited).put or job.options.put
         else:
@@ -96,13 +97,16 @@ class Following:
         if task is not None:
             defined = self._defined(defined, task, put)
         if job is not None:
+            # Only `FollowTasks` changes an existing job's queue and keys. A put would be refused.
             return in_place_of(job, defined)
+        # A put must not create a job in a queue that its API key may not use.
         return defined if call.may_use(defined.queue) else replace(defined, queue=new.queue)
 
     def _presumed_put(self, job: Job) -> TaskPut | None:
         state = self._services.state
         options = job.options
         task = declared(state, options.task, options.app, job.queue)
+        # Without a baseline, nothing tells the put's own choices from its task's, so all stay.
         if task is None or lineage_of(task).baseline is None:
             return None
         given = self._unlike_baseline(job)
@@ -173,6 +177,7 @@ class Following:
         return {"queue": task.queue}
 
     def _declarer(self, task: TaskDeclaration) -> ScopedCall:
+        # There may be no caller, so the options are checked against the key that has declared them.
         scope = lineage_of(task).scope
         return ScopedCall(self._services, QueueScope(scope) if scope else None)
 
@@ -191,6 +196,8 @@ def _put_of(
     name = of_task.name
     if job_name == f"{home}.{name}":  # or it is the stand-in for a name that is not stored
         name = job.options.put.name if job is not None and job.options.put else ""
+    # A limited key's schedule must not follow a task into other queues, and a task without an app
+    # cannot be told from another program's.
     may_leave = call.scope is None and bool(of_task.app)
     has_moved = of_task.queue != home or (job is not None and job.queue != home)
     has_records = call.services.state.level >= feature_levels.SCHEDULE_RECORDS

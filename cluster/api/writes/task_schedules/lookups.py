@@ -55,6 +55,8 @@ def declared(
     candidates = [
         one
         for one in state.declarations.tasks.named(name).values()
+        # A copy is declared in another queue than that of its decorator, and no schedule follows
+        # it.
         if app in ("", one.app) and not lineage_of(one).is_copy
     ]
     candidates.sort(key=lambda one: (one.queue != queue, not _has_had(one, queue), one.queue))
@@ -73,6 +75,7 @@ def present(
         if app in ("", one.app) and _has_had(one, queue):
             return one
     task = declared(state, name, app, queue, app_queue)
+    # Workers declare the aliases, so those may form a cycle.
     for _ in range(_MAX_RENAMES):
         if task is None or not (new_name := definition_in(task.definition).alias_of):
             return task
@@ -170,6 +173,7 @@ class CallersTask:
     def namesakes(self) -> list[Job]:
         """Return the task's schedules of the caller's name. The caller may not see them all."""
         homes = {home for name in self.names for home in self._state.recurring.homes_of(name)}
+        # A job's name begins with its *home*, the queue of its first put, and stays when it moves.
         queues = dict.fromkeys((self._of_task.queue, *sorted(homes)))
         jobs = (self._state.named(schedule_job_name(x, self._of_task.name)) for x in queues)
         return [job for job in jobs if job is not None and self.owns(job)]
@@ -186,6 +190,8 @@ class CallersTask:
         follows = "queue" not in self._of_task.given
         for job in self.namesakes():
             has_moved = follows and self._follows(job, task)
+            # A schedule that has left the key's queues is still found, so the caller gets an error
+            # and not a second schedule.
             is_reachable = call.may_see(job) or call.may_use(home_of(job))
             if is_reachable and (has_moved or queue in (job.queue, home_of(job))):
                 assert job.recurrence is not None
