@@ -78,11 +78,14 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
                 raise ValueError(f"{name} must be at least {least}")
         if self.lookahead_span_max_ms < self.lookahead_span_ms:
             raise ValueError("lookahead_span_max_ms must be at least lookahead_span_ms")
+        # That bound is a replicated rule: the state grants no lease earlier before its due time.
         if self.lookahead_ms > MAX_LOOKAHEAD_MS:
             raise ValueError(
                 f"lookahead_ms must be at most {MAX_LOOKAHEAD_MS}, or leases are refused"
             )
+        # A sleeping leader loads no bucket, so the wheel must hold all that is due during a sleep.
         if self.horizon_ms <= self.max_sleep_ms:
             raise ValueError("horizon_ms must exceed max_sleep_ms, or jobs fire late")
+        # A step is one item of a batch, and weighs its occurrences. The batcher cannot split it.
         if self.catch_up_step > self.items_per_operation:
             raise ValueError("catch_up_step must not exceed items_per_operation")

@@ -28,6 +28,8 @@ class DeadlineTimer:
         self._wake = wake
         self._in_flight = False
         self._decided_ms = 0
+        # A whole list is one item, so the operation has one result. Retrying all of it is safe,
+        # because the state cancels only what is overdue.
         self._batches: ProposalBatcher[list[Execution]] = ProposalBatcher(
             "deadline", context,
             build=lambda batches: CancelOverdue([(x.job.id, x.nominal_ms) for x in batches[0]]),
@@ -40,6 +42,8 @@ class DeadlineTimer:
             until_ms = min(now_ms, next_ms + _SPAN_MS)
             overdue = chain.from_iterable(bucket for _, bucket in self._index.upto(until_ms))
             self._in_flight = True
+            # The state judges deadlines by log time. An entry with an earlier one would cancel
+            # nothing, and the batch would be proposed again.
             self._decided_ms = now_ms
             self._batches.put(list(islice(overdue, self._batch_size)))
 

@@ -29,6 +29,7 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.wheel import Timer, TimingWheel
 
 _CAUSES_CHECKED: Final = 100
+# Each such code adds a tag to every claim of other code, and a worker may send any code.
 MAX_CODES: Final = 32
 """The codes that may have declined the executions of one queue. Further ones are refused."""
 
@@ -84,6 +85,7 @@ class Declines:
 
     def add(self, execution: Execution, code: str, message: str, until_ms: int, level: int) -> bool:
         """Record the decline of a leased execution. Return False if it must not wait."""
+        # The decline may remove the pin that this lease has set. These are the needs after that.
         needs = needs_of(execution, "" if is_freed(execution, level, True) else execution.version)
         queue = execution.job.queue
         known = self.waits.get(execution)
@@ -96,11 +98,13 @@ class Declines:
         if known is not None:
             if known.timer is None and not self._has_other_worker(cause):
                 return False
+            # The wait counts from the first decline, so that further code cannot prolong it.
             until_ms = known.until_ms
             self._forget(execution)
         wait = self.waits[execution] = _Wait(cause, until_ms)
         self._count(cause, 1)
         self._required[execution] = tuple(UNLIKE_TAG + each for each in codes)
+        # An earlier end could miss a worker with other code that a new leader has not heard yet.
         wait.timer = self._wheel.insert(max(until_ms, self._workers_known_ms), execution)
         return True
 
@@ -123,8 +127,10 @@ class Declines:
             if self._has_other_worker(wait.cause):  # which is busy
                 wait.timer = self._wheel.insert(now_ms + LISTED_MS, execution)
                 continue
+            # The wait stays in `waits`, so that `add` can refuse the next decline.
             wait.timer = None
             del self._required[execution]
+            # The ready queue has filed it under the old tags. A leased one is filed on its return.
             if execution.state is ExecutionState.SCHEDULED:
                 over.append(execution)
         if over:

@@ -19,6 +19,8 @@ from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import TaskTransitions, Transitions
 
+# Group commit calls a source with an entry's log time and its free slots. The source yields each
+# operation with its weight and the receiver of its result.
 Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
 LeaseEvent = Literal["refused", "unused", "taken_over", "expired"]
 """The state did not grant it, its response was lost, a new leader restarted it, or it ran out."""

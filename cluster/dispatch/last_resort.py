@@ -105,6 +105,7 @@ class _Refusal(NamedTuple):
         # however late that is. So does one whose completion was refused.
         backs_off = not (self.is_message or execution.state in HELD or pending_calls(execution))
         is_recent = now_ms < self.at_ms + _REFUSAL_MS
+        # A sender, or a handler that keeps its lease, repeats the write soon if it still wants it.
         return backs_off or bool(self.targets) or is_recent
 
 
@@ -229,6 +230,7 @@ class LastResort:
                 full.advanced_ms = now_ms
                 full.since_ms[group] = now_ms
                 full.is_stalled = False
+                # The end of only a child passes no place on, because its parent is still a holder.
                 if grant is not None and grant.root is execution and grant.group == group:
                     full.vacant.add(group)
                     full.check_ms = now_ms
@@ -341,12 +343,14 @@ class LastResort:
         # The sender of a refused message may be a holder that repeats it, and so seems to work.
         is_waiting = has_message or self._only_wait(group, holders, execution)
         full.note_stall(is_waiting, now_ms)  # first, so that it is reported even if nothing helps
+        # A node of an earlier release would halt at `LetThrough`.
         if state.level < feature_levels.LAST_RESORT or full.has_let_through(execution):
             return
         if len(holders) > 1 and not state.memory.has_room_for_debts:
             return  # further debts would stop the new work of the other queues
         if not full.take_turn(group, [one.size for one in holders], is_waiting, now_ms):
             return
+        # A parent that waits for its child cannot end before it, so a family is judged as one.
         root = state.root_of(execution)
         grant = _Grant(execution, root, group, self._workflow_of(root))
         if not (has_message and grant in self._grants):  # its inbox has a bound of its own
@@ -359,6 +363,7 @@ class LastResort:
     ) -> None:
         """Like `_check`, for an execution that needs room for its completion."""
         refusal = full.refused[execution]
+        # Other jobs in the follow-ups' queues may end, and so make room without any help.
         is_waiting = not any(map(self._may_drain, refusal.targets))
         full.note_stall(is_waiting, now_ms)
         sizes = [one.refusal.size for one in self._completions if one.group == group]

@@ -97,10 +97,12 @@ class ProposalBatcher(Generic[T]):
         most = self.context.settings.items_per_operation
         while self._items:
             item = self._items[0]
+            # The state may have changed since `put`, and `weigh` and `build` may need what is gone.
             if not self.wanted(item):
                 self._items.popleft()
                 continue
             weight = self.weigh(item)
+            # An item that is heavier than the limit goes alone, or it would block all behind it.
             if batch and total + weight > most:
                 break
             batch.append(self._items.popleft())
@@ -108,6 +110,7 @@ class ProposalBatcher(Generic[T]):
         return batch, total
 
     def _on_result(self, batch: list[T], verdict: asyncio.Future[object]) -> None:
+        # This comes first, or asyncio would log the error of a closed batcher as never retrieved.
         error = verdict.exception()
         if self._closed:
             return
@@ -122,6 +125,7 @@ class ProposalBatcher(Generic[T]):
             return
         context = self.context
         context.instruments.proposal_failed(self.kind, len(batch))
+        # Any error is retried. If the leadership is lost, the owner closes this batcher.
         context.timers.call_later(context.settings.retry_ms, partial(self._retry, batch))
 
     def _retry(self, batch: list[T]) -> None:

@@ -68,6 +68,7 @@ class Rosters:
         built = self._built.get(queue)
         if built is not None and built[0] is profiles:
             return built[1]
+        # `UNKNOWN` takes any task, so it would pass for an active worker that can run everything.
         current = [one for one in profiles if one is not UNKNOWN]
         stored = self._stored.get(queue, ())
         roster = Roster(current, stored, self._state.draining_versions, self._latest)
@@ -111,6 +112,7 @@ class Rosters:
         """Return the tags and tasks for a worker's next claim."""
         roster = self._filed_by.get(presence.queue, self._plain)
         tags, tasks = roster.offer(presence.profile)
+        # Until the backlog requires the tags of its apps, a claim could get another app's job.
         if tasks is not None and presence.queue in self._misfiled:
             tasks = tasks.difference(roster.shared_tasks)
         return tags, tasks
@@ -172,12 +174,15 @@ class Rosters:
         for queue in sorted({*self._stored, *self._filed_by, *affected}):
             self._refresh(queue)
         if changed:
+            # A draining version offers other task names, and a waiting claim still has its old
+            # offer.
             self._renew(lambda claim: not changed.isdisjoint(versions_in(claim.offered)))
 
     def advance(self, monotonic_ms: int) -> None:
         """Notice the workers that have stopped."""
         if monotonic_ms >= self._check_ms:
             self._check_ms = monotonic_ms + _EXPIRY_CHECK_MS
+            # A worker's entry expires without any event, so the caches are dropped at intervals.
             self._known.clear()
             self._harmless.clear()
             self._built.clear()
@@ -208,6 +213,8 @@ class Rosters:
 
     def to_record(self, entries: Iterable[Presence]) -> RecordProfiles | None:
         """Return the operation that stores a worker's profiles, if any is new and has room."""
+        # Stored profiles keep the jobs of a fleet that has scaled to zero from going to another app
+        # or to a draining version (decision 0048).
         state = self._state
         if state.level < feature_levels.WORKER_PROFILES:
             return None
@@ -260,6 +267,8 @@ def _is_new(roster: Roster, profile: Profile) -> bool:
     """A profile neither replaces nor overtakes one that has a worker, or they would take turns."""
     if (same := _same_key(roster, profile)) != [profile]:
         return roster.current.isdisjoint(same)
+    # It is stored already. Storing it again makes it the latest, which a roster takes for the
+    # present code of an app or a fleet without workers.
     active = [one for one in roster.stored if one not in roster.draining]
     of_fleet = [one for one in active if one.fleet == profile.fleet]
     return profile in active and not roster.current.issuperset((active[-1], of_fleet[-1]))
@@ -271,6 +280,7 @@ def _same_key(roster: Roster, profile: Profile) -> list[Profile]:
 
 @lru_cache(maxsize=1_024)
 def _from_stored(stored: WorkerProfile) -> Profile:
+    # A worker that takes any task is stored with an empty list.
     tasks = frozenset(stored.tasks) or None
     return Profile(tasks, frozenset(stored.tags), frozenset(stored.apps), stored.code)
 

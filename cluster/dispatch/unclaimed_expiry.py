@@ -53,9 +53,11 @@ class Expirer:
     def watch(self, execution: Execution, now_ms: int) -> bool:
         """Skip a due execution when it expires. Return True if it has already expired."""
         at_ms = expires_ms(execution)
+        # An update may have moved or removed the expiry.
         self.forget(execution)
         if at_ms == NEVER_MS:
             return False
+        # The scheduler then keeps it out of the ready queue, so there is nothing to remove.
         if at_ms <= now_ms:
             self._skips.put(execution)
             return True
@@ -87,6 +89,8 @@ class Expirer:
         self._watched.clear()
 
     def _settled(self, executions: Sequence[Execution], _verdicts: Sequence[object]) -> None:
+        # The state judges the expiry by log time. One that it has not skipped is in no ready queue
+        # and has no timer, so it would be stranded.
         left = [execution for execution in executions if _is_scheduled(execution)]
         if left:
             self._reschedule(left)

@@ -46,6 +46,7 @@ class SlotCount:
         self._now_ms = scheduler.now_ms()
         self._limiter = scheduler.limits.limiter(queue) or QueueLimiter(state, queue)
         self._examinable = MAX_EXAMINED
+        # Lanes may share a key or a limit, so each gets only what the earlier ones have left.
         self._by_key: Counter[str] = Counter()
         self._places: Counter[LimitKey] = Counter()
         self._costs: Counter[LimitKey] = Counter()
@@ -58,6 +59,8 @@ class SlotCount:
             return 0
         if not (counts.leased and (counts.batch_jobs or self._version)):
             return counts.leased_to_workers
+        # The state does not record batches. Leases of one task that a worker got at one time are
+        # taken to fill as few as possible.
         calls: Counter[tuple[str, int, str, int]] = Counter()
         for one in self._state.leased.values():
             if one.job.queue != self._queue or one.is_idle or one.job.options.workflow is not None:
@@ -77,6 +80,7 @@ class SlotCount:
 
     def startable(self) -> int:
         """Count the slots of the due jobs that could start. Call either this or `awaits`, once."""
+        # A resumption goes on with an attempt, so the queue's rate limit does not stop it.
         resumptions = self._scheduler.ready.sets_of(self._queue, only_resumptions=True)
         room = self._limiter.room(self._now_ms) + len(resumptions or ())
         room = min(room, self._limiter.room_for_resumptions())
@@ -88,6 +92,8 @@ class SlotCount:
             jobs = min(jobs, room)
             room = room - jobs
             slots = slots + ceil(jobs / per_slot)
+        # A scaler starts no worker at 0. But a full count would start many for jobs that perhaps
+        # none of them can run, so one is tried.
         if room and not (slots or self._version):
             return int(any(jobs for jobs, _ in self._groups(self._may_find_worker)))
         return slots
@@ -96,6 +102,7 @@ class SlotCount:
         """Return whether a worker can expect a due job, once rate limits and batches allow it."""
         scheduler = self._scheduler
         queue = self._queue
+        # `--until-empty` asks this. Its worker waits for a rate limit, but not for a pause.
         if not self._limiter.room_for_resumptions():
             return False
         own = [one.profile for one in scheduler.workers.of_worker(worker) if one.queue == queue]
@@ -145,6 +152,7 @@ class SlotCount:
         if roster.current:
             return False
         seen_ms = workers.last_seen_ms(self._queue)
+        # A worker that ran since the jobs came due has left them, so another would not help.
         return seen_ms is None or waited_ms <= workers.monotonic_ms() - seen_ms
 
     def _groups(self, is_wanted: Callable[[Needs], bool]) -> Iterator[tuple[int, int]]:
@@ -161,6 +169,7 @@ class SlotCount:
                 continue
             keys = keyed.get(needs, {})
             offers = {} if lanes is None else lanes.offers.get(needs, {})
+            # These are the jobs without a key or a lane. `count` includes only the head of a lane.
             yield max(count - sum(keys.values()) - len(offers), 0), 1
             is_cut_short |= len(keys) + len(offers) > self._examinable
             for (key, right), jobs in islice(keys.items(), self._examinable):

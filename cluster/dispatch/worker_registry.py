@@ -20,6 +20,8 @@ from timeball.cluster.dispatch.claims.roster import Profile
 
 LISTED_MS: Final = 30_000
 """How long a worker is listed after its next request could be expected."""
+# Clients choose the names of workers, so there must be a bound. Tests replace it, so it is not
+# `Final`, which the compiler would inline.
 CAPACITY = 500_000
 """The limit on the total weight of all entries. The least recently seen are dropped first."""
 _ENTRY_WEIGHT: Final = 20
@@ -105,6 +107,7 @@ class WorkerRegistry:
         presence.seen_ms = now_ms
         if presence.group is None:
             self._join(presence)
+        # A heartbeat must not shorten the time that an open long poll has earned.
         presence.until_ms = max(presence.until_ms, now_ms + next_within_ms + LISTED_MS)
         return presence
 
@@ -139,6 +142,8 @@ class WorkerRegistry:
 
     def last_seen_ms(self, queue: str) -> int | None:
         """Return when a queue last had a worker, if it has had one in this term."""
+        # `usable_slots` asks this, so that a scaler starts no worker again for jobs that one has
+        # left.
         times = [one.seen_ms for one in self._by_queue.get(queue, {}).values()]
         if queue in self._vacated_ms:
             times.append(self._vacated_ms[queue])
@@ -244,6 +249,8 @@ class WorkerRegistry:
                 elif presence.worker not in excluded:
                     found.append(presence)
                     break
+        # Later searches then skip them. They stay in the other indexes, and `heard` lets them
+        # rejoin.
         for presence in expired:
             self._leave(presence)
         return found
@@ -273,6 +280,8 @@ class WorkerRegistry:
             self._profiles.pop(presence.queue, None)
         presence.group = group
         group.members[presence] = None
+        # One that joins without a claim must not pass for the group's latest claim, by which the
+        # diagnosis tells whether workers are stalled.
         if presence.claimed_ms != presence.seen_ms:
             group.members.move_to_end(presence, last=False)
 
@@ -294,6 +303,7 @@ class WorkerRegistry:
         tasks = presence.profile.tasks
         if tasks is None:
             return
+        # A fleet's list of tasks is decoded once, so shared objects take their memory only once.
         key = presence.queue, id(tasks), id(presence.own_queues)
         before = self._sharers.pop(key, 0)
         after = before + change
@@ -303,6 +313,8 @@ class WorkerRegistry:
             self._weight += change * len(tasks)
 
     def _add(self, worker: str, queue: str, now_ms: int) -> Presence:
+        # No timer removes entries. Each addition removes a few, so that no request pays for a
+        # fleet.
         for _ in range(min(_EXPIRED_AT_ONCE, len(self._by_age))):
             oldest = next(iter(self._by_age))
             if oldest.until_ms > now_ms:
@@ -317,6 +329,7 @@ class WorkerRegistry:
         return presence
 
     def _make_room(self) -> None:
+        # The newest entry always stays, because its caller is about to use it.
         while self._weight > CAPACITY and len(self._by_age) > 1:
             self.remove(next(iter(self._by_age)))
 

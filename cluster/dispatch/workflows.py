@@ -27,6 +27,8 @@ class WorkflowDriver:
     def check(self) -> None:
         """Propose an entry if there is work and none is on its way."""
         state = self._context.state
+        # The state does a bounded part of this work at the end of each entry. On an idle cluster,
+        # no further entry would come.
         if state.workflows.busy or state.durable.abandoned or state.owed_reactions:
             self.request_entry()
 
@@ -45,6 +47,7 @@ class WorkflowDriver:
             self._check_again()
         elif not self._closed:
             self._context.instruments.proposal_failed("workflows", 1)
+            # `_proposed` stays set until then, so that other entries cause no earlier retry.
             self._context.timers.call_later(self._context.settings.retry_ms, self._check_again)
 
     def _check_again(self) -> None:
@@ -74,6 +77,7 @@ class RunStarter:
 
     def due(self, execution: Execution) -> None:
         """Start an occurrence that is due and that no rule holds back."""
+        # The scheduler calls this each time that it places the occurrence.
         if execution not in self._proposed:
             self._proposed.add(execution)
             self._starts.put(execution)
@@ -91,6 +95,8 @@ class RunStarter:
 
     def _settled(self, executions: Sequence[Execution], _results: Sequence[object]) -> None:
         self._proposed.difference_update(executions)
+        # The scheduler keeps no place for a proposed occurrence, so nothing else would try it
+        # again.
         if left := [one for one in executions if one.state is ExecutionState.SCHEDULED]:
             self._reschedule(left)
 

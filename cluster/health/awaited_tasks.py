@@ -41,8 +41,11 @@ class AwaitedTasks:
         if not (self._until_s or self.of_peers):
             return False
         slot = _slot_of(job)
+        # If so, the leader does not let the worker delay its report. An old slot costs only
+        # requests.
         return slot in self._until_s or slot in self.of_peers
 
 
 def _slot_of(job: Job) -> int:
+    # `hash` differs between processes, and all nodes must give a task the same number.
     return crc32((job.options.task or job.queue).encode()) % _SLOTS

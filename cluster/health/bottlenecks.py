@@ -30,11 +30,13 @@ class CpuTime(NamedTuple):
         """Return the shares of the time between two readings."""
         running_s = self.running - before.running
         waiting_s = self.waiting - before.waiting
+        # The total of all threads, which stands in outside Linux, can exceed the elapsed time.
         return CpuTime(min(1.0, running_s / seconds), min(1.0, waiting_s / seconds))
 
 
 def read_cpu_time(pid: int, total_s: float) -> CpuTime:
     """Read a process's main thread. Without Linux's figures, use its total CPU time instead."""
+    # An event loop runs in the main thread, and only this file has its wait for a CPU.
     try:
         running_ns, waiting_ns, _ = map(int, Path(f"/proc/{pid}/schedstat").read_bytes().split())
     except (OSError, ValueError):
@@ -58,6 +60,7 @@ def find_causes(
     """Return each cause as a clause. The interpreted core is one only if CPU time was short."""
     causes = []
     factor = BUSY_SYNC_FACTOR if shortage else 1
+    # The compiled core saves only CPU time, so it is no remedy for a slow disk.
     if shortage and core == "interpreted":
         causes.append("the core is interpreted")
     if shortage:

@@ -53,6 +53,8 @@ _MISMATCHES = {
 """The cause and the subject for each `Mismatch.reason`."""
 ABSENT_WORKER_CAUSES = {Cause.NO_WORKER, *(cause for cause, _ in _MISMATCHES.values())}
 """A new leader finds these wrongly until it has heard from every worker."""
+# A scaler starts no workers for jobs that wait at a key. With these causes, the key is examined
+# first, so that its wait raises no false alarm.
 _SCALED_TO_ZERO = (Cause.NO_WORKER, Cause.UNKNOWN_TASK, Cause.MISSING_VERSION)
 _LIMIT_CAUSES = {
     named_limits.UNDECLARED: Cause.LIMIT_UNDECLARED,
@@ -105,6 +107,7 @@ class Delay(NamedTuple):
     def describe(self, may_name: Callable[[str], bool] = lambda _: False) -> str:
         """Return a sentence without its full stop. `may_name` says which limits the reader has."""
         subject = clip(self.subject, _MAX_SUBJECT)
+        # An API key may see a job without having its limits, and a limit's key may name a customer.
         if self.limit and not may_name(self.limit):
             subject = "A named limit"
         elif self.limit:
@@ -148,6 +151,7 @@ class Diagnosis:
             if self._scheduler.ready.depth(queue) <= self._state.settings.catch_up_per_s:
                 found = [one for one in found if one.cause is not Cause.WORKERS_BUSY]
             found.append(self._at_catch_up_limit(next(iter(waiting)))._replace(jobs=len(waiting)))
+        # The list has an item for each worker, the longest failure first.
         for store, error, failed_ms in self._failing_stores.get(queue, ())[:1]:
             found.append(Delay(Cause.STORE_FAILING, failed_ms, f"{store} ({error})", 0))
         self.examined += len(found)
@@ -197,8 +201,10 @@ class Diagnosis:
         queue = job.queue
         options = job.options
         rosters = self._scheduler.rosters
+        # A run is pinned to a version only by its first lease, so the next one needs none.
         own = options.requires, options.task
         needs = self._scheduler.ready.unpinned_needs(queue, own, options.app)
+        # The leader starts a scheduled workflow itself, so that run needs no worker.
         if options.workflow is not None or (mismatch := rosters.mismatch(queue, needs)) is None:
             return None
         if expects_scaler and (roster := rosters.of(queue)).any_takes(needs, roster.active):
@@ -232,6 +238,7 @@ class Diagnosis:
         groups = self._first(queue, sets.by_needs())
         for needs, count in groups:
             offers = {} if lanes is None else lanes.offers.get(needs, {})
+            # `count` has only the head of each lane, so lanes are taken out here and added whole.
             jobs = count - len(offers) - ignored[needs[1]]
             for lane in self._first(queue, offers, len(groups)):
                 if delay := self._of_lane(lane):
@@ -367,6 +374,7 @@ class Diagnosis:
         if "max_concurrency" in reasons:
             limit = f"limit of {self._settings(queue).max_concurrency} running"
             limiter = self._scheduler.limits.limiter(queue)
+            # A claim that is being committed is a start that the state does not show yet.
             is_starting = limiter is not None and limiter.bound > 0
             if not is_starting and (stalled_ms := self._stalled_ms(queue, None, waited_ms)):
                 return Delay(Cause.WORKERS_STALLED, stalled_ms, f"At its {limit}")
@@ -487,6 +495,7 @@ def bound_of(state: StateMachine, queue: str) -> str:
     """Name the bound that a full queue has reached."""
     configured = state.configured.get(queue)
     quota = 0 if configured is None else configured.settings.max_bytes
+    # A queue that is full far below its quota was stopped by the cluster's budget.
     if quota and 2 * state.memory.of_queue(queue, state.queues.get(queue)).size >= quota:
         return f"its quota of {quota:,} bytes"
     return "its share of the memory budget"
@@ -497,6 +506,7 @@ def of_settings(state: StateMachine, job: Job, due_ms: int, now_ms: int) -> Dela
     if paused := _of_queue_pause(state, job.queue, due_ms, now_ms):
         return paused
     delay = _of_limits(state, _obstacles(state, job.options.limits, now_ms), due_ms, now_ms)
+    # These pass with time, so they do not stop every run.
     return None if delay.is_backlog or delay.cause is Cause.KEY_AT_RATE else delay
 
 
@@ -553,6 +563,7 @@ def _merge(delays: Iterable[Delay]) -> list[Delay]:
     merged = []
     for group in groups.values():
         subjects = dict.fromkeys(one.subject for one in group)
+        # `describe` quotes the subject of a limit as one key.
         subject = ", ".join(islice(subjects, 1 if group[0].limit else _SUBJECTS_SHOWN))
         jobs = sum(one.jobs for one in group)
         is_at_rate = any(one.is_at_rate for one in group)

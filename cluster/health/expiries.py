@@ -82,7 +82,9 @@ class ExpiryMonitor:
         keys = [key for key, use in self._state.used_api_keys() if _is_needed(key, use, now_ms)]
         for key in heapq.nsmallest(MAX_KEYS, keys, lambda key: (key.expires_ms, key.name)):
             yield _of_key(key, now_ms)
+        # 0 turns the check off, and None takes the interval from past backups.
         if self._backup_every_ms != 0 and (last_ms := self._state.last_backup_ms):
+            # This scans the audit log, so it is done once for each backup.
             if self._usual_pause[0] != last_ms:
                 self._usual_pause = last_ms, _usual_pause_ms(self._state)
             yield _of_backup(last_ms, self._backup_every_ms or self._usual_pause[1], now_ms)
@@ -101,10 +103,12 @@ class ExpiryMonitor:
         """Return the certificates as node problems. These regular calls also drive the log."""
         own = [*self.of_node()]
         now_ms = self._now_ms()
+        # `abs` keeps a clock that was set back from silencing the log.
         if abs(now_ms - self._checked_ms) >= _LOG_CHECK_MS:
             self._checked_ms = now_ms
             # Only the leader's state is certain to be current.
             self._log([*own, *self.of_cluster()] if self._serving() else own, now_ms)
+        # Keys and backups are left out, because every node would report the same ones as its own.
         return [(one.kind, one.severity, one.text) for one in own if one.severity]
 
     def _log(self, expiries: list[Expiry], now_ms: int) -> None:
@@ -144,7 +148,9 @@ def _is_needed(key: ApiKey, use: KeyUse, now_ms: int) -> bool:
     """
     if key.revoked_ms or now_ms > key.expires_ms + min(CRITICAL_MS, key.lifetime_ms):
         return False
+    # An expired key is refused, so its silence since then shows nothing.
     silent_ms = min(now_ms, key.expires_ms) - use.last_ms
+    # A use is recorded only once in `use_step_ms`, so even a busy key looks silent for that long.
     return silent_ms <= 2 * max(use.longest_pause_ms, key.use_step_ms)
 
 

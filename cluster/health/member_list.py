@@ -72,6 +72,7 @@ class MemberList(Observer):
 
     def _follow(self, members: Members, *, always_notify: bool) -> None:
         nodes = self._settings.nodes
+        # The index is 0 until the first change of the members. Until then, the file decides.
         if members.index:
             nodes = tuple(map(self._as_node, members.nodes))
             nodes += () if self._me.name in members else (self._me,)
@@ -92,6 +93,7 @@ class MemberList(Observer):
 
     def _as_node(self, member: ClusterMember) -> NodeSettings:
         """Describe a member. Only the file knows on which interfaces it listens."""
+        # The stored members have no scheme, and all nodes share the file's `[tls]`.
         https = self._me.https
         stored = NodeSettings(
             member.name, Address(*member.raft), parse_address(member.http), https=https
@@ -125,6 +127,7 @@ class MemberList(Observer):
         if self._reread:
             try:
                 status = self._settings.path.stat()
+                # The metrics and the health monitor ask often, so only a changed file is parsed.
                 version = (status.st_ino, status.st_ctime_ns, status.st_size)
                 if version != self._file_version:
                     self._file_version = version
@@ -209,10 +212,12 @@ class JoinMarker:
 
     def found(self) -> list[Path]:
         """Return the files that exist and can be seen."""
+        # Before Python 3.14, `Path.is_file` raises below a directory that this user may not enter.
         return [path for path in self._paths if os.path.isfile(path)]
 
     def update(self, nodes: Iterable[NodeSettings]) -> None:
         """Write the files where that is possible, or delete them once the node is alone again."""
+        # A node without peers has nobody to join, so it must be able to start from an empty disk.
         alone = len(list(nodes)) == 1
         for path in self._paths:
             try:

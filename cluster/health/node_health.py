@@ -76,7 +76,9 @@ class HealthMonitor:
         self._promotable: list[ClusterMember] = []
         self._announced = Report()
         self._repeat_at_s = self._hand_over_at_s = 0.0
+        # Peers take a node without any report for an older release, so it starts with an empty one.
         replica.announce(msgspec.msgpack.encode(self._announced))
+        # A voter may become the leader, and the others must be able to forward requests to it.
         replica.may_promote = lambda member: member in self._promotable
 
     # Queries.
@@ -157,6 +159,7 @@ class HealthMonitor:
     def _own_problems(self) -> Iterator[NodeProblem]:
         for source in self.sources:
             for kind, severity, text in source():
+                # An error may quote a path with lone surrogates, which MessagePack cannot encode.
                 printable = clip(text, MAX_TEXT).encode(errors="replace").decode()
                 yield NodeProblem(self._name, kind, severity, printable)
 
@@ -182,6 +185,8 @@ class HealthMonitor:
 
     def _follow_peers(self, ask: Ask) -> None:
         """Read the peers' reports, and keep one probe for each peer that is connected."""
+        # A probe's task has no other reader. The caller's guard reports the bug and drops the
+        # probe.
         for probe in self._probes.values():
             if probe.error is not None:
                 raise probe.error
@@ -196,6 +201,7 @@ class HealthMonitor:
         self._probes = {}
         for peer in peers:
             if peer.connected and peer.incarnation and (url := self._url(peer.name)):
+                # A release that sends no report also lacks the path that returns its id.
                 target = ProbeTarget(url, peer.incarnation if peer.report else None)
                 is_same = peer.name in old and old[peer.name].target == target
                 self._probes[peer.name] = (
@@ -240,6 +246,8 @@ class HealthMonitor:
             if _is_in_touch(peer)
         }
         best = max(counts, key=counts.__getitem__, default=None)
+        # The right side counts the nodes that have not failed to reach this one. Only a strictly
+        # better voter takes over, so that two nodes do not swap for ever.
         if failures and best and counts[best] > len(reports) - 1 - len(failures):
             self._hand_over_at_s = now_s + HANDOVER_PAUSE_S
             _log.warning("handing over to node %s: %s", best, self.address_failure(self._name))
@@ -250,6 +258,7 @@ class HealthMonitor:
 
 
 def _is_in_touch(peer: PeerStatus) -> bool:
+    # Only the leader knows the age. On a follower, the connection alone decides.
     return peer.connected and (peer.last_response_age_s or 0) < IN_TOUCH_S
 
 

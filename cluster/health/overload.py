@@ -71,6 +71,8 @@ class OverloadMonitor:
             period = self._end_period(now_s)
             self._periods.append(period)
             behind = [one for one in self._periods if one.symptom]
+            # The latest period must be one of them, so that a node that has recovered extends no
+            # report.
             if period.symptom and len(behind) >= MIN_BEHIND:
                 remedy = f": {INSTALL_COMPILED}" if self._would_compiling_help(behind) else ""
                 self._text = f"{period.symptom}, {because(self._causes(behind))}{remedy}"
@@ -90,10 +92,12 @@ class OverloadMonitor:
         return period._replace(symptom=self._symptom(before, after, period))
 
     def _symptom(self, before: Reading, after: Reading, period: _Period) -> str:
+        # Only congestion causes these refusals, so they need no measured cause.
         if after.refusals > before.refusals:
             return "it refused new jobs"
         if not self._causes([period]):
             return ""  # jobs also wait for workers, and a follower for a snapshot
+        # A backlog that shrinks is a node that is catching up, as after a restart.
         if after.unapplied > max(before.unapplied, MIN_UNAPPLIED):
             return f"it fell {after.unapplied:,} log entries behind"
         deliveries = max(1, after.deliveries - before.deliveries)
@@ -108,6 +112,7 @@ class OverloadMonitor:
         return find_causes(self._core, _shortage(periods), mean_sync_ms, longest_sync_ms)
 
     def _would_compiling_help(self, periods: Sequence[_Period]) -> bool:
+        # The compiled core saves only CPU time. It is also advised if no cause was measured.
         is_only_the_disk = bool(self._causes(periods)) and not _shortage(periods)
         return self._core == "interpreted" and not is_only_the_disk
 

@@ -67,6 +67,8 @@ class AddressProbe:
                 foreign = f"{self.target.url}: another node or program responds there"
                 self.failure = foreign if self.is_foreign else None
             except Unavailable as error:
+                # `is_foreign` stays as it is: only the right answer lets the address get API keys
+                # again.
                 if (misses := misses + 1) >= MAX_MISSES:
                     self.reached = False
                     self.failure = error.detail
@@ -74,12 +76,14 @@ class AddressProbe:
 
     async def _is_target(self) -> bool:
         url, incarnation = self.target
+        # An older release has only this path, which shows that some node is there.
         path = "/healthz"
         expected = b"ok\n"
         if incarnation is not None:
             path = INSTANCE_PATH
             expected = instance_text(incarnation)
         response = await self._ask(url, Request("GET", path))
+        # The right node answers so when it is overloaded or stopping. It must not count as foreign.
         if response.status >= HTTPStatus.TOO_MANY_REQUESTS:
             raise Unavailable(f"{url}: the response has status {response.status}")
         return response.body == expected

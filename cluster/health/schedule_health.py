@@ -97,6 +97,8 @@ class ScheduleJudge:
             return "paused", recurrence.pause_reason
         lost = _lost_run(job, recurrence)
         found = [self._of_overdue(run) for run in islice(self._overdue(recurrence), _DIAGNOSED)]
+        # A schedule that has worked is blocked only once a run waits, since its workers may have
+        # scaled to zero. But runs that expire never wait for long, and would hide a missing worker.
         if not found and (lost or (not succeeded_ms and self._now_ms - job.created_ms >= LATE_MS)):
             found += self._of_next_run(job, has_lost_run=bool(lost))
         found = found or list(self._of_first_in_line(job, recurrence))
@@ -137,6 +139,7 @@ class ScheduleJudge:
     def _diagnosis(self) -> Diagnosis | None:
         if self._dispatcher is None or self._dispatcher.scheduler is None:
             return None
+        # Finding stalls reads all leases, which is too much for each schedule.
         return Diagnosis(self._state, self._dispatcher, self._now_ms, finds_stalls=False)
 
     def _of_overdue(self, run: Execution) -> tuple[HealthStatus, str]:
@@ -153,6 +156,7 @@ class ScheduleJudge:
         """Judge a run as if it were overdue."""
         delay = of_settings(self._state, job, self._now_ms - LATE_MS, self._now_ms)
         if delay is None and (diagnosis := self._diagnosis()):
+            # A lost run shows that no scaler starts a worker in time.
             delay = diagnosis.of_next_run(job, expects_scaler=not has_lost_run)
         if delay is not None:
             yield _of_delay(delay, job.queue)
@@ -174,6 +178,8 @@ class ScheduleJudge:
         runs = recurrence.live.values()
         line = runs if recurrence.allows_overlap else line_of(recurrence, self._state.level)
         live = list(islice(line, _EXAMINED))
+        # A run with a token has begun. It holds up others also while it is suspended or awaits a
+        # retry.
         running = min((one for one in live if one.token), key=_began_ms, default=None)
         if running is None or (took_ms := self._now_ms - _began_ms(running)) < LATE_MS:
             return ""
@@ -197,6 +203,7 @@ class ScheduleJudge:
 
 def remedy_if_held_up(status: str, cause: str) -> str:
     """Return what to do if a schedule's own runs or a backlog hold it up now; or else ""."""
+    # The attention list groups schedules by the text of their cause, and has nothing else.
     if cause.endswith(_HOLDS_UP):
         return 'If it hangs, give its task `soft_timeout`, or `timeout` with `run_in="process"`'
     if status == "late" and cause.startswith((_HAS_WAITED, _CUT_SHORT, _BUFFER_FULL)):
@@ -235,6 +242,7 @@ def _failure(job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
     """Describe the failures since the last success; "" if there are none."""
     dead = [e for e in _newest(job) if has_failed(e)]
     dead = [each for each in dead if each.finished_ms > succeeded_ms]
+    # The state counts failures only from feature level 6. Before that, the kept runs must tell.
     if count := recurrence.failures or len(dead):
         what = "Its last run failed" if count == 1 else f"Its last {count:,} runs failed"
         return what + _error_of(max(dead, key=lambda each: each.finished_ms)) if dead else what
@@ -268,6 +276,7 @@ def _error_of(run: Execution) -> str:
 
 def _last_outcome(job: Job, recurrence: Recurrence) -> OccurrenceOutcome | None:
     """Return what became of the latest nominal time that has been settled."""
+    # The history has only the times without a kept execution, so both places are read.
     ended = next((each for each in _newest(job) if each.state in TERMINAL), None)
     outcomes = recurrence.history[-1:] + ([] if ended is None else [outcome_of(ended)])
     return max(outcomes, key=lambda each: each.last_ms, default=None)

@@ -37,14 +37,18 @@ class ScheduleScan:
 
     async def __anext__(self) -> Job:
         while True:
+            # Costs are estimates, so that no job needs a read of the clock.
             self.spent_us += 2
             if self.spent_us >= self._slice_us:
                 await self._yield_now()
             if not self._jobs:
+                # The scan resumes by key, because an iterator would not survive changes of the
+                # index.
                 self._jobs = self._state.recurring.after(self._after, _CHUNK)[::-1]
                 if not self._jobs:
                     raise StopAsyncIteration
                 self._after = listing_key(self._jobs[0])
+            # The schedule may have ended since its chunk was read.
             if not (job := self._jobs.pop()).timetable_ended:
                 return job
 

@@ -54,8 +54,11 @@ class Survey:
         if health.status in UNHEALTHY:
             workflow = job.options.workflow
             cause = health.cause
+            # One survey serves all API keys, and a key sees a schedule only if it has all of its
+            # queues.
             queues = (job.queue, *(workflow.queues if workflow else ()))
             causes = self.groups.setdefault((queues, health.status), {})
+            # Causes quote errors and durations, so each schedule may have its own.
             if cause not in causes and len(causes) >= MAX_CAUSES:
                 cause = _OTHER_CAUSES.format(health.status)
             first, size = causes.get(cause, (job, 0))
@@ -65,6 +68,7 @@ class Survey:
         """Whether a name or an error in it may have been erased. Other erases cost no new pass."""
         if self.erase_index == state.erasures.index:
             return False
+        # Only an ended schedule can be erased, and only the cause of a failing one quotes a run.
         for (_, status), causes in self.groups.items():
             for cause, (first, _) in causes.items():
                 has_error = status == "failing" and cause != _OTHER_CAUSES.format(status)
@@ -88,6 +92,7 @@ class UnhealthySchedules:
         clock = asyncio.get_running_loop().time
         began_s = clock()
         async with self._lock:
+            # Only the leader knows the workers, so its verdicts differ from a follower's.
             is_old = self._survey.expires_s <= clock() or self._survey.is_of_leader != is_leader
             if is_old or self._survey.quotes_erased(state, health_of):
                 self._survey = Survey(is_leader, state.erasures.index)
@@ -102,6 +107,8 @@ class UnhealthySchedules:
                     break
             else:
                 survey.is_complete = True
+                # A smaller survey is cheap. It stays expired, so that each request sees the
+                # present.
                 if survey.checked >= MANY:
                     survey.expires_s = clock() + _REST_FACTOR * (clock() - began_s)
             # An erase may also come between two slices of the scan.

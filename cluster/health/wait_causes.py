@@ -51,6 +51,7 @@ class Cause(enum.Enum):
         "Raise its rate with `timeball limits set`, or cancel the jobs",
         "critical",
     )
+    # Members with equal values would be aliases, so the remedies of these must differ.
     MISSING_VERSION = (
         "No worker has the task {subject}",
         "Start a worker of that version, or use `timeball versions move`",
@@ -123,6 +124,7 @@ class Cause(enum.Enum):
         "Wait for the end of the hold, or use `timeball limits resume`",
         *_INTENDED,
     )
+    # Making one key wait is the purpose of a rate per key, so this is no backlog.
     KEY_AT_RATE = (
         "{subject} is at its rate limit",
         "Wait for the next period, or raise the key's rate with `timeball limits set`",
@@ -158,6 +160,7 @@ class Cause(enum.Enum):
     @property
     def label(self) -> str:
         """Its name in the API and in metrics."""
+        # Renaming a member therefore changes the API, and the labels that alerts match.
         return self.name.lower()
 
 

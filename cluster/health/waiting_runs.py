@@ -49,6 +49,7 @@ def filling_memory(state: StateReader) -> WaitingRuns | None:
     if memory.used * 100 < memory.limit * WARNING_PCT:
         return None
     groups = list(_groups(state))
+    # `size` is the first field, so `max` compares by it.
     return max(groups) if sum(x.size for x in groups) * _NOTABLE_PART >= memory.limit else None
 
 
@@ -64,6 +65,7 @@ def filling_queues(state: StateReader) -> Iterator[WaitingRuns]:
         used = memory.of_queue(queue, state.queues.get(queue))
         max_jobs = quota.max_pending or state.settings.max_pending * memory.share_pct // 100
         max_bytes = quota.max_bytes or memory.new_work_limit * memory.share_pct // 100
+        # Without a limit of its own, a queue's share depends on the whole cluster's backlog.
         jobs = used.jobs if quota.max_pending else state.backlog
         if _fills(sum(x.runs for x in groups), jobs, max_jobs):
             yield max(groups, key=lambda group: group.runs)
@@ -77,5 +79,6 @@ def _fills(waiting: int, used: int, limit: int) -> bool:
 
 def _groups(state: StateReader) -> Iterator[WaitingRuns]:
     for (queue, task), runs in state.durable.receiving.items():
+        # A task may have very many such runs, and this runs in the event loop.
         sizes = [one.size for order in (runs, reversed(runs)) for one in islice(order, _SAMPLE)]
         yield WaitingRuns(sum(sizes) * len(runs) // len(sizes), len(runs), queue, task)

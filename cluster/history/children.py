@@ -53,9 +53,11 @@ def _has_handled(parent: Execution | None, child: Execution) -> bool | None:
     if parent is None or parent.table is None:
         return child.table.failure_reported
     stored = parent.table.checkpoints.get(name)
+    # A replay of the parent may have given the same call a new child.
     if stored is None or not stored.child or stored.child[0] != child.job.id:
         return child.table.failure_reported
     has_failed = stored.status is CheckpointStatus.FAILED
+    # A parent that has the failure and has not died of it has gone on, or is about to.
     if parent.state is not ExecutionState.DEAD:
         return has_failed
     # A replay of the dead parent makes its recent failed calls again, but not the earlier ones.
@@ -75,6 +77,7 @@ async def _find(
         else:
             yield identity, execution
     if missing and use_archive and call.services.archive.status().state != "off":
+        # Both callers can do without: a child's own record tells, or a descendant goes unnamed.
         with suppress(Unavailable):
             async for identity, archived in read_archived(call, list(missing)):
                 del missing[identity]
@@ -100,6 +103,8 @@ async def unfinished_children(call: ScopedCall, executions: Iterable[Execution])
                 if stored.status is CheckpointStatus.FAILED:
                     gone.append(stored.child)
                 continue
+            # A child is a one-time job. Its nominal time may have changed, so it is found by its
+            # job.
             child = state.executions_of(job)[0]
             if child.state in TERMINAL:
                 ended.append(child)

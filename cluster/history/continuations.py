@@ -55,6 +55,7 @@ async def continued_table(
     Raises Conflict, PermissionDenied or Unavailable.
     """
     old = ended.table or ExecutionTable()
+    # The request may call this again, and must not keep the warnings of an earlier try.
     call.warnings = ()
     record = old.stored()  # a dead letter may change while the archive is read
     record = replace(record, checkpoints=[waiting_instead(old, x) for x in record.checkpoints])
@@ -71,6 +72,7 @@ async def continued_table(
     dropped = set(cut)
     retried = set(failures)
     erased = [x.name for x in record.checkpoints if x.error == ERASED and x.name not in dropped]
+    # The new job would take an erased outcome for a real failure.
     if erased:
         raise Conflict(
             f"the outcome of call {erased[0]!r} was erased: to make that call again, continue from"
@@ -86,10 +88,12 @@ async def continued_table(
     resumed = {
         name: (child.job.id, child.nominal_ms)
         for name, child in children.items()
+        # A pinned child would resume on its old version, which the caller has chosen to leave.
         if (keeps_version or not child.version)
         and _resumes(call, ended, table.checkpoints[name], child)
     }
     dropped |= _reopen(call, table, waits=unfinished, children=children, resumed=set(resumed))
+    # The original may be a continuation itself. The new job gets an origin of its own.
     table.drop(dropped | {CONTINUED_CHECKPOINT}, rewind.drop_messages)
     streams = None if table.streams is None else _kept_items(table.streams, dropped).stored()
     origin = _origin(call, ended, old, keeps_keys=not cut)
@@ -189,6 +193,7 @@ async def _children(call: ScopedCall, waits: list[Checkpoint]) -> dict[str, Exec
     async for identity, archived in read_archived(call, list(names)):
         if archived is not None:
             found[names[identity]] = archived.execution
+    # To this API key, a child in another queue must look like one that is gone.
     return {name: child for name, child in found.items() if call.may_see(child.job)}
 
 
@@ -217,6 +222,7 @@ def _kept_items(streams: Streams, dropped: set[str]) -> Streams:
     streams.discard(lambda source: source.removeprefix(OWN_PREFIX) in dropped)
     for stream in streams.by_name.values():
         stream.cut(stream.kept)
+    # This recognizes a repeated append of the original's lease, which the new job does not have.
     streams.last_append = (0, 0)
     streams.shared = ()
     streams.is_full = streams.stays_full
@@ -231,6 +237,7 @@ def _origin(
     Steps that run a second time on purpose need new keys, and so do those after a clean-up.
     """
     value = {"from": _id_of(ended)}
+    # These are the idempotency keys of steps. A later generation has keys of its own.
     earlier = table.checkpoints.get(CONTINUED_CHECKPOINT) if table.generation == 0 else None
     if keeps_keys:
         value["keys"] = f"{value['from']}/{table.generation}"

@@ -70,6 +70,7 @@ def parse_dead_cursor(text: str | None) -> PagePosition | None:
 def some_left_memory(state: StateMachine) -> bool:
     """Return whether retention has removed a dead letter that was not replayed or purged since."""
     counters = state.counters
+    # The counters are replicated, so most lists need no read of the archive to know this.
     return counters.died - counters.replayed - counters.purged > len(state.dead)
 
 
@@ -100,7 +101,9 @@ async def dead_page(
     state = call.services.state
     if after is not None and len(after) == 3:
         room = min(limit, archive_limit or 1)
+        # Memory cannot continue a position in the archive, so a failure here is an error.
         return await required(_from_archive(call, wanted, after, limit=room, newer=[]))
+    # Below that level, a letter that has left memory could not be replayed or purged.
     if state.level < feature_levels.ARCHIVED_DEAD_LETTERS or not some_left_memory(state):
         return _from_memory(state, wanted, after, limit)
     if not archive_limit or call.services.archive.status().state == "off":
@@ -117,6 +120,8 @@ async def _from_both(
 ) -> LetterPage:
     state = call.services.state
     oldest = next(iter(state.dead), None)
+    # Retention may have removed only some letters of the oldest one's millisecond. So the archive
+    # lists that millisecond whole, if it still has it.
     archived = oldest is None or await archive_has(call, oldest)
     oldest = next(iter(state.dead), None)  # again: letters may have left memory during the wait
     # The archive lists up to this millisecond, and memory those after it.
@@ -130,6 +135,7 @@ async def _from_both(
     page = _from_memory(state, recent, after, limit)._replace(history=history_status(call))
     if page.next_after is not None or wanted.died_after_ms > last_ms:
         return page
+    # A cursor that has passed the boundary keeps its place, so that no letter is repeated.
     start = (*min(after or (last_ms, _WHOLE), (last_ms, _WHOLE)), 0)
     room = min(limit - len(page.letters), archive_limit)
     if not room:

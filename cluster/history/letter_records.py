@@ -58,12 +58,15 @@ _NOT_RESUMED: Final = (
 @asynccontextmanager
 async def exclusive_letters(services: Services) -> AsyncIterator[None]:
     """Hold the lock for replays and purges. Then discard a staged record that was not used."""
+    # The state holds only one staged record, so a second request would overwrite the first one's.
     async with services.dead_letter_lock:
         try:
             yield
         finally:
             if services.state.has_staged_letter:
                 with suppress(ConsensusError):  # the next holder or the next term discards it
+                    # Part 0 replaces what is staged, which would otherwise stay in every node's
+                    # memory.
                     await services.propose(StageLetter(0, b""))
 
 
@@ -80,6 +83,7 @@ async def record_of(
     record = b""
     table = dead.table
     if archived is not None:
+        # The schedule has left memory too, so the record must bring its job back.
         if job.recurrence is not None and services.state.job(job.id) is None:
             ended = await required(services.archive.job(job.id)) or job
         record, table = await _encoded(call, archived, ended)
@@ -227,6 +231,7 @@ def _failed_children(call: ScopedCall, table: ExecutionTable | None) -> list[tup
         error = checkpoint.error
         is_overdue = _resumes_overdue(call) and overdue.was_stopped(checkpoint)
         is_new = error is not None and error.error_type in _NOT_RESUMED and not is_overdue
+        # Resuming a child starts work in its queue, which the parent's queue gives no right to.
         if child is not None and not call.may_see_relative(table, child[0]):
             add_warning(
                 call, f"call {name!r} stays failed: this API key may not use its child's queue"
@@ -254,6 +259,7 @@ async def find_related(call: ScopedCall, named: list[tuple[int, int]]) -> list[R
         jobs = [(one, state.job(one[0])) for one in named]
         named = []
         for execution in [one for _, job in jobs if job for one in state.executions_of(job)]:
+            # The state has this one, so its id is enough.
             if execution.table is not None:
                 related.append(Related(execution.job.id, execution.nominal_ms))
             if execution.state is ExecutionState.DEAD:
@@ -278,6 +284,7 @@ async def find_related(call: ScopedCall, named: list[tuple[int, int]]) -> list[R
             elif archived.execution.state is ExecutionState.SUCCEEDED and table.parent is not None:
                 related.append(Related(*identity, result=(table.parent, archived.execution.result)))
                 size += len(archived.execution.result)
+            # This is checked as it grows, so that a huge family is never read into memory whole.
             _require_fitting(call, size)
     return related
 
@@ -295,6 +302,7 @@ async def read_archived(
 
 def _check(call: ScopedCall, identity: tuple[int, int], archived: Archived | None) -> None:
     """Warn of a child or a step that is gone, and refuse one whose record may be out of date."""
+    # A job without a table has no checkpoints to lose, and simply runs again.
     if archived is not None and archived.execution.table is None:
         return
     execution_id = encode_execution_id(str(identity[0]), identity[1])
@@ -302,6 +310,7 @@ def _check(call: ScopedCall, identity: tuple[int, int], archived: Archived | Non
         gone = f"{execution_id} is no longer stored"
         add_warning(call, f"{gone}: it runs as a new job, without any checkpoints")
         return
+    # An archive with a gap may have missed a replay or a purge of this letter.
     status = call.services.archive.status()
     if not status.has_all_dead_letters:
         detail = f"{execution_id} cannot resume from an incomplete history: {status.detail}"

@@ -31,6 +31,8 @@ def history_status(call: ScopedCall, problem: str = "", from_ms: int = 0) -> mes
     status = call.services.archive.status()
     if problem and status.state != "off":
         return messages.HistoryStatus(state="degraded", detail=problem)
+    # A range that no node has matters only if the request reaches it, and retention would still
+    # keep it. The 1 excludes 0, which means that nothing was lost.
     if status.state == "complete" and status.complete_since_ms >= max(
         from_ms, status.kept_since_ms, 1
     ):
@@ -49,6 +51,7 @@ async def required(read: Awaitable[T]) -> T:
 def not_found(call: ScopedCall, error: NotFound) -> NotFound | Unavailable:
     """Return the error for a record that is in neither place, given the archive's condition."""
     status = call.services.archive.status()
+    # A peer may have the record. `Unavailable` sends the client there, and a 404 would be final.
     if status.state == "incomplete" or status.partial:
         return Unavailable(f"{status.detail}; {advice().other_node}")
     if status.state == "degraded" or status.complete_since_ms:
@@ -58,6 +61,7 @@ def not_found(call: ScopedCall, error: NotFound) -> NotFound | Unavailable:
 
 def may_be_archived(call: ScopedCall, job_id: int) -> bool:
     """Return whether an entry that this node has applied could have created the job."""
+    # An id is made of its entry's index and its position, so a higher one needs no read.
     return 0 < job_id < (call.services.state.applied_index + 1) * NUMBERED_PER_ENTRY
 
 
@@ -112,6 +116,7 @@ async def with_archived(
     state = call.services.state
     found = {one.nominal_ms: one for one in state.executions_of(job)}
     horizon_ms = None
+    # A one-time job has one execution, so the archive could add nothing to it.
     if job.recurrence is not None or not found:
         page = await call.services.archive.executions_of(job.id, before_ms, limit)
         found |= {one.nominal_ms: one for one in executions_in(call, page.items)}
@@ -123,4 +128,5 @@ async def with_archived(
 
 def may_see_workflow(call: ScopedCall, workflow: Workflow) -> bool:
     """Return whether the caller's key covers every queue of a workflow."""
+    # A workflow's view shows the steps of all its queues.
     return call.scope is None or all(map(call.scope.allows, workflow.queues))

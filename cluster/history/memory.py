@@ -82,6 +82,7 @@ async def search_old_letters(
     """Search the dead letters that have outlived the archive. Raises ArchiveUnavailable."""
     services = call.services
     archive = call.services.archive
+    # By default, memory keeps dead letters without an age limit, unlike the archive.
     if wanted.states and ExecutionState.DEAD not in wanted.states:
         return [], None
     now_ms = services.now_ms()
@@ -91,6 +92,7 @@ async def search_old_letters(
         configured = services.state.configured.get(letter.job.queue)
         own = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
         keep_ms = own.archive_keep_ms or services.settings.archive.keep_ms
+        # A queue with a size limit of its own may have lost a letter of any age.
         return own.archive_max_bytes > 0 or letter.finished_ms <= max(now_ms - keep_ms, oldest_ms)
 
     old: list[Execution] = []
@@ -165,6 +167,7 @@ async def search_unfinished(
 async def _indexed_jobs(call: ScopedCall, wanted: Filter) -> set[int] | None:
     """Return the unfinished jobs that may match; None if the index cannot tell, or not yet."""
     labels = [wanted.tag, wanted.idempotency_key]
+    # The index is in lower case. It gives only candidates, which `admits` tests exactly.
     terms = [Term(values=(one.lower(),)) for one in labels if one is not None]
     # A query has alternatives, and each of them must also match the tag and the key.
     query: Query = tuple((*one, *terms) for one in wanted.content or [()])
@@ -177,6 +180,7 @@ async def _indexed_jobs(call: ScopedCall, wanted: Filter) -> set[int] | None:
     try:
         for cost in index.update():
             spent += cost
+            # The next request continues the index.
             if spent > MAX_INDEXED:
                 break
             await time_slice.begin()
@@ -220,6 +224,7 @@ async def _first_matches(
     last: PagePosition | None = None
     await time_slice.begin()
     for count, execution in enumerate(candidates):
+        # The position is that of the last one tested, so that even an empty page makes progress.
         if len(found) == limit or count + matches.spent > MAX_MATCHED:
             return found, last
         last = by_job(execution)

@@ -31,12 +31,15 @@ class PastRuns(NamedTuple):
 
 def past_runs(job: Job, nominals: Sequence[int]) -> PastRuns:
     """Look up sorted nominal times of the current schedule in a recurring job's history."""
+    # A backfill skips the certain times. It runs the possible ones, and warns of them.
     recurrence = job.recurrence
     found = PastRuns(set(), set())
     assert recurrence is not None
     assert isinstance(job.executions, Runs)
     timetable = recurrence.timetable
     history = recurrence.history
+    # Kept executions are not in the history yet. Those of a trigger or a backfill are left out,
+    # because they are not among the times that the schedule has fired.
     in_memory = sorted(set(job.executions) - recurrence.asked.keys())
     for group, first_ms, last_ms in _overlapping(history):
         fired = [entry for entry in group if entry.kind == OutcomeKind.FIRED]
@@ -44,6 +47,8 @@ def past_runs(job: Job, nominals: Sequence[int]) -> PastRuns:
         if not times:
             continue
         known = sum(entry.count for entry in group) + len(_within(in_memory, first_ms, last_ms))
+        # The first and the last time of a range have certainly run. If the schedule lacks one of
+        # them, it was edited since, and equal counts prove nothing.
         ends = {end_ms for entry in fired for end_ms in (entry.first_ms, entry.last_ms)}
         is_immediate = timetable.immediately and first_ms <= job.created_ms
         if is_immediate and _has_at_most(timetable, first_ms, first_ms, 0):  # no rule names it
@@ -55,6 +60,7 @@ def past_runs(job: Job, nominals: Sequence[int]) -> PastRuns:
         certain = times.copy() if is_accounted_for else set()
         for entry in group:
             enclosed = _within(nominals, entry.first_ms, entry.last_ms)
+            # These may be the missed ones. They all are, if the entry counts every time in it.
             if enclosed and entry.kind != OutcomeKind.FIRED:
                 certain.difference_update(enclosed)
                 if _has_at_most(timetable, entry.first_ms, entry.last_ms, entry.count):

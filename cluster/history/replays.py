@@ -51,6 +51,8 @@ async def replay_of(
 ) -> Sequence[tuple[int, int, int, bytes]]:
     """Return as many leading letters as fit in one operation, as `ReplayArchived` has them."""
     targets = [Target(one.job.id, one.nominal_ms, one, archived) for one, _, archived, _ in letters]
+    # The state refuses an operation if any letter was replayed or purged since `moved` was read.
+    # The letters are then read again.
     if again:
         targets = await with_records(call, targets)
     operation, _ = await operation_for(call, Replay, moved, targets)
@@ -61,6 +63,8 @@ async def replay_of(
 async def with_records(call: ScopedCall, targets: Sequence[Target]) -> list[Target]:
     """Return the leading targets that fit in a read, with the records of archived dead letters."""
     archive = call.services.archive
+    # Letters in memory can be replayed without the archive. A record from an incomplete one would
+    # make `operation_for` refuse them all.
     if any(one.dead is not None for one in targets) and not archive.status().has_all_dead_letters:
         return list(targets)
     found = await required(archive.executions([(one.job_id, one.nominal_ms) for one in targets]))
@@ -103,6 +107,7 @@ async def operation_for(
 
 def _unless_hidden(call: ScopedCall, target: Target) -> Target:
     if target.dead is None:
+        # An id that is unknown now may be another queue's by the time the operation is applied.
         return Target(call.accessible_id(target.job_id), target.nominal_ms)
     return target if call.may_see(target.dead.job) else Target(NO_JOB, target.nominal_ms)
 
@@ -111,6 +116,7 @@ async def without_refused_runs(
     call: ScopedCall, action: Action, targets: Sequence[Target]
 ) -> list[Target]:
     """Hide the letters that the caller may not replay, and the runs that it should retry."""
+    # A purge starts nothing, so it needs neither the job's limits nor its steps' queues.
     if action is not Replay:
         return list(targets)
     kept = list(targets)

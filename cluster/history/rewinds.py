@@ -20,6 +20,7 @@ class Rewind(NamedTuple):
         """Count the messages that an execution has received, and would receive again."""
         if self.drop_messages or execution is None or execution.table is None:
             return 0
+        # Discarding a receive puts its message back into the inbox, unless `drop_messages` is set.
         names = dropwhile(lambda name: name != self.checkpoint, execution.table.checkpoints)
         return execution.table.count_received(set(names))
 
@@ -29,6 +30,7 @@ NO_REWIND: Final = Rewind()
 
 def parse_rewind(body: messages.Replay | messages.ContinueRequest) -> Rewind:
     """Raises InvalidRequest."""
+    # Without a checkpoint no receive is discarded, so the option would silently do nothing.
     if body.drop_messages and not body.from_checkpoint:
         raise InvalidRequest.at("drop_messages", "allowed only with `from_checkpoint`")
     return Rewind(body.from_checkpoint or "", body.drop_messages)

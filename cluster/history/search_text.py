@@ -134,6 +134,7 @@ def parse_search(given: dict[str, str]) -> ParsedSearch:
     if any(parameter.name in query for parameter in PARAMETERS):
         parameters.setdefault("state", "any")  # the user may not know the job's state
     content = _alternatives(terms, loose)
+    # A query is a list of alternatives, and each id multiplies them. So only one list is allowed.
     if any_of:
         content = tuple((one, *others) for one in any_of for others in content or [()])
     return ParsedSearch(parameters, content)
@@ -141,6 +142,7 @@ def parse_search(given: dict[str, str]) -> ParsedSearch:
 
 def suggest(text: str) -> str | None:
     """Rewrite what looks like names and values in the syntax of `q`; None if nothing does."""
+    # A search that finds nothing offers this to the user. It is never applied unasked.
     rewritten = _PAIR.sub(_as_term, text.strip())
     return None if rewritten == text.strip() else rewritten
 
@@ -151,6 +153,8 @@ def _as_term(pair: re.Match[str]) -> str:
     if name is None or (pair["sign"] == ":" and name in _FIELDS.split("|")):
         return pair[0]
     is_state = name == "state" and value in get_args(SearchState)
+    # `state`, `job` and `workflow` are common names of arguments too, and as filters they would
+    # refuse most values.
     is_filter = is_state or name in _FILTERS - {"state", "job", "workflow"}
     return f"{name}{':' if is_filter else '='}{value}"
 
@@ -193,6 +197,8 @@ def _words(text: str) -> tuple[str, ...]:
 def _argument_term(token: _Token) -> Term:
     values = _spellings(token.value)
     path = token.name.lower()
+    # The search ignores case. An erase needs `typed`, since `aB3` may be another customer than
+    # `Ab3`.
     return Term(values=values, typed=token.value, place="argument", path=path)
 
 
@@ -216,6 +222,7 @@ def _field_term(field: str, value: str) -> Term:
         if not words_of(value):
             raise InvalidRequest.at("q", f"`error:` needs a word, got {messages.clip(value, 50)!r}")
         return Term(words=_words(value))
+    # A workflow's id is among the names of each of its steps.
     if re.fullmatch(r"wf-[0-9]+", value):
         return Term(values=(value,))
     term = _id_term(value)
@@ -242,6 +249,7 @@ def parse_filter(call: ScopedCall, query: QueryString, state: str, content: Quer
         idempotency_key=query.text(IDEMPOTENCY_KEY),
         label=_parse_workflow(query),
         content=content,
+        # Matching a sensitive argument would let a reader confirm a guess of its value.
         sensitive=call.services.state.declarations.tasks.sensitive if content else {},
         from_ms=finished.from_ms,
         before_ms=finished.before_ms,

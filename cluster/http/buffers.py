@@ -63,6 +63,7 @@ class BufferPool:
         size = min(size, self._large_limit)  # or a small pool could never hold it
         self.held += size - self._sizes.get(owner, 0)
         self._sizes[owner] = size
+        # Inserting it anew moves it to the end, which keeps the order that `_stalled` relies on.
         self._droppable.pop(owner, None)
         if drop is not None:
             self._droppable[owner] = _Droppable(asyncio.get_running_loop().time(), drop)
@@ -80,6 +81,8 @@ class BufferPool:
 
     def may_reserve(self, owner: object, size: int) -> bool:
         """Return whether `owner` may hold `size` bytes without waiting."""
+        # An admitted buffer must be able to finish, and a new one must not overtake those that
+        # wait.
         if size <= LARGE_BYTES or owner in self._admitted:
             return True
         return not self._waiting and self._fits(size)
@@ -102,6 +105,8 @@ class BufferPool:
             self._check_soon()
 
     def _fits(self, size: int) -> bool:
+        # The last quarter is for small buffers. One large buffer always fits, or it could wait for
+        # ever.
         return not self._admitted or sum(self._admitted.values()) + size <= self._large_limit
 
     def _stalled(self, seconds: float) -> object | None:
@@ -133,6 +138,7 @@ class BufferPool:
         drop()
 
     def _check_soon(self) -> None:
+        # The check is deferred, because `resume` and `drop` call back into the pool.
         if self._next_check is not None:
             self._next_check.cancel()
         self._next_check = asyncio.get_running_loop().call_soon(self._admit_waiting)
@@ -152,6 +158,7 @@ class BufferPool:
                 self._drop(stalled)
             else:
                 break
+        # No event announces a stall, so the pool polls while some wait.
         if self._waiting and self._next_check is None:
             loop = asyncio.get_running_loop()
             self._next_check = loop.call_later(MIN_STALL_S / 4, self._admit_waiting)
@@ -168,6 +175,7 @@ class ByteSemaphore:
 
     async def acquire(self, size: int) -> None:
         """Wait until there is room for `size` bytes."""
+        # The lock is held during the wait, so that small callers cannot starve a large one.
         async with self._first:
             while self._held and self._held + size > self._limit:
                 self._released.clear()

@@ -33,6 +33,7 @@ class HandshakeQueue:
 
     def discard(self, begin: Callable[[], None]) -> None:
         """Forget the handshake of a client that has disconnected."""
+        # Callers pass a bound method, which equals the one that they have added.
         self._waiting.pop(begin, None)
 
     def _schedule(self) -> None:
@@ -42,6 +43,7 @@ class HandshakeQueue:
 
     def _run_slice(self, scheduled_s: float) -> None:
         now_s = perf_counter()
+        # The time since the slice was scheduled is what the loop's other work has taken.
         ends_s = now_s + min(max(now_s - scheduled_s, MIN_SLICE_S), MAX_SLICE_S)
         try:
             while self._waiting and now_s < ends_s:
@@ -49,5 +51,6 @@ class HandshakeQueue:
                 begin()
                 now_s = perf_counter()
         finally:
+            # This also runs if `begin` raises, or no handshake would ever begin again.
             self._is_scheduled = False
             self._schedule()

@@ -54,9 +54,12 @@ class CachedHead:
         after_at = body_at - len(self._after)
         if after_at < value_at or not data.startswith(self._before):
             return None
+        # Without a varying header, all requests share this dict, so a caller must copy it to change
+        # it.
         headers = self._headers
         if self._varying:
             value = data[value_at:after_at]
+            # A value with a line break could hide another header, which no parser would have seen.
             if data[after_at:body_at] != self._after or not _is_plain_value(value):
                 return None
             headers = headers.copy()
@@ -85,6 +88,8 @@ class HeadCache:
         body_at = data.find(_HEAD_END) + len(_HEAD_END)
         raw = data[:body_at]
         headers = request.headers
+        # The bytes must be exactly this head and its body. The parser also accepts empty lines
+        # around them.
         if body_at > MAX_CACHED_BYTES or data[body_at:] != request.body:
             return
         # No header may be repeated or folded over two lines.
@@ -92,6 +97,7 @@ class HeadCache:
             return
         if all(name in headers for name, _ in self._varying):
             return  # such a head never repeats
+        # A cached head always yields an HTTP/1.1 request, whose connection stays open.
         if not request.accepts_chunked or len(headers) > _MAX_CACHED_HEADERS:
             return
         if len(self._heads) >= MAX_CACHED_HEADS:
@@ -116,6 +122,7 @@ class HeadCache:
 
 def split_credentials(data: bytes) -> tuple[bytes, str]:
     """Return a request without its Authorization line, and that line's value, if it is plain."""
+    # Only the head is searched, because a body may hold the same text.
     found = _CREDENTIALS.search(data, 0, data.find(_HEAD_END) + len(_HEAD_END))
     if found is None:
         return data, ""

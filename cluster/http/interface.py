@@ -32,6 +32,8 @@ def bad_request(field: str, detail: str) -> HttpError:
 
 def half_close_error() -> HttpError:
     """Return the error for a long poll whose client has stopped sending."""
+    # TCP shows a half-close and a disconnect alike, and a claim for a client that has left would
+    # strand its leases.
     return bad_request(
         "request",
         "the client closed its sending side, which cancels a claim or another request that waits;"
@@ -57,6 +59,7 @@ class RequestRules:
         varying_headers: tuple[str, ...],
     ) -> None:
         self.max_body_bytes: Final = max_body_bytes
+        # A proxy and this node could otherwise act on different values, as of `Authorization`.
         self.single_headers: Final = single_headers
         """Headers whose value is not a list. Two different values are an error."""
         self.short_headers: Final = short_headers
@@ -103,10 +106,12 @@ def peer_key(name: object) -> str:
 
     An IPv6 host usually has a whole /64 to itself.
     """
+    # A Unix socket's peer has no address, so all such clients share one key.
     host = name[0] if isinstance(name, tuple) and name else ""
     if ":" not in host:
         return str(host)
     address = ipaddress.IPv6Address(host.partition("%")[0])
+    # A dual-stack socket reports IPv4 clients in this form, and they would all share one /64.
     if address.ipv4_mapped is not None:
         return str(address.ipv4_mapped)
     return str(ipaddress.IPv6Network((address, 64), strict=False))

@@ -12,6 +12,7 @@ from librt.strings import StringWriter
 
 Format = Literal["json", "msgpack"]
 """The two encodings of every message."""
+# Requests share these two, and cached headers too. Replace such a dict rather than change it.
 NO_HEADERS: Final[dict[str, str]] = {}
 NO_PARAMETERS: Final[dict[str, str]] = {}
 
@@ -102,6 +103,7 @@ class Response:
         self.body = body
         self.content_type = content_type
         self.headers = {} if headers is None else headers
+        # A claim uses it to release its leases at once, instead of letting them expire.
         self.undelivered = undelivered
         self.stream = stream
 
@@ -111,7 +113,9 @@ class Response:
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
 }
+# HTTP forbids Content-Length in a 204. In a 304 it would describe the cached body.
 _WITHOUT_LENGTH: Final = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
+# These request headers select the format and the content, so a cache must tell them apart.
 _VARY: Final = "Vary: Accept, Content-Type, Prefer\r\n"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 LAST_CHUNK = b"0\r\n\r\n"
@@ -127,6 +131,7 @@ def render_head(request: Request, response: Response, date: str, keep_alive: boo
 
     A stream to a client that does not accept chunks ends with the connection.
     """
+    # This runs for every response, and mypyc compiles the writer's calls to plain C.
     head = StringWriter()
     head.write(_STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n")
     if date:

@@ -91,6 +91,7 @@ class RequestParser:
         public, credentials = split_credentials(data) if self._sends_key else (data, "")
         if (request := self._read_cached(public)) is not None:
             if credentials:
+                # The cache shares its dict between connections, which must never get this key.
                 request.headers = request.headers.copy()
                 request.headers["authorization"] = credentials
             self._bytes_without_progress = 0
@@ -99,6 +100,8 @@ class RequestParser:
             before = len(self.parsed)
             self._parse(data)
             whole = not (self.in_head or self.in_body or self.closed)
+            # The cache matches only bytes that are exactly one request, on a connection that stays
+            # open.
             if whole and len(self.parsed) == before + 1:
                 request = self.parsed[-1].request
                 self._sends_key = "authorization" in request.headers
@@ -132,6 +135,8 @@ class RequestParser:
                 if isinstance(error, HttpParserCallbackError):
                     _log.error("internal error while parsing a request", exc_info=error)
                 self._reject_malformed(_NOT_HTTP)
+        # httptools has no size limit, and calls back only for a complete header, so input is
+        # counted.
         self._bytes_without_progress = (
             0 if self._made_progress else self._bytes_without_progress + size
         )
@@ -186,6 +191,7 @@ class RequestParser:
         if not length and "transfer-encoding" not in headers:
             return
         self.in_body = True
+        # The connection reserves memory for this size. A chunked body may reach the limit.
         self.max_body_bytes = length or self._rules.max_body_bytes
         if length > self._rules.max_body_bytes:
             self._fail(self._too_large())
@@ -204,6 +210,7 @@ class RequestParser:
         self._made_progress = True
         if len(self._body) + len(part) > self._rules.max_body_bytes:
             self._fail(self._too_large())
+        # Most bodies arrive in one part, which then needs no copy.
         if not self._body:
             self._body = part
             return
@@ -238,6 +245,7 @@ class RequestParser:
             value = raw_value.decode("utf-8", "surrogateescape").strip(" \t")
             earlier = headers.get(name)
             if earlier is not None:
+                # RFC 9112, section 3.2, requires a 400 for a repeated Host, even an equal one.
                 if name == "host" or (name in self._rules.single_headers and value != earlier):
                     self._fail(bad_request(name, "the header is repeated; send it once"))
                 if value != earlier:
@@ -261,6 +269,7 @@ class RequestParser:
         if not self.in_body:
             return b""
         fields = [field for field in self._fields if _header_name(field[0]) != "upgrade"]
+        # httptools also takes CONNECT for an upgrade. Parsing that again would never end.
         if len(fields) == len(self._fields):
             self.reject(bad_request("request", f"{method.decode()} is not supported"))
             return b""

@@ -113,6 +113,7 @@ class HttpServer(ConnectionOwner):
             self._socket = bound
             return
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
+        # The socket is bound before `start`, so that an address in use fails at once.
         self._socket = socket.create_server(
             (self._host, self._port), family=family, dualstack_ipv6=self._dual_stack
         )
@@ -125,6 +126,7 @@ class HttpServer(ConnectionOwner):
         loop = asyncio.get_running_loop()
         factory = local_sockets.guarded(self._socket, self._make_connection)
         for _ in range(LISTENERS):
+            # Each listener closes its socket, so each gets a copy.
             listener = await loop.create_server(factory, sock=self._socket.dup(), backlog=BACKLOG)
             self._listeners.append(listener)
 
@@ -156,6 +158,7 @@ class HttpServer(ConnectionOwner):
         for connection in list(self._connections):
             connection.close_now()
         if not await self._wait_until(lambda: not self._connections, CLOSE_GRACE_S):
+            # `close` waits for unsent output, which a client that does not read would never take.
             for connection in list(self._connections):
                 connection.abort()
             if not await self._wait_until(lambda: not self._connections, 1.0):
@@ -173,8 +176,11 @@ class HttpServer(ConnectionOwner):
         """Register a connection. Returns why it must be rejected, or "" if it is accepted."""
         self._connections[connection] = None
         self._by_peer[connection.peer] += 1
+        # A rejected connection is counted too, because it holds a descriptor until it closes.
         limit = min(self.max_connections, MAX_CONNECTIONS)
         descriptor = connection.descriptor()
+        # A new file gets the lowest free descriptor. So a high one shows that few are left, and
+        # those are for the journal and the peers.
         if len(self._connections) > limit + MAX_REJECTED or descriptor >= self._files.reserved_from:
             asyncio.get_running_loop().call_soon(connection.abort)
         if len(self._connections) > limit:

@@ -28,6 +28,7 @@ SPACING_MS = 1_000
 
 
 async def _expire(propose: Propose, operation: ExpireHistory) -> None:
+    # Each entry deletes a bounded number of records, and its result says whether more remain.
     while await propose(operation):
         pass
 
@@ -35,6 +36,7 @@ async def _expire(propose: Propose, operation: ExpireHistory) -> None:
 async def begin_compaction(state: StateMachine, propose: Propose, now_ms: int) -> int:
     """Expire what is due, tell all nodes to compact, and return the log index of that."""
     await _expire(propose, ExpireHistory(now_ms, failures=True))
+    # A workflow leaves memory over several entries. A snapshot before that would keep its data.
     dropping = [one for one in state.workflows.by_id.values() if one.dropping]
     while any(state.workflows.by_id.get(one.id) is one for one in dropping):
         await propose(ExpireHistory(0))  # each entry deletes some of their steps
@@ -96,6 +98,8 @@ class RetentionTimer:
             except Exception as error:  # noqa: BLE001 — the leader's work is rebuilt
                 self._failed(error)
                 return
+            # A search reads all finished records in memory, so wake-ups must not cause one for each
+            # entry.
             await asyncio.sleep(SPACING_MS / 1_000)
             timer = loop.call_later((self._wakes_at_ms - self._now_ms()) / 1_000, self._woken.set)
             try:
@@ -107,6 +111,7 @@ class RetentionTimer:
         """Return when to look again."""
         state = self._state
         now_ms = self._now_ms()
+        # Nodes of earlier releases would halt at these operations.
         if state.level < feature_levels.COMPACTION:
             return now_ms + 60_000
         limits = [queue.settings.archive_keep_ms for queue in state.configured.values()]
@@ -130,6 +135,7 @@ class Compactor:
         self._member = member
         self._archive = archive
         self._timer: asyncio.TimerHandle | None = None
+        # It is not stored, so a restarted node checks the latest compaction again.
         self.index = 0
         """The log index of the latest compaction that this node has completed."""
 
@@ -147,6 +153,8 @@ class Compactor:
         index = self._state.compaction[0]
         member = self._member
         pause_s = RETRY_S if member.stats.snapshot_error else STEP_S
+        # Each call does a part of the work. The list makes both calls, so neither waits for the
+        # other.
         if all([member.compact(index), self._archive(index)]):
             _log.info("data that was deleted up to log index %d has left this node's disk", index)
             self.index = index

@@ -103,11 +103,15 @@ class LogTime:
         term = self._replica.leading_term
         if term is None:
             raise NotLeader(self._replica.leader)
+        # A second request joins the repair that is running.
         if self._repairing_term != term:
+            # Two clocks that both count as right may differ by this much.
             if self.ahead_ms <= 2 * MAX_SKEW_MS:
                 return 0
             if self._state.level < RewindLogTime.LEVEL:
                 raise LevelTooLow(RewindLogTime.__name__, RewindLogTime.LEVEL, self._state.level)
+            # A clock that is wrongly behind looks the same as log time that is ahead (decision
+            # 0027).
             if not self._clock.confirmed or abs(self.clock_skew_ms) > MAX_SKEW_MS:
                 raise ClocksDisagree
             self._repairing_term = term
@@ -125,6 +129,8 @@ class LogTime:
                 self._repairing_term = None
         _log.warning("log time was set back by %s", format_duration(rewound_ms))
         if self._replica.leading_term == term:
+            # Group commit never stamps an entry earlier than its last one, which would undo the
+            # repair.
             self._commit.forget_log_time()
             self.resume(term)
         return rewound_ms
@@ -133,10 +139,13 @@ class LogTime:
         """Propose until there is a result: an entry of unknown outcome may still be applied."""
         failure: ConsensusError = NotLeader(None)
         while self._replica.leading_term == term:
+            # Proposals that are still queued have times from before the repair, so they go first.
             if not self._commit.pending:
                 try:
                     verdict = await self._commit.propose(RewindLogTime(self._clock.now_ms()))
                 except ConsensusError as error:
+                    # `NotLeader` says that nothing was applied, so it must not replace an unknown
+                    # outcome.
                     failure = error if isinstance(failure, NotLeader) else failure
                 else:
                     assert isinstance(verdict, int)

@@ -61,6 +61,7 @@ class BudgetKeeper:
     def _check(self) -> None:
         wanted = self._wanted()
         differs = wanted != self._state.memory.budget
+        # Without any known capacity, nothing is expected to change, so the timer may end.
         if differs or self._reported:
             self._timer = self._pacer.call_later(CHECK_INTERVAL_S, self._check)
         if differs and self._proposed is None and self._state.level >= feature_levels.MEMORY_BUDGET:
@@ -77,15 +78,21 @@ class BudgetKeeper:
             elif peer.name == current.node:  # it is away, and has to fit when it returns
                 self._reported.setdefault(peer.name, current.max_bytes)
         members = self._replica.members
+        # Every node holds the whole state, and one that cannot would crash at each restart. A
+        # removed node no longer counts.
         sizes = [(size, name) for name, size in self._reported.items() if name in members]
         max_bytes, node = min(sizes, default=(0, ""))
         retention_bytes = 0
         if self._state.level >= feature_levels.RETENTION_BUDGET:
+            # A directory keeps fewer finished jobs, because it shares its machine with the
+            # application. The state refuses a value above the budget.
             retention_bytes = min(self._retention_bytes, max_bytes)
         return Budget(max_bytes, self._configured.queue_share_pct, node, retention_bytes)
 
     def _done(self, result: asyncio.Future[object]) -> None:
         error = result.exception()
+        # The result is of an earlier term. Its error was read above, so that asyncio does not log
+        # it.
         if self._proposed is not result:
             return
         self._proposed = None

@@ -31,6 +31,7 @@ def common_level(own_level: int, replica: Replica) -> int | None:
 
     Only the leader knows this.
     """
+    # An absent member may still run an old release, and could not rejoin after a raise.
     levels = [peer.level for peer in replica.peers()]
     reported = [level for level in levels if level is not None]
     return min([own_level, *reported]) if len(reported) == len(levels) else None
@@ -97,6 +98,7 @@ class FeatureLevelUpgrader:
         common = common_level(self._state.supported_level, self._replica)
         if common is not None and common > level and self._proposed is None:
             operation = RaiseLevel(level, common)
+            # A directory's node takes a backup first, because a raise cannot be undone.
             if self.before_raise is None or self._is_new():
                 self._proposed = self._propose(operation)
             else:
@@ -109,6 +111,8 @@ class FeatureLevelUpgrader:
         return not self._is_declined and await self._propose(raising)
 
     def _is_new(self) -> bool:
+        # A cluster of the first release has this level too, but it has jobs, and must serve at
+        # once.
         return self._state.level == FIRST_LEVEL and not self._state.counters.created
 
     def _serve_unless_raising(self) -> None:
@@ -116,6 +120,7 @@ class FeatureLevelUpgrader:
         serve = self._serve
         if serve is None or self._proposed is not None:
             return
+        # Otherwise the first requests to a new cluster would be refused for using later features.
         may_wait = self._is_new() and asyncio.get_running_loop().time() < self._wait_until_s
         if not (may_wait and _awaited(state, self._replica, FIRST_LEVEL + 1)):
             self._serve = None
@@ -137,6 +142,7 @@ def level_check(state: StateMachine, replica: Replica) -> Callable[[Operation], 
 
     def check(operation: Operation) -> LevelTooLow | None:
         level = state.level
+        # No operation needs more than this release supports, so the scan of its items is skipped.
         needed = level if level >= SUPPORTED_LEVEL else operation.required_level()
         if needed <= level:
             return None

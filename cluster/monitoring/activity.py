@@ -110,6 +110,7 @@ class LabelledSeries:
             if kind != EventKind.WITHDRAWN:  # planned, and then replaced by a pause or an update
                 counts[kind if family == _ATTEMPTS else state] += count
         name = f"{self._prefix}_{family}"
+        # Zeros are exported too, or Prometheus would not see the first failure as an increase.
         for number, outcome in _OUTCOMES[family].items():
             yield f'{name}{{outcome="{outcome}",{self._label}}} {counts[number]}\n'
 
@@ -138,12 +139,14 @@ class QueueActivity:
         An idle queue thus exports zeros, so that Prometheus sees its first event as an increase.
         """
         self._labelled = {name: each for name, each in self._labelled.items() if name in existing}
+        # One more than fits makes the shared series appear, with zeros too.
         for name in islice(names, LABELLED_QUEUES + 1):
             if name not in self._labelled:
                 self._admit(name)
 
     async def render(self) -> bytes:
         """Return the Prometheus text format."""
+        # The list is a copy, because rendering yields to the loop, where queues get labels.
         series = [*self._labelled.values(), *([self._other] if self._overflowed else [])]
         return await _render(_PREFIX, _FAMILIES, series)
 
@@ -175,6 +178,8 @@ class TaskActivity:
         """
         series = [*self._labelled.values(), *([self._other] if self._other else [])]
         text = await _render(_TASK_PREFIX, _TASK_FAMILIES, series)
+        # Labels are freed after the rendering, so that their last counts are exported. While some
+        # are free, an idle task keeps its counters.
         if len(self._labelled) >= LABELLED_TASKS:
             self._labelled = {
                 (queue, task): each

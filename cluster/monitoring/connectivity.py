@@ -49,6 +49,7 @@ class _Outages:
             _log.info("%s after %.1f s", message, now_s - self._lost_s)
         elif self._lost_s is not None and self._seen:
             self._unlogged += 1
+        # The first contact ends the patience of the start, so the next loss is logged at once.
         if not self._seen:
             self._next_warning_s = now_s
         self._seen = True
@@ -79,6 +80,7 @@ class ConnectivityMonitor:
         """Log what has changed since the last check."""
         now_s = self._clock()
         peers = self._replica.peers()
+        # The members may have changed. A new one gets the time to start that the first ones had.
         self._peers = {one.name: self._peers.get(one.name) or _Outages(now_s) for one in peers}
         for peer in peers:
             if peer.connected:
@@ -101,12 +103,14 @@ class ConnectivityMonitor:
 
     def _check_leader(self, now_s: float) -> None:
         replica = self._replica
+        # A node that is cut off still names its last leader for a while.
         leader = replica.leader if replica.quorum_seen else None
         if leader is None:
             previous = f"; the last one was node {self._leader}" if self._leader else ""
             self._leadership.lost(now_s, f"no leader{previous}")
             return
         logged = self._leadership.present(now_s, f"leader available again (node {leader})")
+        # A leader logs its own election, and the end of an outage has named the leader already.
         if leader != self._leader and not logged and replica.role != "leader":
             _log.info("following node %s in term %d", leader, replica.term)
         self._leader = leader

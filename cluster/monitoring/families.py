@@ -57,6 +57,7 @@ def _as_strings(key: object) -> list[str]:
     return [str(part) for part in (key if isinstance(key, tuple) else (key,))]
 
 
+# This has no `describe`, so the node's registry reads nothing from it before a scrape.
 class Families(Collector):
     """Collects the families that `read` yields."""
 
@@ -80,6 +81,7 @@ class BatchHistogram(Collector):
         assert list(bounds_s) == sorted(bounds_s)
         self._name = name
         self._text = text
+        # prometheus_client writes 1 as "1.0". A label that differs would be another series.
         self._labels = [str(float(bound)) for bound in bounds_s] + ["+Inf"]
         self._bounds_ms = [bound * 1000 for bound in bounds_s]
         self._counts = [0] * len(self._labels)
@@ -121,6 +123,7 @@ class BatchHistogram(Collector):
             counted = within
         self._counts[-1] += len(values_ms) - counted
 
+    # The registry calls this at registration, to check names without collecting.
     def describe(self) -> Iterable[Metric]:
         """The family without samples."""
         return [HistogramMetricFamily(self._name, self._text)]

@@ -26,18 +26,21 @@ def limit_families(
     leased = Counter[str]()
     blocked = Counter[str]()
     stopped = Counter[str]()
+    # Sorting gives every node the same labels, so that their samples can be combined.
     for place, name in enumerate(sorted(limits.definitions)):
         label = name if place < LABELLED_LIMITS else OTHER_LIMITS
         known = limits.definitions[name]
         leased[label] += limits.leased_of(name)
         blocked[label] += waiting.get(name, 0)
         stopped[label] += known.override.paused or known.held_until_ms > now_ms
+    # A job may name any limit, so undeclared names have no bound and share one label.
     for name in waiting.keys() - limits.definitions.keys():
         blocked[UNDECLARED] += waiting[name]
     text = f"Leased executions that use the limit{REPLICATED}"
     yield gauge("limit_leased_executions", text, leased, "limit")
     text = f"1 while the whole limit is paused or held{REPLICATED}"
     yield gauge("limit_stopped", text, stopped, "limit")
+    # Only the leader knows who waits. A follower's zeros would say that nobody does.
     if dispatcher is not None:
         text = (
             "Due executions that wait for the limit. "

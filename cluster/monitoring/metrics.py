@@ -105,6 +105,7 @@ class Metrics:
 
     def __init__(self, views: DerivedViews) -> None:
         self._views = views
+        # Several nodes may run in one process, where the global registry would refuse their names.
         self.registry = CollectorRegistry()
         self.commit = BatchHistogram(
             "timeball_commit_seconds",
@@ -153,6 +154,7 @@ class Metrics:
 
     async def scrape(self) -> bytes:
         """Return all metrics in the Prometheus text format. A part that fails is left out."""
+        # This may wait for the leader, so it does not hold the lock.
         await self._totals.confirm()
         async with self._scrape_lock:
             return await self._render(self._services)
@@ -171,6 +173,7 @@ class Metrics:
         with guard(METRICS):
             waits = await wait_families(services)
             parts.append(generate_latest(Families(lambda: waits)))
+        # A survey lasts over several scrapes, so one that has failed must be dropped.
         with guard(HEALTH, self._schedules.clear):
             await self._schedules.read(state, dispatcher, services.wall_clock_ms())
             parts.append(generate_latest(self._schedules))
@@ -286,6 +289,7 @@ class _TotalsCollector(Collector):
         """Check whether the node has caught up, unless the result is already clear."""
         consensus = self._replica
         behind = consensus.known_commit_index - consensus.applied_index
+        # Without a quorum, or far behind, the read would only delay the scrape until its deadline.
         if self._caught_up or not consensus.quorum_seen or behind > _ENTRIES_AWAITED:
             return
         # The commit index that a node knows is not enough: a new leader's own may be too low.

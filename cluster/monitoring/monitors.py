@@ -70,6 +70,7 @@ class LoopLagMonitor(_Monitor):
 
     def longest_s(self) -> float:
         """The longest stall that ended in the last `WINDOW_S` seconds, in seconds."""
+        # During a stall or after `stop`, no timer has removed the old seconds.
         if self._loop is not None:
             self._forget(int(self._loop.time()))
         return max((stall_s for _, stall_s in self._worst), default=0.0)
@@ -122,6 +123,8 @@ class ClockStepMonitor(_Monitor):
     def _check(self, loop: Loop) -> None:
         ahead_ms = self._measure(loop)
         step_ms = ahead_ms - self._ahead_ms
+        # Each check starts from the last, so slewing never adds up to a step. A stall moves both
+        # clocks alike, and a machine's sleep only the wall clock.
         self._ahead_ms = ahead_ms
         if abs(step_ms) >= STEP_MS:
             self._stepped(step_ms)

@@ -32,6 +32,7 @@ def member_metrics(services: Services) -> Iterator[Metric]:
     member_list = services.member_list
     peers = services.replica.peers()
     standings = {peer.name: peer.standing for peer in peers} | {member_list.name: replica.standing}
+    # A vote needs both an admitted disk and a promoted member (decision 0014).
     without_vote = [
         name
         for name, standing in standings.items()
@@ -222,14 +223,18 @@ def _job_metrics(state: StateMachine) -> Iterator[Metric]:
     yield gauge(
         "state_budget_used_ratio",
         "Fraction of the memory budget in use. New work is refused at 0.8 at the latest.",
+        # Without a budget, `limit` is only a huge stand-in.
         memory.used / memory.limit if memory.budget.max_bytes else 0.0,
     )
 
 
 def workflow_totals(state: StateMachine) -> Iterator[Metric]:
     """The counters of workflows."""
+    # These are not in `state_metrics`, because a node that replays its log would export lower
+    # totals. `metrics` adds them once it has caught up.
     workflows = state.workflows
     totals = {one.name.lower(): workflows.totals[one] for one in WorkflowState}
+    # The total for `running` counts the workflows that were created, and never falls.
     yield counter("workflows_created", "Workflows created", totals.pop("running"))
     yield counter(
         "workflows_ended",
@@ -327,6 +332,7 @@ def archive_metrics(archive: ArchiveService) -> Iterator[Metric]:
     feed = archive.feed
     degraded = status.state == "degraded"
     gaps = len(storage.summary.gaps)
+    # Records that were evicted for disk space may still be on a peer, like those of a gap.
     if storage.summary.evicted is not None:
         gaps += 1
     yield gauge("archive_degraded", "1 while the archive is slow, full or failing.", degraded)

@@ -73,7 +73,10 @@ class QueueMetrics(Collector):
             counts = self._state.queues.get(name)
             if counts is not None:
                 self._read_queue(counts, name if place < LABELLED_QUEUES else OTHER_QUEUES)
+                # A queue's cost grows with its distinct needs, since each is checked against the
+                # workers.
                 await self._spend(1 + len(counts.requirements) + len(counts.tasks))
+        # A queue may have settings but no jobs, so this is another list.
         for name in list(self._state.configured_names):
             configured = self._state.configured.get(name)
             if configured is not None:
@@ -107,6 +110,7 @@ class QueueMetrics(Collector):
             depths["waiting_claims"][label] += self._dispatcher.waiting_claims(name)
             unserved = self._dispatcher.waiting_for_worker(name) if counts.tasks else {}
             depths["unserved_executions"][label] += sum(unserved.values())
+            # `waiting_for_worker` leaves declined executions out, so none is counted twice.
             depths["unserved_executions"][label] += sum(self._dispatcher.declined(name).values())
             due_ms = self._dispatcher.oldest_due_ms(name)
             if due_ms is not None:
@@ -135,6 +139,7 @@ class QueueMetrics(Collector):
                 "store_failing_workers",
                 "Workers that cannot use their object store, by store, "
                 f"for up to {LABELLED_STORES} stores{LEADER}",
+                # A worker has an entry for each of its queues.
                 {store: len({entry.worker for entry in entries}) for store, entries in stores},
                 "store",
             )

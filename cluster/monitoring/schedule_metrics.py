@@ -57,12 +57,16 @@ class ScheduleMetrics(Collector):
 
     def clear(self) -> None:
         """Drop the surveys."""
+        # They are one object at first, so that a new leader reports its first pass while it runs.
         self._running = self._shown = _Survey()
 
     async def read(self, state: StateMachine, dispatcher: Dispatcher | None, now_ms: int) -> None:
         """Continue the survey. `dispatcher` is None on a node that does not serve."""
+        # A survey yields to the loop, and two readers would count the same jobs.
         async with self._lock:
             self._leading = dispatcher is not None
+            # A follower knows no workers, and could not tell blocked from late. An old survey must
+            # not return with a later term.
             if dispatcher is None:
                 self.clear()
                 return

@@ -23,12 +23,15 @@ async def wait_families(services: Services) -> list[Metric]:
     stuck = defaultdict[tuple[str, str], float](float)
     backlog = defaultdict[str, float](float)
     yielded_at = 0
+    # The list is a copy, because queues come and go while this yields to the loop.
     for place, name in enumerate([*services.state.queue_names, *diagnosis.queues_without_jobs()]):
         label = name if place < LABELLED_QUEUES else OTHER_QUEUES
+        # Every queue has a sample, so that a graph shows zero instead of a gap.
         backlog.setdefault(label, 0)
         for delay in diagnosis.of_queue(name):
             key = (label, delay.cause.label)
             age_s = delay.waited_ms / 1000
+            # A wait that an operator has asked for is in neither metric, until it counts as stuck.
             if delay.is_stuck:
                 stuck[key] = max(stuck[key], age_s)
             elif delay.is_backlog:
@@ -44,6 +47,7 @@ async def wait_families(services: Services) -> list[Metric]:
             stuck,
             ("queue", "cause"),
         ),
+        # The alert rules join with this, so that they need no copy of the severities and remedies.
         gauge(
             "stuck_cause_info",
             f"1 for each cause of stuck jobs, with its severity and remedy as labels{LEADER}",

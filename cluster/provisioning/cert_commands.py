@@ -49,6 +49,7 @@ def _cluster(config: Path, ca_key: Path | None) -> Iterator[tuple[Settings, Path
         settings = load_settings(config)
         if settings.tls is None:
             raise ConfigError(config, "tls", 'add a [tls] table; mode = "accept" keeps plain peers')
+        # A rotation changes one file, and would leave the other nodes without the new CA.
         if "{node}" in settings.tls.ca_file:
             raise ConfigError(
                 config, "tls.ca_file", "remove {node}: all nodes must share one CA file"
@@ -87,8 +88,10 @@ def issue(config: Path, names: list[str], hosts: list[str], days: int, ca_key: P
         names = list(dict.fromkeys(names or [node.name for node in settings.nodes]))
         files: list[File] = []
         for name in names:
+            # Names from an earlier `--host`, such as a load balancer's, are stored nowhere else.
             kept = current_hosts(settings.tls_files(name).cert_file)
             files += authority.node_files(settings, name, [*kept, *hosts], days)
+        # A certificate names its node, and peers refuse it from any other (decision 0029).
         if len({path for path, _, _ in files}) < len(files):
             raise ConfigError(
                 config, "tls", "the nodes would share a file; put {node} in cert_file and key_file"
@@ -118,6 +121,7 @@ def add_ca(config: Path, ca_key: Path | None) -> None:
         bundle = pem.certificates_pem([*trusted, authority.certificate])
         files = [(ca_file, bundle, pem.PUBLIC_MODE)]
         if key_file.exists():
+            # A second rotation would overwrite the key of a CA that nodes may still depend on.
             if _previous(key_file).exists():
                 raise CertificateError(
                     f"{_previous(key_file)} exists, so a rotation is in progress; finish it with "
@@ -141,6 +145,7 @@ def prune_ca(config: Path, ca_key: Path | None) -> None:
     """
     with _cluster(config, ca_key) as (settings, ca_file, key_file):
         current = Authority.load(ca_file, key_file).certificate
+        # Without its CA in the bundle, the other nodes and all clients would refuse such a node.
         for node in settings.nodes:
             cert_file = settings.tls_files(node.name).cert_file
             if not is_issued_by(pem.read_certificates(cert_file)[0], current):

@@ -25,6 +25,7 @@ def config() -> None:
     """Work with a cluster's configuration file."""
 
 
+# The client's commands reach this hidden one by entry point, as they must not import the server.
 config.add_command(set_members)
 
 
@@ -65,6 +66,7 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
     click.echo(f"{path} is valid")
     for label, text in _summary(settings):
         click.echo(f"  {label:<9} {text}")
+    # With `--node`, that node's certificate was checked above, and the others may be elsewhere.
     warnings = [*settings.warnings, *(_certificate_problems(settings) if node is None else ())]
     if keys_error is not None:  # this may not be a node's machine
         warnings.append(f"{keys_error.field}: {keys_error.detail}")
@@ -79,9 +81,11 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
 def _check_node(settings: Settings, name: str) -> None:
     settings.node(name)
     if settings.tls is not None:
+        # This loads the files as a starting node does, and raises if they are unusable.
         NodeTls(settings, name)
     directory = settings.data_dir(name)
     # A node creates its directory, so the nearest existing one decides.
+    # Before Python 3.14, `Path.exists` raises below a directory that this user may not enter.
     existing = next(filter(os.path.exists, (directory, *directory.parents)))
     if not existing.is_dir():
         raise ConfigError(settings.path, "process.data_dir", f"{existing} is not a directory")

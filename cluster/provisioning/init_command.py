@@ -105,6 +105,8 @@ def init(
             hosts=hosts,
         )
     except ConfigError as error:
+        # The error names a key of a file that the user has not written, so it is given as an
+        # option.
         option = _OPTION_OF_KEY.get(re.split(r"\W", error.field)[0])
         raise click.BadParameter(error.detail, param_hint=option) from error
     except FileExistsError as error:
@@ -200,6 +202,7 @@ def create_cluster_directory(
     """
     admin_key = generate_key()
     text = _config_text(name, nodes, base_port, data_dir, admin_key=admin_key)
+    # The node's own parser checks the arguments, before any file is written.
     settings = parse_settings(text, directory / CONFIG_FILE)
     # The configuration comes last: even after a kill, a directory that has it is complete.
     _create_all(
@@ -219,6 +222,7 @@ def _config_text(
         "# Every node uses this file. It holds no secret. Paths are relative to it.",
         f"name = {quoted(name)}",
     ]
+    # Nodes on different hosts share their ports. DNS names ignore case.
     on_host: Counter[str] = Counter()
     for node, host in nodes:
         http = Address(host, base_port + on_host[host.lower()])
@@ -252,6 +256,8 @@ sha256 = "{key_digest(admin_key).hex()}"
 
 def _create_all(files: Sequence[File]) -> None:
     """Create new files and their directories, and remove them all again on any failure."""
+    # In reverse, the error names the configuration if that exists. `lexists` also sees a broken
+    # link, which `O_EXCL` would refuse.
     for path, _, _ in reversed(files):
         if os.path.lexists(path):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
@@ -261,6 +267,7 @@ def _create_all(files: Sequence[File]) -> None:
                 if not parent.exists():
                     parent.mkdir(0o755)
                     undo.callback(parent.rmdir)
+            # The mode is set at creation, so that a key is never readable by others.
             descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
             with open(descriptor, "wb") as file:
                 undo.callback(path.unlink)

@@ -54,6 +54,7 @@ def prepare_files(
     # After an interrupted move of the only node, the file has none of the cluster's addresses.
     resumed = [planned] == membership.members and [one.name for one in before.nodes] == [*members]
     _check_same_cluster(before, membership, by_address=not resumed)
+    # The file is replaced by a rename beside its real path, so the directory decides.
     if not os.access(path.resolve().parent, os.W_OK):
         raise ConfigError(path, "", "this user cannot write to its directory")
     if planned is not None:
@@ -63,6 +64,7 @@ def prepare_files(
     try:
         _, after = with_members(_read(path), before, membership.cluster_id, members)
     except ConfigError as error:
+        # A single node on loopback needs no secret. It reads a new one only when it starts.
         if error.field != "secret":
             raise
         detail = f"{error.detail}; then restart the running node, and repeat this command"
@@ -80,6 +82,7 @@ def update_config(path: Path, membership: Membership, node: str | None = None) -
     members = _addresses(membership.members)
     text, after = with_members(old_text, load_settings(path), membership.cluster_id, members)
     if text != old_text:
+        # The file keeps its present mode. This one applies only to a new file.
         pem.replace_files([(path, text.encode(), pem.PRIVATE_MODE)])
     if node is None:
         return ""
@@ -134,6 +137,7 @@ def _check_reachable(members: Mapping[str, Addresses], node: str, *, is_new: boo
             "machine cannot reach it. First give it its machine's DNS name or IP address, with "
             f"`timeball cluster move {local[0]} --raft HOST:{raft.port} --http HOST:{http.port}`"
         )
+    # If all other nodes share one machine, the new one may be on it too.
     machines = {raft.host for raft, _ in others.values() if not raft.is_loopback}
     if len(machines) > 1 and any(address.is_loopback for address in members[node]):
         raise click.UsageError(
@@ -179,6 +183,7 @@ def _provide_certificate(
             detail = "the nodes would share a file; put {node} in cert_file and key_file"
             raise ConfigError(settings.path, "tls", detail)
     authority = Authority.load(files.ca_file, key_file)
+    # The certificate of a removed node may name another machine, so its hosts are not kept.
     inherited = kept if kept and not renew else _shared_hosts(settings, node)
     pem.replace_files(authority.node_files(settings, node, [*inherited, *hosts]))
     warn_if_exposed(settings.tls_files(node).key_file)
@@ -199,6 +204,7 @@ def _start_steps(settings: Settings, node: str, text: str) -> str:
     if own.raft.is_loopback:
         return f"  timeball server --config {quote(str(settings.path))} --node {node}"
     files = list(dict.fromkeys(_needed_files(settings, node)))
+    # Only these keep their paths relative to the configuration when they are unpacked.
     inside = [file for file in files if file.is_relative_to(directory) and ".." not in file.parts]
     names = [file.relative_to(directory).as_posix() for file in inside]
     lines = [

@@ -16,6 +16,8 @@ from timeball.cluster.server.command_errors import CommandFailed
 from timeball.cluster.server.exit_codes import EXIT_CONFIG
 from timeball.cluster.tls.pem import CertificateError
 
+# A name has at most 253 characters. Its last label is no number, so a mistyped IP address does not
+# pass. Certificates hold only ASCII names.
 _DNS_NAME = re.compile(r"(?!.{254})([\w-]{1,63}\.)*(?!\d+\.?\Z)[\w-]{1,63}\.?", re.ASCII)
 
 
@@ -27,6 +29,7 @@ def reporting_file_errors() -> Iterator[None]:
     except (ConfigError, CertificateError) as error:
         raise CommandFailed(str(error), EXIT_CONFIG) from error
     except OSError as error:
+        # The loaders report a failed read as one of the errors above, so this is taken for a write.
         raise CommandFailed(
             f"cannot write {error.filename or 'a file'}: {error.strerror}", EXIT_CONFIG
         ) from error
@@ -44,6 +47,7 @@ def parse_host(text: str) -> str:
             f"{text!r} is not a DNS name or an IP address; give the host alone, in ASCII, "
             "without a scheme, port or wildcard"
         ) from None
+    # The host goes into certificates, and is what other nodes and clients dial.
     if address.is_unspecified:
         raise click.BadParameter(f"{text!r} means all interfaces; give an address to connect to")
     return str(address)
@@ -62,5 +66,6 @@ extra_hosts = click.option(
 
 def warn_if_exposed(key_file: Path) -> None:
     """Warn if other users can read a key that was just written."""
+    # The mode does not settle it: Windows ignores it, and a replaced file keeps its old one.
     if warning := users.exposure_warning(key_file):
         click.echo(f"Warning: {warning}", err=True)

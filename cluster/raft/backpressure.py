@@ -42,6 +42,7 @@ class DrainRate:
 
     def too_slow_for(self, waiting_slots: int, now: float) -> bool:
         """Return whether a recent estimate says this backlog takes longer than `max_wait_s`."""
+        # An old estimate must expire, because only a backlog renews it, and this refuses backlogs.
         return (
             waiting_slots > self.slots_per_s * self._max_wait_s
             and now - self._measured_at < self._valid_for_s
@@ -70,6 +71,7 @@ class DrainRate:
                     return
                 self.slots_per_s += (rate - self.slots_per_s) * (_RATE_SMOOTHING if known else 1)
                 self._measured_at = now
+        # Entries that are applied within one tick of the clock are measured together.
         if now > self._applied_at:
             self._applied_at = now
             self._drained = 0
@@ -96,6 +98,7 @@ class EntrySizer:
     @property
     def extra_slots(self) -> int:
         """The slots beyond the capacity that only work in progress and sources may use."""
+        # An item's id has room for only `MAX_ENTRY_WEIGHT` positions in its entry.
         return min(
             self._catch_up_slots, _CATCH_UP_FACTOR * self.slots, MAX_ENTRY_WEIGHT - self.slots
         )

@@ -12,6 +12,7 @@ MAX_ENTRY_WEIGHT = 4096
 MIN_SECRET_BYTES = 16
 
 ELECTION_MIN_S = 0.4
+# A leader relies on this: if a majority has responded within it, no other leader can exist yet.
 BROKEN_LINK_MIN_S = 0.08
 """No member runs for election sooner after it has heard its leader, whatever its settings."""
 MAX_PING_INTERVAL_S = 0.75
@@ -193,9 +194,11 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
             _require(bool(value) and (isinstance(value, str) or value > 0), f"{name} must be > 0")
         _require(len(self.cluster) <= 64, "cluster must be at most 64 characters")
         _require(self.tick_s <= self.heartbeat_s, "tick_s must not exceed heartbeat_s")
+        # One or two late heartbeats must not start an election.
         _require(
             self.heartbeat_s * 3 <= self.election_min_s, "election_min_s must be >= 3 x heartbeat_s"
         )
+        # Without a random spread, candidates would split the votes again and again.
         _require(
             self.election_min_s < self.election_max_s, "election_max_s must exceed election_min_s"
         )
@@ -204,10 +207,12 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
             "broken_link_min_s < broken_link_max_s <= election_max_s must hold",
         )
         _require(
+            # A leader must not give up while its followers still wait for it.
             self.leader_fallback_s >= self.election_max_s,
             "leader_fallback_s must be at least election_max_s",
         )
         _require(
+            # A message may exceed `max_append_bytes` by one entry, and has a header too.
             self.max_frame_bytes
             >= max(self.max_entry_bytes + self.max_append_bytes, self.snapshot_chunk_bytes) + 65536,
             "max_frame_bytes must hold max_entry_bytes + max_append_bytes and a snapshot chunk",
@@ -272,4 +277,5 @@ class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
         for name in self.__struct_fields__:
             minimum = 0 if name in ("spacing_s", "catch_up_weight") else 1e-9
             _require(getattr(self, name) >= minimum, f"{name} must be > 0")
+        # New work must be refused before the queued proposals begin to run out of time.
         _require(self.max_wait_s < self.deadline_s, "max_wait_s must be less than deadline_s")

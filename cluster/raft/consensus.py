@@ -180,6 +180,8 @@ class Consensus:
         except BaseException:
             self._storage.close()
             raise
+        # A derived id depends on the members in the file, which may have changed. The stored one
+        # wins.
         self.cluster_id = self._storage.metadata.cluster_id
         if isinstance(self._network, TcpNetwork):
             self._network.cluster_id = self.cluster_id
@@ -228,6 +230,7 @@ class Consensus:
         engine = self._engine
         if engine is None or not self._started:
             return
+        # This comes first, because a transfer needs the ticks and the network.
         await self._hand_over(engine)
         self._started = False
         if self._ticker is not None:
@@ -246,6 +249,7 @@ class Consensus:
         """Transfer leadership to a caught-up follower, within `transfer_timeout_s`."""
         if engine.leadership is None or len(engine.members.voters) == 1:
             return
+        # The leader appends no change of the members from now on.
         engine.handing_over = True
         deadline = self._clock() + self._settings.transfer_timeout_s
         asked = False
@@ -280,6 +284,7 @@ class Consensus:
     def append(self, entry: bytes) -> int:
         if not entry or len(entry) > self._settings.max_entry_bytes:
             raise ValueError(f"an entry has 1 to {self._settings.max_entry_bytes} bytes")
+        # The engine recognizes a change by this prefix alone. No MessagePack value starts with it.
         if entry.startswith(MEMBERS_PREFIX):
             raise ValueError("an entry must not start like a change of the members")
         if not self._started:
@@ -291,6 +296,7 @@ class Consensus:
         return self._members if self._engine is None else self._engine.member_tracker.newest
 
     def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:
+        # A single node on loopback may run without either, which is safe only while it is alone.
         if isinstance(self._network, TcpNetwork) and not self._network.can_authenticate:
             reason = "nodes cannot authenticate each other: configure [tls] or a cluster secret"
             refused: asyncio.Future[Members] = asyncio.get_running_loop().create_future()
@@ -299,6 +305,7 @@ class Consensus:
         return self._running.changes.add(name, raft, http)
 
     def remove_member(self, name: str) -> asyncio.Future[Members]:
+        # A removal is dated, so that peers can refuse that name's earlier certificates.
         now_ms = (lambda: 0) if self._clocks is None else self._clocks.guarded.now_ms
         return self._running.changes.remove(name, now_ms)
 
@@ -324,6 +331,8 @@ class Consensus:
     @property
     def connections(self) -> int:
         """How often a peer has connected. Each restart of one raises it."""
+        # The archive watches it, since a peer that returns may have records that were given up as
+        # lost.
         return self._running.membership.connections
 
     def send_aside(self, peer: str, data: bytes) -> None:
@@ -367,6 +376,7 @@ class Consensus:
     def halted(self) -> str | None:
         """The reason why the node has halted, or None."""
         reason = self._running.halted
+        # The engine also halts at an orderly stop, which is no fault.
         return None if reason == STOPPED else reason
 
     @property
@@ -396,6 +406,7 @@ class Consensus:
                 match_index = progress.match
                 age = now - progress.last_response
                 share = progress.snapshot_share
+                # A peer that is away may return with an older release, so it must block a raise.
                 level = progress.level if engine.connected(peer) else None
                 if not member.votes:
                     waiting_for = engine.changes.promotion_obstacle(engine.leadership, member)
@@ -425,6 +436,7 @@ class Consensus:
     @property
     def founding_id(self) -> str:
         metadata = self._storage.metadata
+        # A blank disk may yet join any cluster, or start one.
         return "" if metadata.standing == "blank" else founding_id(metadata.founders)
 
     @property

@@ -63,6 +63,8 @@ class ClaimRequest:
         self.offer: Final[object] = offered if tasks is None else (offered, tasks)
         """Equal for claims that can take the same executions."""
 
+    # The dispatcher uses it to add what the leader derives: the tags of apps and of declines, and
+    # the task names of a version.
     def offering(self, offered: frozenset[str], tasks: Tasks) -> ClaimRequest:
         """Return a copy with other tags and tasks."""
         return ClaimRequest(
@@ -80,6 +82,8 @@ class ClaimRequest:
 
     def share_of(self, count: int, workers: int) -> int:
         """Return how many of `count` executions to take, if this many workers wait for them."""
+        # A prefetching worker asks for more than it can start. Without an equal division, it would
+        # buffer a whole burst while the others idle (decision 0028).
         return max(self.share, -(-count // workers)) if self.share and workers > 1 else count
 
 
@@ -108,6 +112,8 @@ class Waiter:
         self.listeners: list[Listener] = []
         self.in_line = False
         """Whether the claim waits for work. Otherwise it is bound or answered."""
+        # An offer is computed when its claim arrives. After a drain or a decline, an empty response
+        # makes the worker claim again, with a new one.
         self.is_outdated = False
         """Its offer has changed while it was bound, so it must not wait again."""
         self.early: list[Lease] | None = None

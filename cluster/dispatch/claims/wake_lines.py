@@ -44,6 +44,8 @@ class WakeLines:
         """Put a lane in line that has just begun to wait."""
         assert lane.head is not None
         head = lane.head.execution
+        # These change whether a head may start, or how soon. In one line, a first lane that must
+        # wait would hide one that need not, such as that of the key's own holder.
         rights = key_right(head), head.job.options.hold_key, is_resumption(head), lane.is_urgent
         # Partition keys that share a concurrency key take turns, unless `hold_key` orders the jobs.
         is_shared = source is lane.key_gate and lane.has_partition
@@ -55,6 +57,8 @@ class WakeLines:
             line = lines[kind] = _Line(source, kind, lane.gates, takes_turns)
         else:
             line.common = [gate for gate in line.common if gate in lane.gates]
+            # The new lane may rank before the awake ones, or avoid the gate at which they wait. So
+            # they no longer count against the capacity.
             line.awake.clear()
         line.lanes.add(lane, source)
         self._waiting[lane] = line
@@ -74,6 +78,8 @@ class WakeLines:
         """Return the first lane of each line that fits beside those that are awake."""
         woken: list[Lane] = []
         for line in self.by_source[source].values():
+            # The caller takes a woken lane out of the line, so the next call sees the one behind
+            # it.
             lane = line.lanes.first(source)
             assert lane.head is not None
             if len(line.awake) < capacity(lane.head.execution):

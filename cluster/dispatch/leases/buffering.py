@@ -30,6 +30,7 @@ def start_within_ms(state: StateMachine, queue: str, leases: list[Lease]) -> int
     configured = state.configured.get(queue)
     limits = state.limits
     rate = None if configured is None else configured.settings.rate_limit
+    # Of a queue's limits, only the rate depends on when a job starts. Concurrency counts leases.
     within_ms = None if rate is None else delivery_ms(rate)
     limited = leases if limits.shares else ()  # without named limits, no lease has a share
     for lease in limited:
@@ -49,6 +50,7 @@ def expires_in_ms(leases: list[Lease], clock_ms: Callable[[], int]) -> tuple[int
         if _start_before_ms(lease.execution) != NEVER_MS:
             now_ms = clock_ms()
             times = [_start_before_ms(one.execution) for one in leases]
+            # These are durations, because the worker's clock may differ from the leader's.
             return tuple([None if at_ms == NEVER_MS else max(at_ms - now_ms, 0) for at_ms in times])
     return ()
 
@@ -60,6 +62,8 @@ def _start_before_ms(execution: Execution) -> int:
 
 def is_recalled(state: StateMachine, execution: Execution, now_ms: int) -> bool:
     """Return whether a lease that has not started is stopped by its expiry, a pause or a hold."""
+    # The dispatcher tells a worker in a heartbeat's response, which then releases the lease.
+    # `NEVER_MS` is lower than any real time.
     if NEVER_MS < _start_before_ms(execution) <= now_ms:
         return True
     share = state.limits.shares.get(execution.token)

@@ -76,6 +76,8 @@ class ProgressReports:
         progress = self._latest.get(name)
         if progress is None:
             return False
+        # A report that equals the state is still needed while a write is in flight: that write may
+        # replace the state's value with another.
         execution = self._holder(name)
         if execution is not None and (
             execution.latest.progress != progress or name in self._in_flight
@@ -85,6 +87,7 @@ class ProgressReports:
         return False
 
     def _operation(self, names: Sequence[LeaseId]) -> ReportProgress:
+        # The value is read only now, so a retry of a failed write carries the latest report.
         self._in_flight.update(names)
         return ReportProgress([(*name, self._latest[name]) for name in names])
 
@@ -101,4 +104,5 @@ class ProgressReports:
 
     def _weigh(self, name: LeaseId) -> int:
         """Return a report's weight in standard items."""
+        # The batcher bounds an operation by weight, and a report may be far larger than an item.
         return 1 + len(self._latest[name]) // BYTES_PER_ITEM

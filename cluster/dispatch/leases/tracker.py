@@ -252,6 +252,7 @@ class LeaseTracker:
             execution, token, execution.attempts_used, lease_ms, limit_ms, deadline_ms
         )
         lease.awaits_start = awaits_start
+        # Before the only node restarted, it may have promised the worker this time.
         if self.extension.until_ms > deadline_ms:
             self.extension.apply(lease)
         self._schedule_check(lease)
@@ -297,9 +298,12 @@ class LeaseTracker:
             return Heartbeat("lost")
         now_ms = self._timers.monotonic_ms()
         self._excuse_freeze(now_ms)
+        # A new leader takes leases over in steps, so this one may not be tracked yet.
         lease = self.track(execution, now_ms, self._state.log_time_ms)
         if lease.ending or lease.deadline_ms <= now_ms:
             return Heartbeat("lost")  # its end has already been proposed
+        # The worker enforces the timeout itself, and reports when its handler has stopped. Ending
+        # the lease earlier would let the retry run beside that handler.
         if reports_timeout:
             lease.limit_ms = None
             lease.awaits_start = False
@@ -307,6 +311,8 @@ class LeaseTracker:
         lease.extend(now_ms)
         if self.extension.until_ms > lease.deadline_ms:
             self.extension.on_heartbeat(lease)
+        # Heartbeats stay out of the log, but a start must survive this leader: a reserved last
+        # attempt that never started is not counted (decision 0028).
         starts = not (buffered and is_unstarted_reservation(execution))
         if starts and execution.state is ExecutionState.LEASED and not lease.start_proposed:
             lease.start_proposed = True
@@ -337,8 +343,11 @@ class LeaseTracker:
         if forward_id in others:
             others.remove(forward_id)
         lease.responses = tuple(others)
+        # Releasing a lease that a worker has would let a second worker run the job beside it.
         may_have_arrived = lease.answers > 0 or token <= self._last_inherited_token
         if not (may_have_arrived or lease.is_started or lease.ending):
+            # The state then refunds the lease's cost at rate limits, and undoes the pin that it
+            # set.
             lease.unstarted = True
             self._release_unused(lease)
 
@@ -355,6 +364,7 @@ class LeaseTracker:
 
     def _build_release(self, leases: Sequence[Lease]) -> Release:
         holds = [lease.name() for lease in leases]
+        # Nodes of earlier releases do not know the second field.
         if self._state.level < feature_levels.UNUSED_LEASES:
             return Release(holds)
         return Release(holds, [lease.token for lease in leases if lease.unstarted])
@@ -438,6 +448,7 @@ class LeaseTracker:
         return self._live.get(lease.execution) is lease
 
     def _expire(self, leases: Sequence[Lease]) -> Expire:
+        # The last field says that the attempt has timed out, rather than lost its heartbeats.
         return Expire(
             [
                 (*lease.name(), lease.limit_ms is not None and lease.deadline_ms >= lease.limit_ms)

@@ -96,6 +96,7 @@ def plan(
         return None
     step = _Step(job, recurrence, present_ms, limit)
     old_ms = present_ms - grace_ms
+    # An edit or a pause may have withdrawn the run of `immediately`, whose time no rule names.
     immediate_ms = owed_immediate_ms(job, recurrence)
     if immediate_ms and first_time(recurrence.timetable, immediate_ms) == immediate_ms:
         return step.immediate(immediate_ms, old_ms)
@@ -139,11 +140,14 @@ def _shifted_by_zone(job: Job, recurrence: Recurrence) -> int:
     timetable = recurrence.timetable
     executions = job.executions
     assert isinstance(executions, Runs)
+    # A position that has passed, or the time of an immediate run, need not be one that a rule
+    # names.
     if not recurrence.has_zone or at_ms <= max(recurrence.passed_ms, job.created_ms):
         return 0
     try:
         next_ms: int = _shared_first_after(timetable, at_ms) or 0
         shift_ms = next_ms - at_ms
+        # Only a few hours, in whole quarters, can be a change of a zone's offset.
         if not 0 < shift_ms <= _MAX_ZONE_SHIFT_MS or shift_ms % _ZONE_STEP_MS:
             return 0
         is_nearest = _shared_first_after(timetable, at_ms - shift_ms - 1) == next_ms
@@ -195,6 +199,7 @@ def weight(job: Job, step: Advance | None) -> int:
     parts = len(timetable.rules) + len(timetable.exclusions)
     if step is not None and not (step.outcomes or step.caught_up) and (step.nominals or step.ended):
         return parts
+    # Any other step may have counted or enumerated many times, even one that returned None.
     return 100 if parts == 1 else 300 + parts
 
 
@@ -252,6 +257,7 @@ class _Step:
     def immediate(self, nominal_ms: int, old_ms: int) -> Advance:
         """Plan the immediate run again, unless a pause or the catch-up rule leaves it out."""
         fate: OccurrenceOutcome | None = None
+        # With `after_end` the run is never dropped, because only its end plans the next one.
         if not self._recurrence.after_end:
             if nominal_ms <= self._recurrence.skip_to_ms:
                 fate = OccurrenceOutcome(nominal_ms, nominal_ms, 1, OutcomeKind.SKIPPED, PAUSED)
@@ -277,6 +283,7 @@ class _Step:
 
     def each(self, following_ms: int) -> Advance:
         """Plan a run for each time up to now, and for the next future time."""
+        # This is the usual step, so it avoids a walk of the timetable.
         if following_ms > self._present_ms:
             job = self._job
             return Advance(job.id, job.version, self._at_ms, (following_ms,), following_ms)
@@ -294,6 +301,7 @@ class _Step:
         withdrawn = decision.pending
         if not decision.whole:
             return self._advance(_Made((), decision.cut_ms), outcomes, withdrawn)
+        # A planned occurrence that stays is a catch-up run too, and is charged to the budget.
         kept = 1 if pending and withdrawn is None else 0
         if room < kept:
             return None
@@ -302,6 +310,7 @@ class _Step:
             left += 1  # a withdrawn occurrence no longer counts as one of the schedule's runs
         position_ms = max([self._at_ms, *[fate.last_ms for fate in outcomes]])
         made = self._make(decision.cut_ms, position_ms, left, room - kept)
+        # The budget allows no progress. With None, the planner lets the job wait for more.
         if not made.ended and (made.planned_ms <= self._at_ms or not (made.nominals or kept)):
             return None
         past = sum(1 for nominal_ms in made.nominals if nominal_ms <= self._present_ms)
@@ -321,6 +330,7 @@ class _Step:
         if is_simple(timetable):
             times = CountedTimes(timetable, at_ms, present_ms)
         else:
+            # These times cannot be counted by arithmetic, and listing them blocks the event loop.
             keep = min(keep, MAX_WALKED)
             old, reached_ms = walk_far(timetable, at_ms, old_ms - 1, MAX_WALKED + keep + 1)
             if reached_ms >= old_ms - 1:

@@ -15,8 +15,12 @@ class JobLine:
 
     def __init__(self) -> None:
         self.priorities: dict[Job, int] = {}
+        # The diagnosis reads it, to report for each queue how many jobs wait for catch-up budget.
         self.by_queue: dict[str, OrderedDict[Job, None]] = {}
+        # An edit may also move a job to another queue before it is discarded.
         self._queues: dict[Job, str] = {}
+        # A plain dict takes ever longer to find its first key while keys are deleted from its
+        # front.
         self._lines: list[OrderedDict[Job, None]] = [OrderedDict() for _ in range(PRIORITIES)]
 
     def add(self, job: Job) -> None:

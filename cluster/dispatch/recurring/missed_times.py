@@ -32,6 +32,8 @@ class CountedTimes:
             return self._to_ms
         timetable = self._timetable
         to_ms = self._to_ms
+        # An outage may span millions of times, so the cut is found by counting, without listing
+        # them.
         width_ms = 1_024
         while count_between(timetable, to_ms - width_ms, to_ms) <= keep:
             width_ms *= 2
@@ -56,6 +58,7 @@ class CountedTimes:
         first_ms = first_after(self._timetable, after_ms)
         assert first_ms is not None
         (last_ms,) = last_times(self._timetable, after_ms, to_ms, 1)
+        # One range stands for them all, so that the log entry does not grow with the outage.
         return OccurrenceOutcome(first_ms, last_ms, count, kind, reason)
 
 
@@ -71,6 +74,7 @@ class WalkedTimes:
         """Return the timestamp after which the newest `keep` times lie."""
         if keep >= self.count:
             return self._after_ms
+        # Ranges exclude their start, so the cut is the newest time that is not kept.
         return self._times[self.count - keep - 1]
 
     def fate(

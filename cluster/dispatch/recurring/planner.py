@@ -143,6 +143,8 @@ class Planner:
 
     def step(self, now_ms: int) -> None:
         """Plan some due jobs, then waiting jobs as far as the budget allows."""
+        # A long gap means a new leader, a freeze or a step of the clock. Only what came due before
+        # it can count as missed; see `catchup`.
         if not 0 <= now_ms - self._ticked_ms <= self._grace_ms:
             self._awake_since_ms = now_ms
         self._ticked_ms = now_ms
@@ -194,6 +196,7 @@ class Planner:
                 room -= advance.caught_up
             elif job not in self._steps:  # or it is being parked
                 self.waiting.add(job)
+                # The budget is short, so no further waiting job is planned in vain in this tick.
                 room = 0
         self._more = bool(self.waiting.priorities) and room > 0
         if self.waiting.priorities and not self._more:
@@ -216,6 +219,7 @@ class Planner:
 
     def _free_budget(self, now_ms: int) -> int:
         """Return how many more catch-up runs may be proposed."""
+        # The state spends the budget only when it applies a step, and refuses one that exceeds it.
         return max(self._state.catch_up_budget(now_ms) - self._reserved, 0)
 
     def _wait_for_budget(self) -> None:
@@ -230,6 +234,7 @@ class Planner:
     def _adjust(self, job: Job, now_ms: int) -> bool:
         """Propose what has to precede a job's next step. Return whether anything does."""
         adjustment = catchup.adjustment(job, now_ms)
+        # Nodes of earlier releases would halt at `AdjustTimetables`.
         if adjustment is None or self._state.level < feature_levels.ZONE_CHANGES:
             return False
         if job not in self._steps:
@@ -282,6 +287,7 @@ class Planner:
             if job is None or self._steps.get(job) is not advance:
                 continue  # the log advanced it, and `moved` was notified
             self.moved(job)
+            # Planning it again would give the same invalid step, for ever.
             if verdict is AdvanceResult.INVALID and isinstance(advance, Advance):
                 self._park(job, f"advancing the schedule to {advance.planned_ms} was rejected")
             elif verdict is AdvanceResult.NO_BUDGET:
@@ -294,6 +300,8 @@ class Planner:
 
     def _parked(self, parkings: Sequence[_Parking], _verdicts: Sequence[object]) -> None:
         for parking in parkings:
+            # An applied parking has called `moved`. So the state refused this one, as after an
+            # edit.
             if self._may_park(parking):
                 self.moved(parking.job)
                 self._due.append(parking.job)

@@ -44,6 +44,8 @@ class PostponedSteps:
         With another unfinished run, the overlap rule needs the step at once.
         """
         recurrence = job.recurrence
+        # A step may wait only for part of the grace period, so that its run does not count as
+        # missed.
         if not (
             (len(self.steps) > 0 or still_due >= self._burst)
             and recurrence is not None
@@ -54,6 +56,7 @@ class PostponedSteps:
         ):
             return False
         if not self.steps:
+            # The wait counts from the due time, as the grace period does.
             self._since_ms = job.next_advance_ms
             self._reviewed_ms = now_ms
             self._claimed = self._state.counters.claimed
@@ -67,6 +70,7 @@ class PostponedSteps:
 
     def review(self, now_ms: int, *, is_planning: bool) -> None:
         """Release the steps if the burst has been delivered, or they have waited long enough."""
+        # A negative age means that the wall clock was set back, which must not prolong the wait.
         if self.are_released or not self.steps or 0 <= now_ms - self._reviewed_ms < _REVIEW_MS:
             return
         claimed = self._state.counters.claimed

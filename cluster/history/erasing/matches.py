@@ -66,6 +66,8 @@ class Matches:
                     return None
             else:
                 after = next_after
+                # A page of the archive is slow: sensitive arguments are in no index, so all is
+                # read.
                 if number in in_archive:
                     break
             if len(self._plan) >= _PAGE:
@@ -95,6 +97,7 @@ class Matches:
         return next_after
 
     async def _workflows(self, after: int) -> int | None:
+        # The id of a job selects no workflow. The plan adds that of a matching step.
         if self._wanted.job is not None:
             return None
         steps = 0
@@ -158,6 +161,7 @@ class Matches:
         """A record outlives its job's history. It has steps, tags and keys, but no times."""
         if self._wanted.label is not None or self._selection.has_times:
             return None
+        # The position is an id, which stays valid while records come and go between requests.
         by_id = self._call.services.state.ended_schedules.by_id
         later_ids = (one for one in by_id if one > after)
         copies = [by_id[one] for one in nsmallest(_PAGE, later_ids)]
@@ -180,6 +184,7 @@ class Matches:
             return
         has_step = await self._has_step(_steps_of(job), job.created_ms, ended_ms)
         before_ms = None
+        # The runs of a schedule that has not ended stay, and the plan names the schedule.
         while has_step and ended_ms:
             runs, before_ms = await required(with_archived(self._call, job, before_ms, _PAGE))
             for run in runs:

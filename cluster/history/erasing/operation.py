@@ -13,12 +13,15 @@ from timeball.cluster.state.schema.operations import Erase
 
 async def erase_operation(call: ScopedCall, named: list[Identity]) -> Erase:
     """Return the operation. It also names unknown records, which another node may have."""
+    # Each archive learns the ids from the state, so one that the leader lacks is erased too.
     items = {one: ErasedItem(*one) for one in named}
     debounced = set()
     async for identity, record in find_all(call, named):
         items[identity] = _item_of(record)
         if record.execution.job.options.debounce is not None:
             debounced.add(identity[0])
+    # These keys may hold personal data too, so the state hashes them. Finding them takes a scan of
+    # all keys, which only a debounced job needs.
     merged = await _merged_keys(call, debounced) if debounced else []
     return Erase(list(items.values()), merged)
 
@@ -28,7 +31,11 @@ def _item_of(record: Record) -> ErasedItem:
     job = execution.job
     table = execution.table
     link = None if table is None else table.parent
+    # A sender may repeat a message to the job's key, so its id stays as a hash (decision 0054). A
+    # random id is repeated only within one call.
     message_ids = table.message_ids if table is not None and job.idempotency_key else []
+    # The state needs the parent to remove the call's outcome there, and `dead_in` to count a letter
+    # that has left memory as purged.
     return ErasedItem(
         job=job.id,
         nominal_ms=execution.nominal_ms,

@@ -97,6 +97,8 @@ class Plan:
         if self._is_running(workflow_id) or (text in self.unfinished and not whole):
             return False
         if (workflow := await self._workflow(workflow_id)) is not None:
+            # A filter that names the workflow asks for all of it. Any other may match only one
+            # customer's steps among those of many.
             is_part = not whole and self._selection.wanted.label is None and workflow.step_count > 1
             if is_part and await self._others_need(workflow):
                 self._keep(workflow)
@@ -201,6 +203,7 @@ class Plan:
             return False
         later: set[Step] = set()
         add_later(root, matched, later, follows=False)
+        # Only a workflow in memory can be retried, so an archived one has no work left.
         is_in_memory = services.state.workflows.get(workflow.id) is not None
         can_retry = is_in_memory and workflow.state is WorkflowState.FAILED
         if can_retry and has_unrelated_failure(root, matched, later):
@@ -212,6 +215,7 @@ class Plan:
 
     async def _children_of(self, execution: Execution) -> list[tuple[int, int]]:
         await self._call.services.time_slice.begin()
+        # A durable task names its children in checkpoints, and a schedule's run in its workflow.
         if execution.table is not None and execution.table.checkpoints:
             return [one.child for one in execution.table.checkpoints.values() if one.child]
         workflow_id = workflow_id_of(execution)
@@ -230,6 +234,8 @@ class Plan:
         identity = (link.job, link.nominal_ms)
         if identity not in self._parents:
             found = [one.execution async for _, one in find_all(self._call, [identity])]
+            # A parent that has ended otherwise stays, and loses only the outcome of this call: one
+            # parent may serve all customers (decision 0054).
             ended = [x for x in found if x.finished_ms and x.state is not ExecutionState.DEAD]
             self._parents[identity] = found[0] if found and not ended else None
         return self._parents[identity]
@@ -288,6 +294,7 @@ class Plan:
         self._quoted.setdefault(task, {})[quoted] = since_ms
 
     def _note_values(self, data: bytes) -> None:
+        # Only the client can reach the object store, so it gets the hashes and deletes the values.
         self.stored_values.update(one.hex() for one in _find_hashes(data))
 
     def _is_running(self, workflow_id: int) -> bool:

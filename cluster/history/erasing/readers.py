@@ -27,8 +27,10 @@ async def readers_of(
 ) -> AsyncIterator[Execution]:
     """Yield those that have a copy from `ids`, or from a job in `one_shots` by any id."""
     async for execution in _unfinished(call):
+        # The list is a copy, because the run may store checkpoints while this yields to the loop.
         for checkpoint in list(execution.table.checkpoints.values()) if execution.table else ():
             await call.services.time_slice.begin()
+            # A one-time job may be named by its job id alone, or with an earlier nominal time.
             if any(x in ids or x.partition("-")[0] in one_shots for x in _sources_of(checkpoint)):
                 yield execution
                 break
@@ -42,6 +44,7 @@ async def _unfinished(call: ScopedCall) -> AsyncIterator[Execution]:
         await call.services.time_slice.begin()
         page = state.list_jobs(after=after, limit=_PAGE)
         for execution in [one for job in page.items for one in state.executions_of(job)]:
+            # A reader does not hold the erase back: it may be waiting for the job to be gone.
             if execution.table is not None and not execution.finished_ms:
                 yield execution
         if (after := page.next_after) is None:
@@ -50,6 +53,7 @@ async def _unfinished(call: ScopedCall) -> AsyncIterator[Execution]:
 
 def _sources_of(checkpoint: Checkpoint) -> Collection[str]:
     """Return the ids of the jobs and workflows that a checkpoint has values of."""
+    # A wait that is still pending has copied nothing.
     if not (checkpoint.value or checkpoint.error):
         return ()
     if source := checkpoint.awaited:

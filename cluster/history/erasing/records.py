@@ -43,12 +43,15 @@ async def find_all(
     finished = {}
     for identity in named:
         job = state.job(identity[0])
+        # A reschedule changes the nominal time, and a parent's checkpoint still has the old one.
         is_one_shot = job is not None and job.recurrence is None
         execution = state.executions_of(job)[0] if job and is_one_shot else None
         execution = execution or state.execution(*identity)
+        # A replayed letter must be seen as unfinished, whatever the archive has.
         if execution is not None and not execution.finished_ms:
             yield identity, of_memory(call, execution)
         else:
+            # This is the fallback, as the archive may be off, or keep less than memory does.
             finished[identity] = None if execution is None else of_memory(call, execution)
     async for identity, archived in read_archived(call, list(finished)):
         if record := (finished[identity] if archived is None else of_archive(archived)):

@@ -30,7 +30,10 @@ class Selection:
         query, content = parse_search(conditions)
         wanted = parse_filter(call, query, conditions.get("state", "finished"), content)
         self._call = call
+        # Unlike a search, an erase matches sensitive arguments too. Only an admin may ask for one.
         self.wanted = replace(wanted, reveals=True)
+        # `matches_filter` finds a step's workflow only in memory, so `matches` tests the label
+        # itself.
         self._unlabelled = replace(wanted, label=None)
         self._matcher = self.wanted.matcher()
         self._created = query.time_range("created")
@@ -46,6 +49,7 @@ class Selection:
     def matches_found(self, record: Record) -> bool | None:
         """Test an execution that the archive has found for `wanted`."""
         execution = record.execution
+        # The archive's filter has no times of creation and no due times.
         if not (
             self._created.holds(execution.job.created_ms) and self._due.holds(execution.due_ms)
         ):
@@ -61,6 +65,7 @@ class Selection:
         """Test the definition of a recurring job."""
         stand_in = Execution(job, 0, job.created_ms, 0)
         stand_in.finished_ms = ended_ms
+        # A definition has no state of an execution, so a filter on one excludes it.
         return self.wanted.states is None and self._matches(Record(stand_in, 0))
 
     def matches_step(self, new: NewJob, created_ms: int, ended_ms: int) -> bool | None:
@@ -86,6 +91,7 @@ class Selection:
         finished_ms = execution.finished_ms
         return (
             (wanted.states is None or execution.state in wanted.states)
+            # An unfinished record has the time 0, which `finished_before` alone must not match.
             and (not self._needs_end or max(wanted.from_ms, 1) <= finished_ms < wanted.before_ms)
             and matches_filter(self._call, wanted, execution)
             and self.matches_found(record)

@@ -17,6 +17,8 @@ def add_later(
 
     With `follows`, the subgraph itself follows one.
     """
+    # A step receives its parents' results, so it may hold their values. Parents come before their
+    # children in the list, so one pass is enough.
     passes_on: list[bool] = []
     for place, step in enumerate(subgraph.graph.steps):
         if is_later := follows or any(passes_on[parent] for parent in step.after):
@@ -30,6 +32,8 @@ def add_later(
 
 def has_unrelated_failure(subgraph: Subgraph, matched: set[Step], later: set[Step]) -> bool:
     """Return whether a step has failed that is no match, and neither precedes nor follows one."""
+    # Such a failure may be another customer's work, so the plan keeps the workflow for its retry.
+    # In reverse order, each step is seen before its parents.
     needed: set[int] = set()
     for place in reversed(range(len(subgraph.ends))):
         end = subgraph.ends[place]

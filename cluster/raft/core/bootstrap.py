@@ -138,6 +138,7 @@ class Membership:
     def _joins(self) -> bool:
         """Whether this node knows that its cluster exists already."""
         member_tracker = self._engine.member_tracker
+        # Restored nodes start a new cluster, although their file may still say `join`.
         return (member_tracker.join or member_tracker.committed.index > 0) and self._origin is None
 
     @property
@@ -243,6 +244,7 @@ class Membership:
         engine = self._engine
         who = (self._storage.metadata.incarnation, self.votes, engine.level)
         promoted = not engine.members.index or engine.name in engine.members.voters
+        # The leader promotes a new member only after it has copied the history of finished jobs.
         history = promoted or engine.history_caught_up()
         has = (history, not engine.space.low)
         return AppendReply(
@@ -299,6 +301,7 @@ class Membership:
         self._introduce(peer)
 
     def disconnected(self, peer: str) -> None:
+        # The peer may return with another disk, so its report must not count for a bootstrap.
         self._seen.pop(peer, None)
 
     def tick(self, now: float) -> None:
@@ -335,6 +338,7 @@ class Membership:
             votes = message.standing == VOTER
             self._engine.leadership.introduced(peer, message.incarnation, votes)
         if self.votes:
+            # A voter does not repeat its introduction by itself, and this peer needs the founders.
             if message.standing != VOTER:
                 self._introduce(peer)
         elif message.standing == VOTER:
@@ -364,10 +368,12 @@ class Membership:
     def _learn(self, founders: dict[str, int]) -> None:
         """Adopt the founders reported by a voter."""
         own = self._storage.metadata
+        # These founders are of another bootstrap, and so of another cluster.
         if own.standing != BLANK and own.founders and own.founders != founders:
             return
         if self._origin not in (None, founders.get(ORIGIN)):
             return
+        # A disk that a change has added is no founder, and votes only after its admission.
         if founders.get(own.node) == own.incarnation and not own.added_index:
             _logger.info("node %s: joined the new cluster as a founding member", own.node)
             self._become_voter(founders)
@@ -377,12 +383,15 @@ class Membership:
     def follow(self) -> None:
         """Leave the blank status before storing anything from a leader."""
         if self._storage.metadata.standing == BLANK:
+            # A blank disk could found a new cluster, whose proof assumes that it holds no data.
             self._storage.save_status(JOINING, {})
 
     def admitted(self, peer: str, message: Message) -> bool:
         """Handle a welcome or an admission of this term. Return False for any other message."""
         if isinstance(message, Welcome):
             if not self.votes:
+                # With this index, the node can tell its own removal from that of an earlier node of
+                # its name.
                 self._storage.save_added_index(message.added_index)
             return True
         if not isinstance(message, Admission):
