@@ -46,6 +46,7 @@ def on_stop_signal(
     if threading.current_thread() is not threading.main_thread():
         yield
         return
+    # A process has one handler per signal, so the first worker installs it for all of them.
     if not _callbacks:
         loop = asyncio.get_running_loop()
         shared = [x for x in STOP_SIGNALS if shares and _is_of_program(signal.getsignal(x))]
@@ -56,6 +57,7 @@ def on_stop_signal(
         _installed.enter_context(interrupts.waking(loop))
     _callbacks.append((callback, at_once))
     try:
+        # Windows has no SIGTERM between processes. This turns a supervisor's request into one.
         receive_stop_requests()
         yield
     finally:
@@ -83,6 +85,7 @@ async def sharing_signals(work: Awaitable[None], stop: Callable[[], None]) -> No
 
 def _is_of_program(handler: object) -> bool:
     """Whether a signal handler is neither Python's default nor that of `asyncio.run`."""
+    # `asyncio.run` installs a `partial` of a method of its `Runner`, which cancels the main task.
     owner = getattr(getattr(handler, "func", None), "__self__", None)
     is_default = handler is signal.default_int_handler or isinstance(owner, asyncio.Runner)
     return callable(handler) and not is_default
@@ -130,6 +133,7 @@ def _delayed_in(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 def block_stop_signals() -> None:
     """Before `exec` in this thread: keep signals pending, and also those that have arrived."""
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    # `exec` forgets what a handler has noted, but keeps a pending signal for the new program.
     for number in list(_received_s):
         signal.pthread_kill(threading.get_ident(), number)
 
@@ -154,6 +158,7 @@ def is_caused_by_signal(error: BaseException) -> bool:
 
     A terminal signals the whole process group, and a service manager may do so too.
     """
+    # A task raises these two errors on purpose, so its decision stands even during a stop.
     if not _received_s or is_only(error, NonRetryable, RetryLater):
         return False
     if time.monotonic() < _received_s.get(signal.SIGINT, -_CTRL_C_S) + _CTRL_C_S:
@@ -166,6 +171,8 @@ def _install(loop: asyncio.AbstractEventLoop, number: signal.Signals, is_shared:
     previous = signal.getsignal(number)
     if is_shared:
         _installed.callback(_pass_on, number, previous)
+    # `_installed` unwinds in reverse: the loop's handler is removed, which resets the signal, then
+    # `previous` is restored, and then it is called. None is a handler that was set outside Python.
     if previous is not None:
         _installed.callback(signal.signal, number, previous)
     if not is_shared:  # this would replace the program's handler in the loop
@@ -178,7 +185,9 @@ def _install(loop: asyncio.AbstractEventLoop, number: signal.Signals, is_shared:
         for callback, at_once in _callbacks:
             if at_once is not None:
                 at_once()
+            # A signal may interrupt a task, whose context variables the callback must not inherit.
             variables.copy().run(post, loop, callback)
 
     variables = contextvars.copy_context()
+    # Unlike with `signal.signal`, a child that a task forks gets Python's default handler again.
     install_stop_handler(number, handle)

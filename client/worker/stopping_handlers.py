@@ -126,8 +126,10 @@ class StoppingHandlers:
         while await self._queued.wait():
             batch = self.unsent[:_BATCH]
             await self._send(batch)
+            # A worker that stops waits for `unsent` to empty, so a report in flight stays in it.
             del self.unsent[: len(batch)]
             for lease, state in batch:
+                # After "running" the heartbeats go on, so that no retry starts beside the handler.
                 if state == "stopped":
                     self._give_up(lease)
             if not self.unsent:
@@ -169,6 +171,8 @@ class StoppingHandlers:
 
     def _needs_notice(self, entry: _Interrupted) -> bool:
         timed_out = isinstance(entry.lease.context.loss, AttemptTimedOut)
+        # `holds_timeouts` is None until a heartbeat's response says whether the cluster can. It is
+        # False if the option is off or the cluster is too old, which then ends the lease itself.
         return timed_out and not entry.noticed and self._keeper.holds_timeouts is not False
 
     def _notice(self, entry: _Interrupted) -> None:
@@ -214,6 +218,8 @@ class StoppingHandlers:
                 self._reporter.notifier.notify_while_blocked(lease, error)
             else:
                 self._reporter.notifier.notify(lease, error)
+        # A later block of the loop is passed on too. The host lets the other jobs finish first, but
+        # behind a blocked loop they never would, so it then exits at once.
         if self.on_stuck is not None and (first or blocks_loop):
             self.on_stuck(blocks_loop)
 
@@ -252,6 +258,7 @@ class StoppingHandlers:
                 await self._fail([self._failure(*one) for one in batch])
                 return
             except InvalidRequest:
+                # An older node rejects the field `timeout`, and enforces timeouts itself.
                 self._keeper.timeouts_refused()
                 return
             except ACCESS_ERRORS:
@@ -263,5 +270,6 @@ class StoppingHandlers:
 
 def _is_running(lease: Lease) -> bool:
     error = lease.context.loss
+    # Cancelling an async handler does not stop the threads that it has started with `to_thread`.
     threads = error.threads if isinstance(error, AttemptTimedOut) else ()
     return not lease.finished or not all(future.done() for future in threads)

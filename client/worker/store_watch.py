@@ -76,6 +76,7 @@ class StoreWatch:
 
     def take_problem(self) -> StoreProblem | None:
         """Return what fails, if anything, with the leases that have begun to wait."""
+        # The cuts below are the limits of the message, beyond which a node rejects the request.
         detail = next(iter(self._health.problems.copy().values()), "")
         waiting = tuple(self._waiting)[:MAX_BATCH]
         self._waiting = {}
@@ -125,12 +126,15 @@ class StoreWatch:
         await asyncio.sleep(0)  # for `_use`
         if store is not None and store is self._store:  # a test cluster has its own
             access = client._access(store, client._give_up_policy(None))
+            # Stores are compared by ids inside them, because one path may be another directory on
+            # another machine. Workers that start together may each add an id, so any one counts.
             self._ids = await copies.ids_of(access) or [await copies.add_id(access)]
             others = [use for use in await self._recorded() if use.id not in self._ids]
             ids = await copies.ids_of(access) if others else []  # one may have just been added
             foreign = [use for use in others if use.id not in ids]
             if foreign:
                 self._fail(InvalidRequest(_mismatch(store, foreign[0].store, foreign[0].queue)))
+                # `persistently` repeats this error, so no job fails for it while the worker stops.
                 raise Unavailable(f"nothing is uploaded to {store.name}")
         self._asked_ms = now_ms
         self._is_verified.set()
@@ -149,6 +153,7 @@ class StoreWatch:
         """Run until cancelled. No failure of the store stops the worker."""
         client = self._client
         loop = asyncio.get_running_loop()
+        # Without a setting, the client finds a development cluster's store when it first needs one.
         client._on_store = partial(post, loop, self._use)
         self._health.on_change = partial(post, loop, self._changed.set)
         try:
@@ -210,6 +215,7 @@ class StoreWatch:
                 if await client._find_store() is not store:  # a test cluster has its own
                     return
                 sweep = await client._new_sweep(store)
+                # A note in the store lets one of all the workers do the pass of each interval.
                 if await sweep.begin_pass(interval_ms):
                     await client._sweep(sweep, search_ms)
                 if deleted := sweep.result.deleted:

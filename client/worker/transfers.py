@@ -88,11 +88,13 @@ class Transfers:
         """Replace the references in a lease's delivery with their values, or postpone it."""
         context = lease.context
         delivery = lease.delivery
+        # While this note is set, the lease counts as one whose handler has not been called.
         context.notes[LOADING_NOTE] = True
 
         def check(is_outage: bool) -> None:
             if is_outage:
                 self._warn(lease)
+                # A clean-up has a fixed deadline, so it waits here and is not postponed.
                 if not context.cleaning_up:
                     raise Snooze(self._delay())
                 self.slots[lease.queue].give_up_slot(lease)
@@ -109,8 +111,11 @@ class Transfers:
         try:
             _count(lease, sum(map(stored_size, values)))
         except TooLarge as error:
+            # Every attempt would load the same values.
             raise NonRetryable(error.detail) from None
         with self._keeper.timeout_paused(lease):
+            # On an unmounted volume each value would seem lost, which is a failure and not an
+            # outage.
             await persistently(self._client, self._watch.check_id, check)
             context.delivery = await loaded(self._client, delivery, check)
             await self.slots[lease.queue].regain_slot(lease)
@@ -162,6 +167,8 @@ class Transfers:
         # A context that outlives the transfer may keep this function, so it must hold no value.
         def check(is_outage: bool) -> None:
             nonlocal is_slotless
+            # `_held` raises once the lease is gone, which ends a transfer that would repeat for
+            # ever.
             if self._held(token) and is_outage:
                 is_slotless = True
                 self.paused_runs.add(lease)
@@ -178,6 +185,7 @@ class Transfers:
             return result
 
     async def _with_stored(self, item: Item) -> Item:
+        # A value in a store that the other workers do not use could never be read.
         await self._watch.verify()
         return await self._client._with_stored(item)
 

@@ -39,6 +39,7 @@ class Upcoming:
         self._groups: list[tuple[Any, ...]] = []
         """A heap of a due time, a sequence number, that time's leases and their response. The
         thread that removes a group owns it."""
+        # It breaks ties in the heap, because lists of leases cannot be compared.
         self._order = count()
         self._fired_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -64,6 +65,8 @@ class Upcoming:
                 group = []
                 group_ms = due_ms
                 due_s = now_s + (due_ms - now_ms) / 1_000
+            # The fetcher releases leases that have waited too long for a slot, counted from this
+            # time. The wait until the due time must not count.
             lease.arrived_ms = int(due_s * 1_000)
             group.append(lease)
         self._push(group, due_s, claimed)
@@ -73,6 +76,8 @@ class Upcoming:
     def take_all(self) -> list[Lease]:
         """Remove and return all leases, in due order; from any thread."""
         taken: list[Lease] = []
+        # The watchdog calls this while the loop may be firing. Each pop is atomic, but a test for
+        # an empty heap before it would not be.
         with contextlib.suppress(IndexError):
             while True:
                 taken += heapq.heappop(self._groups)[2]
@@ -91,6 +96,7 @@ class Upcoming:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        # Unlike an index, a slice cannot fail if another thread has just emptied the heap.
         if first := self._groups[:1]:
             at_s = max(first[0][0], self._fired_s + TICK_MS / 1_000)
             # uvloop rounds to the nearest millisecond, and would spin for less than half of one.

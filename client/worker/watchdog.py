@@ -133,6 +133,7 @@ class Watchdog:
         if now_ms < self._check_at_ms:
             return False
         self._check_at_ms = now_ms + self._beat_ms // _CHECKS_PER_BEAT
+        # Descriptors are set aside in good times, for when a task has used up all the others.
         RESERVE.get().refill()
         return bool(self._keeper.unanswered())
 
@@ -164,6 +165,7 @@ class Watchdog:
     def _new_client(self) -> Client:
         settings = self._client.connection_settings
         client = Client(settings, transport=ReservedTransport(settings.trust, settings.urls))
+        # The worker logs outages itself, and each of these short-lived clients would do so again.
         client._log_no_outages()
         return client
 
@@ -215,6 +217,7 @@ class Watchdog:
         """
         found = self._reporter.unreported_successes()
         for lease, outcome in [x for runner in self._runners for x in runner.ended_in_threads()]:
+            # A void outcome, as after a timeout, must not be reported by anyone.
             if not (isinstance(outcome, BaseException) or lease.context.is_void()):
                 found.append((lease, self._reporter.success_of(lease, outcome)))
         if not (due := {lease: one for lease, one in found if one.token not in reported}):
@@ -237,6 +240,7 @@ class Watchdog:
             self._keeper.drop(lease)
             post(self._loop, self._reporter.release, lease)  # retries and counts it
         try:
+            # Claims go first, or this worker's open claim could get the released jobs back.
             if withdraw:
                 await client.withdraw_claims(self._withdraw(), timeout_ms=_TIMEOUT_MS)
             release = ReportFallback[Hold](partial(client.release, timeout_ms=_TIMEOUT_MS))

@@ -101,6 +101,8 @@ class Worker:
         ValueError: An option is out of range, or a queue has two handlers.
     """
 
+    # Async tasks make their synchronous Django calls in the one thread that the program's own async
+    # code uses. Their transactions then never overlap, which SQLite would refuse.
     _shares_django_thread = True
 
     def __init__(
@@ -129,9 +131,13 @@ class Worker:
         ca_file: FilePath | None = None,
     ) -> None:
         owns_client = client is None
+        # Such a worker lends its client only to its tasks, since the rest of the program reaches
+        # the same cluster with its own.
         self._has_programs_address = owns_client and not (
             urls or api_key or api_key_file or ca_file
         )
+        # An `App.stop` counts from here, so that one between the creation and the start is not
+        # lost.
         self._created_tick = next(TICKS)
         if client is None:
             settings = worker_connection(urls, api_key, api_key_file, ca_file)
@@ -219,6 +225,7 @@ class Worker:
     ) -> Self:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         served = tasks_in(tasks)
+        # A caller may send a task to another queue of its app, so each queue runs all of them.
         runnable = with_rest_of_apps(served, self._declarer.program or served)
         middleware = [*self._options.middleware, *handler_middleware(runnable)]
         if django_project.has_models() and uses_network(self.client):  # a test lends its own
@@ -269,6 +276,7 @@ class Worker:
             tasks=tasks,
             tags=tags,
         )
+        # An enqueue in this process must not warn of a missing worker that is about to claim.
         expect_worker(queue, (*tasks, *tags))
 
     @property
@@ -333,6 +341,8 @@ class Worker:
             session.stop_soon(grace_ms)
         elif session.loop is asyncio.get_running_loop():
             session.request_stop(grace_ms)
+            # A caller that is cancelled must not abort the drain, which still has outcomes to
+            # report.
             await asyncio.shield(session.task)
         elif session.loop.is_running():
             post(session.loop, session.request_stop, grace_ms)
@@ -361,6 +371,7 @@ class Worker:
             Session, self.client, self._options, self._queues, self._counts, self._declarer
         )
         offered = ExitStack()
+        # Threads that a task starts do not inherit its context, and find the client this way.
         offered.enter_context(working_with(self.client, only_for_tasks=self._has_programs_address))
         for app in dict.fromkeys(task.app for task in self._declarer.tasks if task.app):
             offered.enter_context(app._stop_requests.calling(session.stop_soon, self._created_tick))

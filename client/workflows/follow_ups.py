@@ -75,6 +75,8 @@ class FollowUps:
         if not (self._waiting or needs_preparing(*map(_TASK, calls))):
             self._store(list(map(_JOB, calls)), names)
         elif current_loop() is not None and (self._waiting or any(call.hooks for call in calls)):
+            # A hook may be async, and this method cannot await. Later additions queue behind it to
+            # keep their order. The context is copied, because headers such as a trace come from it.
             self._waiting.append((copy_context(), calls, names))
         else:
             self._store(prepare(calls), names)
@@ -86,6 +88,7 @@ class FollowUps:
             self._store_steps(dict(zip(names, jobs, strict=True)))
 
     def _store_jobs(self, jobs: list[NewJob]) -> None:
+        # Headers such as a trace differ between repeats, which the key must still match.
         encoded = [encode_request(ignoring_headers(j) if j.idempotency_key else j) for j in jobs]
         count = len(self._encoded.jobs) + len(encoded)
         if count > MAX_BATCH:
@@ -93,6 +96,8 @@ class FollowUps:
                 f"{count} follow-up jobs, but a completion carries at most {MAX_BATCH}; "
                 "use add_steps"
             )
+        # Large values do not count, because the worker moves them to the object store, if it has
+        # one.
         self._count_bytes(sum(map(len, encoded)) - movable_bytes(encoded))
         self._encoded.jobs.extend(encoded)
 
@@ -121,12 +126,14 @@ class FollowUps:
 
     def add_encoded(self, encoded: EncodedFollowUps) -> None:
         """Add what a handler has collected in another process. Raises ValueError."""
+        # That process has checked the limits. Steps that are added here must not reuse its names.
         self._graph.reserve(encoded.steps)
         self._encoded.jobs.extend(encoded.jobs)
         self._encoded.steps.update(encoded.steps)
 
     def copy(self) -> FollowUps:
         """Return a copy that later additions do not change."""
+        # Middleware may call a handler again. This copy then drops what the failed call has added.
         copied = FollowUps()
         copied.add_encoded(self._encoded)
         copied._waiting = self._waiting.copy()

@@ -44,6 +44,8 @@ Input = int | list[tuple[int, int]] | Added
 
 def base_name(task: str) -> str:
     """Return the part of a step's name that its task determines. A label follows after ":"."""
+    # In a step's name, ":" starts the label and "/" follows the step that has added it, so a task's
+    # name must bring in neither.
     return re.sub(r"\A[.-]|[^A-Za-z0-9_.-]", "_", task[-64:])
 
 
@@ -70,6 +72,8 @@ def select(
     """Return the parents that each argument refers to. Raises ValueError if one does not exist."""
     direct: list[ParentResult] = []
     added: list[list[ParentResult]] = []
+    # The cluster lists each parent of `after` in order, followed by the steps that it has added,
+    # which are named "PARENT/…". Positions count only the former.
     for parent in parents:
         if direct and parent.step.startswith(f"{direct[-1].step}/"):
             added[-1].append(parent)
@@ -117,6 +121,7 @@ class Step(Generic[T_co]):
         self._task = task
         self._job = job
         self._call = call or OutgoingCall(None, job)
+        # The order matters: `INPUTS` has positions in it, so `after` only ever appends.
         self._parents = dict.fromkeys(parents)
         self._decode = decode
         self._when: When = "success"
@@ -204,6 +209,7 @@ class Output:
     def __repr__(self) -> str:
         return f"<output of {self.step!r}>"
 
+    # Steps are known by identity, so a copied output would add a second step to the workflow.
     def __deepcopy__(self, _: object) -> Self:
         return self
 
@@ -219,6 +225,8 @@ class Output:
             "as a whole argument of another step, or in a list that holds only outputs"
         )
 
+    # To a type checker an output is the result. Without these, `if step.output` or an f-string
+    # would silently use the placeholder.
     __bool__ = __str__ = __format__ = __iter__ = __len__ = __getitem__ = _refuse
     __add__ = __radd__ = __eq__ = __lt__ = __gt__ = _refuse
 

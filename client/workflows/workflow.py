@@ -92,6 +92,7 @@ class _Run:
     async def _state(self) -> WorkflowState:
         try:
             summary: WorkflowSummary = await self._call("workflow", max_steps=0)
+        # A run that was enqueued in a transaction is only an outbox row until a relay sends it.
         except RowPending:
             return "running"
         except RowRefused:
@@ -109,6 +110,7 @@ class _Run:
         try:
             return bool((await self._call("cancel_workflow", force=force)).status == "changed")
         except (NotFound, RowRefused):  # a workflow in the archive can only be read
+            # An ended run needs no cancel, and `_state` raises NotFound for an unknown one.
             if await self._state() == "running":
                 raise
             return False
@@ -122,6 +124,8 @@ class _Run:
     async def _send(self, step: str, **message: Any) -> MessageSent:
         send = partial(invoke, self._client, "send_message", **message)
         find = partial(self._execution_of, step)
+        # A durable task's replay must recognise this send, even if the step has another execution
+        # now.
         sent: MessageSent = await facts.change_found(("step", self.id, step), find, send)
         return sent
 
@@ -302,6 +306,8 @@ class Workflow(Generic[T_co]):
         """Return the client for a run's handle. Raises as `job` does."""
         if not self.name:
             raise ValueError("only a name tells this workflow's runs from others: pass name=...")
+        # The id may come from a user, and another app may use the same name. So the run must also
+        # have one of these steps, with its task and queue.
         step = self._results[0][0] if self._results else next(iter(self._calls))
         own = self._calls[step].task
 
@@ -350,6 +356,8 @@ class Workflow(Generic[T_co]):
             handle: _Run = kind(
                 created.workflow_id, created.status, partial(self.result, client), client
             )
+            # Reading `status` warns of a mix-up with `state()`, unless a key can make it
+            # "duplicate". The dataclass is frozen, so this goes through `vars`.
             vars(handle)["status_may_differ"] = partial(bool, idempotency_key)
             return handle
 
@@ -411,6 +419,7 @@ class Workflow(Generic[T_co]):
         for name, decode in self._results:
             if name not in steps:
                 raise NotFound(f"{_describe(summary)} has no step {name!r}: it is another workflow")
+            # A workflow can succeed although a `when` has skipped the step that gives its result.
             if steps[name].state != "succeeded":
                 raise WorkflowFailed(summary, {name: steps[name]})
             result = steps[name].result
@@ -432,6 +441,7 @@ async def _wait_reason(client: Client | SyncClient, workflow_id: str) -> WaitRea
 
 
 async def _failure(client: Client | SyncClient, summary: WorkflowSummary) -> WorkflowFailed:
+    # A dead step is the cause, and skipped ones are usually only its consequence.
     state = next((each for each in ("dead", "cancelled") if each in summary.step_counts), "skipped")
     view = await invoke(
         client, "workflow", summary.workflow_id, state=state, max_steps=_MAX_FAILURES
