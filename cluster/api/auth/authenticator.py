@@ -64,11 +64,13 @@ class Authenticator:
                 )
         secret = _bearer(request)
         digest = sha256(secret.encode()).digest()
+        # A route whose author forgot the permission must be closed rather than open.
         if permission is None:
             raise PermissionDenied("this endpoint declares no permission, so it cannot be called")
         principal = self._static.get(digest)
         if principal is None:
             is_key = self._services.state.api_key(digest) is not None
+            # A user may choose a key's text, which can then look like a token. So keys come first.
             if self._sign_on is not None and not is_key and _is_token(secret):
                 request.principal = self._sign_on.person(secret, permission, request)
                 return None
@@ -91,6 +93,8 @@ class Authenticator:
     def _replicated(self, digest: bytes) -> Principal:
         key = self._valid_key(digest)
         cached, principal = self._principals.get(digest, (None, None))
+        # One object per key matters: open requests and recent declarations are kept by principal. A
+        # key that changes gets a new record, so identity shows whether the cache is current.
         if principal is None or cached is not key:
             if len(self._principals) >= MAX_CACHED_PRINCIPALS:
                 self._principals.clear()
@@ -98,6 +102,7 @@ class Authenticator:
             revalidate = partial(self._revalidate, digest)
             principal = Principal(key.name, key.roles, key.queues, revalidate)
             self._principals[digest] = key, principal
+        # Uses matter only for the warning that a key which is still in use is about to expire.
         if key.expires_ms:
             self._record_use(key)
         return principal
@@ -113,6 +118,8 @@ class Authenticator:
 
     def _revalidate(self, digest: bytes) -> None:
         self._valid_key(digest)
+        # Long polls and streams call this repeatedly. A node that is cut off would not hear of a
+        # revocation, so it must end them.
         if not self._freshness.is_fresh():
             raise cannot_verify()
 

@@ -52,6 +52,7 @@ class OriginPolicy:
         if origin is None:
             # An image or a script of another site has no Origin. A followed link is harmless.
             followed = request.method == "GET" and headers.get("sec-fetch-dest") == "document"
+            # "same-site" is another port or subdomain, which may belong to someone else.
             if site in ("cross-site", "same-site") and not followed:
                 raise PermissionDenied(
                     "a page from another site may not embed this API's responses"
@@ -91,6 +92,7 @@ def preflight_response(request: Request) -> Response | None:
         "Access-Control-Max-Age": str(PREFLIGHT_MAX_AGE_S),
     }
     wanted = request.headers.get("access-control-request-headers", "")
+    # The origin is trusted with any header. The text is echoed, so it must be safe in one.
     if wanted and wanted.isascii() and wanted.isprintable():
         headers["Access-Control-Allow-Headers"] = wanted
     return Response(HTTPStatus.NO_CONTENT.value, headers=headers)
@@ -131,6 +133,7 @@ def _check_host(host: str, allowed: frozenset[str]) -> None:
     if name in allowed or name.endswith(".localhost"):
         return
     try:
+        # Any IP address is safe, because rebinding needs a name that the attacker can resolve.
         ipaddress.ip_address(name)
     except ValueError:
         raise PermissionDenied(

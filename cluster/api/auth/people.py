@@ -32,6 +32,8 @@ class Person(Principal):
         scope = self._scope_of(permission)
         if scope is None:
             raise self._lacks(permission)
+        # Handlers confine a request by its one `scope`, as for an API key. So a person is built
+        # anew for each request, with the queues in which they have that endpoint's permission.
         super().__init__(name, (), scope, revalidate)
         self.is_person = True
         if self.scope is not None:
@@ -42,9 +44,12 @@ class Person(Principal):
     def has(self, permission: Permission) -> bool:
         """Return whether the person has a permission in all that this request can reach."""
         granted = self._scope_of(permission)
+        # A handler that asks for a further permission uses it anywhere in the request's scope. So a
+        # grant for some queues is not enough for a request that reaches all.
         if not granted or self.scope is None:
             return granted == ()
         queues, limits = split_scope(granted)
+        # To `in_scope` no patterns mean everything, but a grant without limits gives none.
         return all(map(in_scope(queues), self.scope.patterns)) and all(
             limits and in_scope(limits)(limit) for limit in self.scope.limits
         )

@@ -27,13 +27,17 @@ class Permission:
 PUBLIC = Permission(())
 """No key is needed."""
 ANY_KEY = Permission(get_args(ApiKeyRole))
+# A key for backups may download them and nothing else, not even the cluster's status.
 ANY_BUT_BACKUP = Permission(tuple(role for role in ANY_KEY.roles if role != "backup"))
 SUBMIT = Permission(("submit", "admin"))
+# `operate` lacks this and `SUBMIT`, so an operator can neither submit jobs nor claim them.
 WORK = Permission(("work", "admin"))
+# Workers and submitting programs both declare schedules and hold named limits.
 WORK_OR_SUBMIT = Permission(("submit", "work", "admin"))
 READ = Permission(("read", "operate", "admin"))
 READ_OR_SUBMIT = Permission(("submit", "read", "operate", "admin"))
 """For lookups of a single object, which a submitter needs to follow its own jobs."""
+# Both an autoscaler and a worker that stops when its queue is empty read the queue's slots.
 WORK_OR_READ = Permission(("work", "read", "operate", "admin"))
 OPERATE = Permission(("operate", "admin"))
 OPERATE_OR_SUBMIT = Permission(("submit", "operate", "admin"))
@@ -59,6 +63,7 @@ class Principal:
         self.roles = frozenset(roles)
         self.scope = QueueScope(queues) if queues else None
         """None if the key may use every queue."""
+        # A long poll or a stream may outlast its key, so it is checked again while it is open.
         self.revalidate = revalidate
         """Raises a TimeballError if the key can no longer be honoured."""
 

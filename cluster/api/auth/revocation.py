@@ -42,6 +42,7 @@ class KeyFreshness:
     def is_fresh(self) -> bool:
         """Return whether replicated keys may be honoured now, and keep it that way if possible."""
         age_s = asyncio.get_running_loop().time() - self._confirmed_s
+        # Beyond `MAX_AGE_S` a new request calls `confirm`, which starts its own read.
         if REFRESH_AGE_S < age_s <= MAX_AGE_S:
             self._read()
         return age_s <= MAX_AGE_S
@@ -54,6 +55,7 @@ class KeyFreshness:
         """
         if self._reading is not None:  # it began before this call, and may miss a write
             await asyncio.shield(self._reading)
+        # The shield keeps a client that disconnects from cancelling the read that others share.
         if not await asyncio.shield(self._read()):
             raise cannot_verify(self._replica.obstacle)
 
@@ -78,6 +80,7 @@ class KeyFreshness:
         self._reading = None
         succeeded = not read.cancelled() and read.exception() is None
         if succeeded:
+            # A read covers only the writes before its start. A key may have been revoked since.
             self._confirmed_s = started_s
         outcome.set_result(succeeded)
 
@@ -136,5 +139,6 @@ class OpenRequests:
             try:
                 principal.revalidate()
             except TimeballError as error:
+                # An interrupted request removes itself, which changes the collections.
                 for request in list(requests):
                     request.interrupt(error)

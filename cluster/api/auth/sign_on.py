@@ -75,6 +75,8 @@ class SignOn:
     def person(self, token: str, permission: Permission, request: Request) -> Person:
         """Return who sent a request. Raises Unauthenticated or PermissionDenied."""
         session = self._valid_session(token)
+        # The proxy adds the token to any request with its cookie, even one that another site makes
+        # the browser send. The origin policy is not enough, since it admits configured origins.
         if not is_from_own_page(request):
             raise PermissionDenied(
                 "a signed-in browser may send requests only from this cluster's own pages, and the"
@@ -94,11 +96,13 @@ class SignOn:
     def _valid_session(self, token: str) -> _Session:
         digest = sha256(token.encode()).digest()
         session = self._sessions.get(digest)
+        # A new tuple means that the key file has changed, and may have lost this token's key.
         if session is None or session.verified_with is not self._keys.current:
             session = self._verify(token)
             if len(self._sessions) >= MAX_CACHED_TOKENS:
                 self._sessions.clear()
             self._sessions[digest] = session
+        # The times are checked here and not by PyJWT, because a cached token must expire too.
         now_s = self._now_ms() / 1000
         if not now_s < session.validity.exp:
             raise _refused("has expired: sign in again")
@@ -125,6 +129,7 @@ class SignOn:
             raise _refused(f"has no name in its claim {sso.name_claim!r}: set auth.sso.name_claim")
         names = ["*", _lower_ascii(name)]
         hint = _OVERAGE if _has_overage(claims, sso.groups_claim) else ""
+        # Anyone can sign up with another person's address, and would get that person's grants.
         if claim := _unverified_claim(claims, sso.name_claim):
             if sso.name_claim.lower().endswith(("mail", "emailaddress")):
                 raise _refused(_UNVERIFIED.format(claim))
@@ -145,6 +150,7 @@ class SignOn:
         """The key decides the algorithm, not the token. The caller checks the times."""
         key_id = jwt.get_unverified_header(token).get("kid")
         for key in keys:
+            # `kid` is optional in tokens and in keys. It is only a hint: the signature decides.
             if key_id is None or key.key_id in (None, key_id):
                 try:
                     return jwt.decode(
@@ -182,6 +188,7 @@ def _unverified_claim(claims: dict[str, Any], name_claim: str) -> str | None:
     """Return the claim in which the issuer marks the email address as not verified, if any."""
     for claim in (*_VERIFIED_CLAIMS, f"{name_claim}_verified"):
         verified = _claim(claims, claim)
+        # Many issuers omit the claim, and some send it as text.
         if verified is not None and str(verified).lower() not in ("true", "1"):
             return claim
     return None

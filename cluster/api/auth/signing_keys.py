@@ -75,6 +75,7 @@ class SigningKeys:
         """Switch to the keys in the file if it is valid, and otherwise set `error`."""
         try:
             content = self._path.read_bytes()
+            # A new `current` makes `SignOn` verify every cached token again.
             if content != self._content:
                 (self.current, self.skipped) = _parse(content)
                 self._content = content
@@ -110,6 +111,7 @@ class SigningKeys:
                 _log.log(logging.WARNING if self.error else logging.INFO, "%s", state)
                 logged = state
             await asyncio.sleep(POLL_S)
+            # A slow file system must not block the event loop, which also runs consensus.
             await asyncio.to_thread(self.reload)
 
 
@@ -120,6 +122,8 @@ def _parse(content: bytes) -> tuple[tuple[SigningKey, ...], str]:
     """
     # Unlike msgspec, `json` accepts UTF-16 and a byte order mark, which PowerShell writes.
     entries = msgspec.convert(json.loads(content), _KeySet).keys
+    # In a JSON Web Key, `d` is the private part and `k` a shared secret. Whoever reads such a file
+    # could sign tokens, so it is refused as a whole.
     if any("d" in entry or "k" in entry for entry in entries):
         raise ValueError("it holds a private or shared key")
     keys = []
@@ -144,6 +148,7 @@ def _signing_key(entry: dict[str, Any]) -> SigningKey | None:
         possible = _ALGORITHMS.get(kind, ())
         algorithms = [name for name in possible if name == (entry.get("alg") or name)]
         verifies = "verify" in (entry.get("key_ops") or ["verify"])
+        # An issuer's set may also have keys for encryption, which are no reason for a warning.
         if not (algorithms and verifies and entry.get("use") in (None, "sig")):
             return None
         key = jwt.PyJWK(entry, possible[0])

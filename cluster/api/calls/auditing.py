@@ -83,11 +83,14 @@ class Auditor:
         level = self._services.state.level
         is_person = principal is not None and principal.is_person
         is_operator = is_person or (principal is not None and principal.roles & _OPERATOR_ROLES)
+        # Programs send messages and hold limits as routine work, which would flood the log.
         if rule.operators_only and not is_operator:
             return operation
+        # An older node would make another entry of these operations, and the states would diverge.
         is_newer = rule.people_only or isinstance(operation, operations.SendRow)
         if is_newer and level < feature_levels.AUDITED_PEOPLE:
             return operation
+        # Keys can be managed before they are required, so those events need no known caller.
         of_keys = isinstance(operation, operations.CreateApiKey | operations.RevokeApiKey)
         emits_event = (emits_event or rule.emits_event) and (principal is not None or of_keys)
         parameters = self._request.parameters
@@ -128,6 +131,7 @@ class Auditor:
                 " ".join(_describe(_declared_by(operation) | self._fields)), _MAX_DETAIL_CHARS
             ),
             job=job,
+            # A limited key sees an entry only by its queues, so the caller's are noted too.
             queues=() if scope is None else scope.patterns,
             admins_only=self.rule.admins_only,
             emits_event=emits_event,
@@ -138,6 +142,7 @@ class Auditor:
         request = self._request
         fields = {}
         codec = msgspec.json if request.body_format == "json" else msgspec.msgpack
+        # The handler validates the body. Its audit entry must never be what fails a request.
         with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
             if self.rule.has_body:
                 for name, raw in codec.decode(request.body, type=dict[str, msgspec.Raw]).items():

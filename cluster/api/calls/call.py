@@ -113,6 +113,8 @@ class ApiCall(ScopedCall):
         """Wait as `min_index` and `consistency` require. Read the state before the next await."""
         await wait_until_fresh(self.query, self.services.replica)
         if self.query.get("consistency") != "strong":
+            # After a restart the state is that of the snapshot, which is older than what this node
+            # has served before. A strong read has caught up already.
             await self.services.wait_until_caught_up()
 
     async def find_job(self) -> Job:
@@ -120,6 +122,7 @@ class ApiCall(ScopedCall):
         job_id = parse_job_id(self.request)
         job = self.job(job_id)
         if job is None:
+            # A follower or a deposed leader may lack a job whose creation was acknowledged.
             await self.services.confirm_current()
             job = self.job(job_id)
         if job is None:
@@ -172,6 +175,7 @@ class BoundHandler:
         self._services: Final = services
         self._handler: Final = handler
         self._query_names: Final = query_names
+        # Only the batch create passes False: it has slots of its own, and sheds load.
         self._bodies: Final = ByteSemaphore(DECODED_BODY_BYTES) if keeps_body else None
         self._paged: Final = query_names is not None and "cursor" in query_names
         self._audit: Final = audit
@@ -194,11 +198,14 @@ class BoundHandler:
         )
         call = ApiCall(self._services, request, query, self._decoder, audit)
         begun = self._handler(call)
+        # Such a handler has already run and proposed. A coroutine has not begun, so it can still be
+        # made to wait below, and must be closed if that wait is cancelled.
         if isinstance(begun, Deferred):
             return begun
         size = len(request.body)
         if size > _SMALL_BODY_BYTES and self._bodies is not None:
             return self._when_room(begun, self._bodies, size)
+        # A cursor marks a list, whose page may take milliseconds to render.
         return self._in_time_slice(begun) if self._paged or call.is_large else begun
 
     async def _when_room(self, coroutine: Any, bodies: ByteSemaphore, size: int) -> Answer:

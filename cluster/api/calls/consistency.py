@@ -52,6 +52,8 @@ class CatchUp(Observer):
         if self._index is not None and replica.applied_index >= self._index:
             return
         try:
+            # With a known index, waiting for it is enough, and needs no quorum. Without one, a
+            # strong read gets it from the leader.
             await replica.read(self._index or 0, strong=self._index is None)
         except (NotConfirmed, NotCaughtUp) as error:
             cause = error.reason if isinstance(error, NotConfirmed) else str(error)
@@ -87,9 +89,11 @@ def confirming_not_found(handler: Handler, replica: Replica) -> Handler:
         try:
             return await respond(handler, request)
         except NotFound:
+            # The first try was then current already.
             if "consistency=strong" in request.query.split("&"):
                 raise
         await replica.read(0, strong=True)
+        # Only endpoints of the kind `read` are wrapped, so running one twice changes nothing.
         return await respond(handler, request)
 
     return handle

@@ -172,18 +172,23 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     @property
     def is_admin_action(self) -> bool:
         """Whether it changes something that only the roles operate, backup and admin may change."""
+        # Comparing the roles includes the cluster-wide permissions. `OPERATE_OR_SUBMIT` is left
+        # out, because programs use those endpoints for their own jobs.
         privileged = (OPERATE.roles, BACKUP.roles, ADMIN.roles)
         return self.method != "GET" and self.permission.roles in privileged
 
     @property
     def audit_rule(self) -> AuditRule | None:
         """How its requests are audited; None if they are not."""
+        # A write has to opt out, so that a new endpoint cannot be forgotten (decision 0050).
         if self.audit == "never" or (self.audit == "default" and self.kind != "write"):
             return None
         return AuditRule(
             self.id,
             operators_only=self.audit == "operators",
+            # Workers send several requests for every job, and must not pay for an entry each.
             people_only=self.audit == "people" or self.permission is WORK,
+            # These entries are about keys, members and backups, which a reader must not learn of.
             admins_only=self.permission in (ADMIN_CLUSTER, BACKUP),
             emits_event=self.is_admin_action or self.audit == "operators",
             has_body=self.body is not None,
@@ -209,6 +214,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         if self.idempotent:
             shared.append(errors.KeyReused)
         if self.permission is not PUBLIC:
+            # A node that is cut off cannot verify a key, and responds with `Unavailable`.
             shared += [errors.Unauthenticated, errors.PermissionDenied, errors.Unavailable]
         return _error_replies(*self.own_problems(), *shared)
 

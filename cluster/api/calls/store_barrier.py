@@ -26,6 +26,8 @@ def admit(services: Services, request: Request, handler: Handler) -> Deferred | 
     given = request.headers[STORE_BARRIER]
     if not (given.isascii() and given.isdigit() and len(given) < 20):
         raise InvalidRequest.at(STORE_BARRIER, "expected the `barrier` of GET /v1/store")
+    # A leader knows the values only of the barriers of its own term. `enter` makes any earlier
+    # barrier count for every value.
     services.barriers.enter(services.replica.leading_term, services.state.erasures.barrier)
     prefixes = find_stored_prefixes(request.body)
     if int(given) < services.barriers.latest_for(prefixes):
@@ -52,8 +54,11 @@ async def raise_barrier(services: Services, prefixes: Sequence[str]) -> set[str]
     services.require_level(feature_levels.ERASURES, "erasing jobs")
     services.barriers.enter(services.replica.leading_term, services.state.erasures.barrier)
     await services.propose(RaiseBarrier()).wait()
+    # No await may come between these two lines: a request is either refused or in `used`.
     services.barriers.record(map(bytes.fromhex, prefixes), services.state.erasures.barrier)
     used = {one.hex() for each in services.requests_with_references.values() for one in each}
+    # The leader has two queues of proposals, for new work and for the rest. One operation goes
+    # through each, so the search then sees every reference that was already proposed.
     for follows_new_work in (False, True):  # all that the others have proposed commits first
         await services.propose(RaiseBarrier(follows_new_work)).wait()
     return used

@@ -150,6 +150,7 @@ class BodyDecoder:
         if form is None or not body:
             raise InvalidRequest.at("body", "this request needs a body")
         try:
+            # Decoding all payloads of a large body at once would stall the event loop.
             if len(body) > LARGE_BODY_BYTES:
                 if form not in self._large:
                     self._large[form] = LargeBodyDecoder(self.kind, form)
@@ -161,6 +162,8 @@ class BodyDecoder:
                 self._decoders[form] = decode
             return decode(body)
         except msgspec.DecodeError as error:
+            # A byte order mark, or a MessagePack timestamp in a time field, is accepted. Looking
+            # for them only after a failure costs valid requests nothing.
             other = normalize_body(body, form, str(error))
             if other != body and not retried:
                 return self.decode(other, form, True)
@@ -178,6 +181,8 @@ def encode(message: Any, form: Format) -> bytes:
 
 def fingerprint(*fields: Any) -> bytes:
     """Hash a request's content, independently of its format and of the order of map keys."""
+    # The result is stored and compared with a repeat's, perhaps by another release, so the encoding
+    # must not change.
     return hashlib.blake2b(_canonical.encode(fields), digest_size=8).digest()
 
 
@@ -196,4 +201,5 @@ def extend_checksum(checksum: int, part: Any) -> int:
     # shortest header keeps stored checksums valid when a request type gains a field.
     if encoded[0] == _MAP_16 and encoded[1] == 0 and encoded[2] < len(_SHORT_MAPS):
         encoded = _SHORT_MAPS[encoded[2]] + encoded[3:]
+    # 0 stands for a request without a checksum.
     return _crc32(encoded, checksum) or 1

@@ -54,6 +54,8 @@ def normalize_body(body: bytes, form: Format, error: str) -> bytes:
 
 
 def _with_text_timestamps(value: Any, name: str) -> Any:
+    # Time fields are declared as numbers or text, but MessagePack libraries encode a date as an
+    # extension. In a payload it must stay a timestamp, because the worker gets it back.
     if isinstance(value, datetime) and name in INSTANT_FIELDS:
         return value.isoformat()
     if isinstance(value, list) and name not in _OPAQUE:
@@ -67,6 +69,8 @@ def validation_error(
     error: msgspec.ValidationError, kind: Any, body: bytes, form: Format
 ) -> InvalidRequest:
     """Explain a body that is well-formed but does not match the type `kind`."""
+    # msgspec has no structured errors, so its text is matched. A batch that is too long gets 413,
+    # since the remedy is to split it.
     if too_many := _TOO_MANY.fullmatch(str(error)):
         detail = f"more than {MAX_BATCH} items; split them into several requests"
         return TooLarge.at(too_many[1], detail)
@@ -100,6 +104,7 @@ def syntax_error(body: bytes, form: Format, detail: str) -> InvalidRequest:
     is_text = "utf-8" in detail.lower()
     field = _undecodable_field(body, form) if is_text or form == "json" else ""
     if form == "json":
+        # `json` decodes the whole body, which only a small one can afford.
         if not field and len(body) <= SMALL_VALUE_BYTES:
             field = _constant_field(body)
         return InvalidRequest.at(field or "body", explain_json(body))
@@ -143,6 +148,7 @@ class _Constant(str):
 def _constant_field(body: bytes) -> str:
     """Return the field that holds NaN or an infinity, or "" if there is none."""
     try:
+        # msgspec rejects NaN without naming the field. The standard library can read on.
         document = json.loads(body, parse_constant=_Constant)
     except (ValueError, RecursionError):
         return ""

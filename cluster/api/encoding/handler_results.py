@@ -87,6 +87,8 @@ FORWARD_ID: Final = "timeball-forward-id"
 """Names one forwarded claim request, so that its follower can withdraw it without its repeats."""
 STORE_BARRIER: Final = "timeball-store-barrier"
 MAX_KEY: Final = 255
+# The parser refuses two values of a single header, and limits the size of the short ones, which
+# cost time to interpret. Its cache of parsed heads ignores the values of the varying ones.
 REQUEST_RULES: Final = RequestRules(
     max_body_bytes=MAX_BODY_BYTES,
     single_headers=frozenset(
@@ -173,11 +175,14 @@ def prefers_heeding_pause(request: Request) -> bool:
     return _preferred(request.headers.get("prefer", ""), "pause") == "heed"
 
 
+# These are preferences rather than fields of the body, because an older node rejects a field that
+# it does not know, but ignores a preference.
 class ClaimPreferences:
     """What a worker asks for in a claim; see `ClaimRequest`."""
 
     def __init__(self, prefer: str) -> None:
         self.prefetch: Final = _preferred(prefer, "lease") == "reserved"
+        # Only a reserved lease can wait in the worker without its attempt having started.
         self.ahead: Final = self.prefetch and _preferred(prefer, "delivery") == "ahead"
         self.share: Final = _number(_preferred(prefer, "share"))
         self.loads_values: Final = _preferred(prefer, "values") == "stored"
@@ -187,6 +192,7 @@ class ClaimPreferences:
         self.apps: Final = frozenset([app[:64] for app in apps if app.isascii() and app])
 
 
+# A worker repeats the same header in every request. The result is shared, so it is read-only.
 @lru_cache(maxsize=64)
 def claim_preferences(prefer: str) -> ClaimPreferences:
     """Parse the header of a claim or of another request of a worker."""
@@ -199,6 +205,7 @@ def loads_values(request: Request) -> bool:
 
 
 def _number(text: str) -> int:
+    # `isdigit` alone accepts characters such as "²", which `int` rejects.
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 9 else 0
 
 

@@ -72,6 +72,7 @@ class LargeBodyDecoder:
         parameters = inspect.signature(kind).parameters
         fields = msgspec.structs.fields(kind)
         values = [field.name for field in fields if field.type is Any]
+        # Subclasses pass for the declared types, so handlers need no second set of messages.
         for field in fields:
             new_type = self._skipping_values(field.type)
             if new_type is not field.type:
@@ -92,12 +93,16 @@ class LargeBodyDecoder:
         """Return the methods of a struct whose values are in the fields `names`."""
 
         def wrap_values(message: msgspec.Struct) -> None:
+            # A few bytes make an item, so a body could hold millions. Only this hook can count them
+            # while they are being decoded.
             self._items_left -= 1
             if self._items_left < 0:
                 raise _TooManyItems
             for name in names:
                 raw = getattr(message, name)
+                # A default is not raw, and neither is the wrapped value of a copied message.
                 if type(raw) is msgspec.Raw:
+                    # Handlers test `is None` to see whether a value was given, as in a small body.
                     value = None if raw in _NULLS else UndecodedValue(raw, self._form)
                     force_setattr(message, name, value)
 

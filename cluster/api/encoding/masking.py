@@ -37,6 +37,7 @@ _MAX_CHARS = 4_096
 
 def without_repeats(view: V, packed: bytes, form: Format) -> V:
     """Mask the keys, tags and headers in the view of a job. `packed` is its marked payload."""
+    # A call lists its sensitive arguments under this key, so other jobs need no decoding.
     call: Any = outline_of(packed) if b"sensitive" in packed else None
     if not names_in(call):
         return view
@@ -59,6 +60,7 @@ def masked_texts(call: Any, texts: Sequence[str]) -> list[str]:
 
 def unmasked_tags(given: Sequence[str], stored: Sequence[str], packed: bytes) -> tuple[str, ...]:
     """Replace each tag that was copied from a job's masked view with those that it stands for."""
+    # A client that reads a job and sends its tags back must not replace them with their masks.
     if not any(MASK in tag for tag in given):
         return tuple(given)
     shown = masked_texts(outline_of(packed), stored)
@@ -73,6 +75,8 @@ def _masker(call: Any, shown: str) -> Masker:
     if names and "task" in call and isinstance(args := call.get("args"), Mapping):
         for name in names.intersection(args):
             texts = map(str, islice(scalars_in(_decoded(args[name])), _MAX_VALUES))
+            # `shown` has quoted strings, in which other characters than letters and digits may be
+            # escaped. A value that starts with one of those is always kept.
             values[name] = [x[:_MAX_CHARS] for x in texts if x[:3] in shown or not x[:3].isalnum()]
     return Masker(names, values)
 
@@ -82,6 +86,7 @@ def _masked(value: Any, masker: Masker) -> Any:
         return value if value.startswith(OWNER_TAG) else masker.mask(value)
     if isinstance(value, tuple):
         return tuple(_masked(each, masker) for each in value)
+    # What remains is a debounce, a batch or the use of a limit, and each has a `key`.
     return replace(value, key=masker.mask(value.key))
 
 

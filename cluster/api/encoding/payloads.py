@@ -84,6 +84,7 @@ def decode_value(
         return value
     field = f"{prefix}{field}"
     data = bytes(value.raw)
+    # Sizes are estimated first, because decoding a value that is too large would stall the node.
     if value.form == "json":  # each of these stands for at least one byte of MessagePack
         min_bytes = max(data.count(b","), data.count(b"[") + data.count(b"{"))
         if min_bytes > max_bytes:
@@ -132,10 +133,12 @@ def pack_value(
     if value is None:
         return EMPTY
     if isinstance(value, UndecodedValue):
+        # The result is kept, so that a value which is packed twice is decoded only once.
         if not value.packed:
             decoded = decode_value(value, field, prefix, max_bytes)
             value.packed = pack_value(decoded, field, prefix, max_bytes)
         return value.packed
+    # Any reader may ask for either format, so a value must fit both, whichever it came in.
     if type(value) not in _ALWAYS_VALID:
         _check_value(value, f"{prefix}{field}")
     try:
@@ -206,6 +209,8 @@ def render_value(packed: bytes, form: Format) -> Any:
         return None
     if form == "msgpack":
         return _Raw(packed)
+    # `ResponseEncoder` converts larger values in time slices, so that a page of them stalls
+    # nothing.
     return msgspec.msgpack.decode(packed) if len(packed) <= _SMALL_BYTES else StoredValue(packed)
 
 

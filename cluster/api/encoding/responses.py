@@ -42,9 +42,12 @@ class ResponseEncoder:
             return encode(message, form)
         self._free_bytes = _AT_ONCE_BYTES
         self._skipped = []
+        # This pass also finds the values, wherever the message has them. If it skips any, its body
+        # has nulls in their place, and is used only to estimate the size.
         body = self._json.encode(message)
         if not self._skipped:
             return body
+        # The pipeline reserves this much memory for the response before the conversion starts.
         self.estimated_bytes = len(body) + _AT_ONCE_BYTES - self._free_bytes
         skipped = self._skipped
         self._skipped = []
@@ -57,6 +60,7 @@ class ResponseEncoder:
         try:
             while values:
                 await self._time_slice.wait_for_time()
+                # Each value keeps its JSON, so the final `encode` only copies it.
                 values.pop().to_json()
             return encode(message, "json")
         finally:

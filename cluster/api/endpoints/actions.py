@@ -24,6 +24,7 @@ from timeball.cluster.wire.ids import encode_execution_id, execution_state, job_
 
 endpoints = Endpoints("executions")
 
+# With these obstacles the execution is already as the caller wants it, so the request succeeds.
 _AS_WANTED = ("", obstacles.ALREADY_DONE, obstacles.CLEANING_UP)
 _BLANK_BODIES = (b"", b"[]", b'""')
 """What HTTP libraries send for no data. PHP, for one, encodes an empty map as `[]`."""
@@ -52,6 +53,7 @@ async def cancel_execution(call: ApiCall) -> messages.ExecutionCancelResult:
     body: messages.ExecutionCancel = call.body()
     _, execution_id = await _act(call, bulk.FORCE_CANCEL if body.force else bulk.CANCEL)
     execution = call.services.state.execution(*call.identity(execution_id))
+    # The cancel has succeeded, so an execution that has left memory since has ended.
     if execution is None or execution.state is ExecutionState.CANCELLED:
         return messages.ExecutionCancelResult(execution_id, "cancelled")
     cleans_up = cleanup_deadline(execution) is not None
@@ -90,13 +92,20 @@ async def _act(call: ApiCall, kind: str) -> tuple[bool, str]:
     write = Write(call, Acted)
 
     async def attempt() -> Acted:
+        # Refusals below do not go through the log, so they must not come from a deposed leader's
+        # state.
         await call.services.confirm_current()
         execution = await _find(call, kind)
+        # The context is stored with the receipt. A repeat is answered from that without running
+        # `attempt`, and must name the same execution, although the id may now resolve differently.
         write.context = _id_of(execution)
         if kind == bulk.RUN_NOW:
+            # Running it uses its named limits, which a limited key may not have been given.
             call.require_limits_of(execution.job)
             if execution.is_paused:  # whatever the caller's role, as it may resume
                 raise _refusal(call, kind, _explain(kind, obstacles.PAUSED, execution))
+            # It has been leased before, so this would cut short a retry delay or a snooze. A
+            # submitter may end only the delay before the first attempt.
             if execution.token:
                 call.require(permissions.OPERATE)
         _require_level(call, kind, execution)
@@ -126,6 +135,7 @@ async def _find(call: ApiCall, kind: str) -> Execution:
         return await require_execution(call, given)
     except NotFound as error:
         schedule = await find_schedule(call, given)
+        # An execution's id contains its time, so rescheduling a one-time job has given it another.
         if schedule is None and error.replaced_by:
             return await require_execution(call, error.replaced_by)
         if schedule is None or given != str(schedule.id):

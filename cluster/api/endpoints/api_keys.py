@@ -56,6 +56,7 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
     if body.limits:
         services.require_level(feature_levels.NAMED_LIMITS, "giving limits to an API key")
     if "operate" in body.roles:
+        # Every node must know a role before the log stores a key that has it.
         services.require_level(feature_levels.OPERATE_ROLE, "the role operate")
     if "backup" in body.roles:
         services.require_level(feature_levels.BACKUP_ROLE, "the role backup")
@@ -65,6 +66,7 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
 
     async def attempt() -> ApiKeyChanged:
         key = _parse_key(body, digest, services.now_ms())
+        # Keys of the configuration file are not in the state, so its rule cannot see this clash.
         for static in _static_keys(services):
             if static.name == key.name or static.digest == digest:
                 raise _taken(body.name, static)
@@ -80,6 +82,7 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
     if result.status is ChangeStatus.TAKEN:
         raise _taken(body.name, result.key)
     view = _render(result.key, services.now_ms())
+    # A repeat has generated another secret, which does not belong to the stored key.
     shown = secret if result.key.digest == digest else None
     created = messages.ApiKeyCreated(**asdict(view), key=shown)
     return HandlerResult(created, 201, {"Cache-Control": "no-store"})
@@ -157,6 +160,8 @@ async def revoke_api_key(call: ApiCall) -> messages.ApiKeyView:
     if re.match(messages.QUEUE_NAME, name) is None or _looks_like_secret(name):
         raise InvalidRequest.at("name", "expected the key's name, as `timeball apikey list` shows")
     services.require_level(feature_levels.API_KEYS, "managing API keys")
+    # This comes before the refusal below, because a stored key may share a static key's name, and
+    # must still be revocable.
     result = await Write(call, ApiKeyChanged).propose(RevokeApiKey(name))
     if any(static.name == name for static in _static_keys(services)):
         also = "" if result.key is None else "the stored key with this name was revoked, but "
@@ -198,6 +203,7 @@ def _parse_key(body: messages.NewApiKey, digest: bytes, now_ms: int) -> ApiKey:
                 f" {messages.clip(pattern, 80)!r}; to allow all queues, give none",
             )
     roles = tuple(role for role in ROLES if role in body.roles)
+    # A key stores its named limits among its queues, marked by `LIMIT_GRANT`.
     scope = tuple(sorted({*body.queues, *_parse_limits(body)}))
     return ApiKey(
         name=body.name,

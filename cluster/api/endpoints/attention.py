@@ -91,6 +91,8 @@ _PROBLEM_TITLES = {
 async def list_findings(call: ApiCall) -> FindingList:
     """Needs no leader: a node that has just started reports on the cluster alone."""
     only_cluster = call.query.choice("subject", ("cluster",)) is not None
+    # `call.wait_until_fresh` would fail on a restarted node without a quorum, just when this list
+    # is needed most.
     await wait_until_fresh(call.query, call.services.replica)
     found = [*check_cluster(await node_statuses(call)), *_check_pause(call), *_check_keys(call)]
     try:
@@ -114,6 +116,7 @@ def _check_pause(call: ApiCall) -> Iterator[Finding]:
 def _check_keys(call: ApiCall) -> Iterator[Finding]:
     """Report idempotency keys that were forgotten early, for as long as a key usually lasts."""
     state = call.services.state
+    # The figure covers all queues, so a limited key does not get it.
     if call.scope is not None or not state.keys.forgotten_ms:
         return
     ago_ms = max(call.services.now_ms() - state.keys.forgotten_ms, 0)
@@ -134,6 +137,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     async def read(handler: Any, **query: int | str) -> Any:
         await services.time_slice.wait_for_time()
         as_text = QueryString({name: str(value) for name, value in query.items()})
+        # The other endpoints' handlers confine the result to the caller's queues.
         return await handler(ApiCall(services, call.request, as_text, None))
 
     now_ms = services.now_ms()
@@ -200,6 +204,7 @@ def _check_queue(call: ApiCall, name: str, diagnosis: Diagnosis | None) -> list[
 
 
 def _notable_delays(queue: str, diagnosis: Diagnosis) -> list[Delay]:
+    # `_check_pause` reports the cluster's pause once, in place of a finding for every queue.
     delays = [x for x in diagnosis.of_queue(queue) if x.cause is not Cause.CLUSTER_PAUSED]
     # A fault that has no count of jobs is not ordinary queueing, however short it is.
     return [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
@@ -210,6 +215,7 @@ def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:
     if delay.is_stuck or delay.cause is Cause.QUEUE_PAUSED:
         state = "is stuck" if delay.is_stuck else "is paused"
     detail = f"{delay.describe(call.may_use_limit)}. {extent_and_remedy(delay)}"
+    # A key may see a queue without having been given the named limit that holds it back.
     shows_limit = delay.limit and call.may_use_limit(delay.limit)
     subject = ("limits", delay.limit) if shows_limit else ("queues", queue)
     return Finding(
@@ -301,6 +307,7 @@ def _check_declarations(call: ApiCall) -> Iterator[Finding]:
     now_s = asyncio.get_running_loop().time()
     for (kind, name, queue), (finding, is_own, until_s) in call.services.unapplied.items():
         may_see = call.may_use_limit(name) if kind == "limit" else call.may_use(queue)
+        # Workers repeat their declarations, so one that has expired comes from code that is gone.
         if until_s > now_s and may_see and (is_own or call.scope is None):
             yield finding
 
@@ -330,6 +337,7 @@ def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
     """Check the cluster and its nodes. `statuses` has at least that of the responding node."""
     views = {each.name: each.view for each in statuses.nodes if each.view is not None}
     leaders = [view for view in views.values() if view.role == "leader"]
+    # A deposed leader may still claim the role, so the highest term wins.
     best = max(leaders, key=lambda view: view.term, default=views[statuses.node])
     if not any(view.leader for view in views.values()):
         yield _no_leader(views, best)
@@ -371,6 +379,7 @@ def _check_nodes(views: Mapping[str, ClusterView], best: ClusterView) -> Iterato
 
 
 def _of_problem(problem: messages.NodeProblem) -> Finding:
+    # A node with a later release may report a kind that this one does not know.
     title = _PROBLEM_TITLES.get(problem.kind, f"Node {{}} has a problem ({problem.kind})")
     return _of_cluster(problem.severity, title.replace("{}", problem.node), problem.text)
 

@@ -91,6 +91,7 @@ class _Filter:
             and dropped.first_ms < self.span.before_ms
             and dropped.last_ms >= self.span.from_ms
             and (self.queue is None or queues is None or is_bulk or in_scope(queues)(self.queue))
+            # Job ids increase, so entries cannot concern a job above the highest that they named.
             and (self.job is None or is_bulk or self.job <= dropped.max_job)
         )
 
@@ -173,8 +174,10 @@ async def list_audit(call: ApiCall) -> messages.AuditPage:
             next_cursor = encode_cursor("audit", (entries[place - 1].id,))
             break
         entry = stored
+        # A bulk action's entry is written before its jobs are known, so it lists none of them.
         if entry.action == "startBulk" and (part := bulk_parts.get(entry.target)):
             entry = replace(entry, affected=(*entry.affected, part))
+        # The second test is on what the caller may see, or a filter would reveal the hidden parts.
         if wanted.admits(entry) and (seen := _visible(call, entry)) and wanted.admits(seen):
             found.append(_render(seen))
             job_ids += len(found[-1].job_ids)
@@ -218,6 +221,7 @@ def _visible(call: ApiCall, entry: AuditEntry) -> AuditEntry | None:
     parts = tuple(part for part in entry.affected if call.scope is None or _may_see(call, part))
     if len(parts) == len(entry.affected):
         return entry
+    # The target and the detail describe the whole request, including the other queues.
     return replace(entry, target="", detail="", affected=parts) if parts else None
 
 
@@ -290,10 +294,12 @@ def _render(entry: AuditEntry) -> messages.AuditEntry:
 async def record_node_action(call: ApiCall) -> messages.ActionRecorded:
     services = call.services
     body: messages.NodeAction = call.body()
+    # A follower sends this with its caller's key. A key for backups must not forge other entries.
     if body.action != "takeBackup":
         call.require(permissions.ADMIN_CLUSTER)
     services.require_level(feature_levels.AUDIT_LOG, "the audit log")
     rule = AuditRule(body.action, admins_only=True, emits_event=True)
+    # The entry names the action that the follower has served, not this endpoint.
     call.auditor = Auditor(rule, services, call.request)
     await record_action(call, body.node, once=False)
     return messages.ActionRecorded(services.applied_index)
@@ -306,6 +312,7 @@ async def record_reveal(call: ApiCall, job: Job) -> None:
     if call.principal is None or state.level < feature_levels.AUDIT_LOG:
         return
     target = str(job.id)
+    # An edit may bring new secrets, so reading another version gets its own entry.
     detail = f"version={job.version}"
     for entry in state.audit.recent_of(call.key_name):
         is_same = (entry.action, entry.target, entry.detail) == (_REVEAL.action, target, detail)

@@ -59,14 +59,18 @@ async def take_backup(call: ApiCall) -> Response:
     services = call.services
     choice = call.query.choice("archive", ("true", "false"))
     with_archive = choice == "true" if choice else services.archive.status().state != "off"
+    # A follower may lag, and a backup must contain every write that was acknowledged before it.
     await services.confirm_current()
     if with_archive:
         _require_whole_archive(services)
+    # Each open snapshot of the state makes every change more expensive, so a node has one at a
+    # time. Once the stream has begun, it is too late to refuse with a status.
     if services.digest_lock.locked():
         raise Overloaded(
             "this node is already serving a backup or a state digest: retry, or use another node",
             retry_after_ms=RETRY_MS,
         )
+    # A failure to record is only logged, because backups are needed most during an outage.
     await record_on_any_node(call)
     headers = {**STREAM_HEADERS, APPLIED_INDEX: str(services.applied_index)}
     stream = Stream(
@@ -119,6 +123,8 @@ async def backup_parts(services: Services, with_archive: bool) -> AsyncGenerator
         with closing(pieces):
             part = bytearray()
             began = clock()
+            # `pieces` copies the state as of its first piece. With no await in between, this is
+            # that state's index, and the archive is exported up to the same point.
             index = services.state.applied_index
             try:
                 for piece in pieces:
@@ -131,6 +137,7 @@ async def backup_parts(services: Services, with_archive: bool) -> AsyncGenerator
                         began = clock()
             except StateReplaced:
                 _log.warning("backup aborted: this node installed a snapshot from the leader")
+                # The status is sent already, so only a broken connection can tell the client.
                 raise StreamBroken from None
     if part:
         yield bytes(part)

@@ -99,6 +99,8 @@ async def preview_bulk(call: ApiCall) -> messages.BulkPreview:
     body: messages.PreviewBulk = call.body()
     request = _parse_request(call, body)
     _require_open(call, request.to_queue)
+    # The cursor carries the first request's bound, so jobs created during a preview are not
+    # counted.
     before, *rest = _parse_cursor(call, body.cursor, request.kind)
     selection = Selection(services, request, before)
     position: PagePosition | None = tuple(rest)
@@ -134,8 +136,10 @@ async def _warnings(call: ApiCall, body: messages.BulkSelection) -> tuple[str, .
 def _parse_cursor(call: ApiCall, text: str | None, kind: str) -> PagePosition:
     """Return the number of the first job that is too new, and the position of the scan."""
     if text is not None and kind == bulk.RETRY:
+        # A position among dead letters has one more number once the scan has reached the archive.
         with suppress(InvalidRequest):
             return decode_cursor(text, _CURSOR, 4) or ()
+    # Job ids derive from the log index, so every job of a later entry has at least this one.
     next_job = (call.services.state.applied_index + 1) * NUMBERED_PER_ENTRY
     return decode_cursor(text, _CURSOR, 3) or (next_job,)
 
@@ -184,10 +188,12 @@ async def start_bulk(call: ApiCall) -> HandlerResult:
     write = Write(call, int)
 
     async def propose() -> int:
+        # Inside `write.run`, a repeat gets its receipt even if the queue has begun to drain since.
         _require_open(call, request.to_queue)
         return await write.propose(StartBulk(request))
 
     action_id = await write.run(propose)
+    # The result is an id or a status. Ids derive from log indexes, and are larger than any status.
     if action_id == ChangeStatus.FULL:
         raise Overloaded(
             f"{bulk.MAX_RUNNING} bulk actions are running: wait for one to end, or stop one"
@@ -342,6 +348,7 @@ def _parse_request(
     _check_filter(kind, state, conditions)
     if body.force and kind != bulk.CANCEL:
         raise InvalidRequest.at("force", "only the action `cancel` accepts it")
+    # Below this level nothing cleans up, so a plain cancel does the same.
     is_forced = body.force and call.services.state.level >= feature_levels.CLEANUP
     call.require_access(queue)
     if (kind == bulk.MOVE) is (body.to_queue is None):
@@ -361,6 +368,7 @@ def _parse_request(
         to_queue=body.to_queue or "",
         stops_running=kind == bulk.CANCEL and (state == "unfinished" or state not in _WAITING),
         key_name=call.key_name,
+        # The action outlives the request and even the key, so it stores the key's queues itself.
         scope=() if call.scope is None else call.scope.stored,
         expected=-1 if expected is None else expected,
     )

@@ -87,10 +87,13 @@ async def get_cluster(call: ApiCall) -> messages.ClusterView:
     services = call.services
     with_digest = call.query.choice("digest", ("true", "false")) == "true"
     if with_digest:
+        # A digest covers all queues, and computing one reads the whole state.
         call.require(permissions.READ_CLUSTER)
     await wait_until_fresh(call.query, services.replica)  # a starting node shows its status too
     if not with_digest:
         return _cluster_view(call)
+    # Each open snapshot of the state makes every change more expensive, so there is one at a time.
+    # No await comes between the view and the dump, so `applied_index` is that of the digest.
     async with services.digest_lock:
         view = _cluster_view(call)
         digest = await _state_digest(services.state)
@@ -116,6 +119,7 @@ def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.Cluste
     services = call.services
     replica = services.replica
     state = services.state
+    # Workers and limited keys read the status too, but get no figures that cover all queues.
     whole = call.may(permissions.READ_CLUSTER)
     return messages.ClusterView(
         cluster=services.settings.name,
@@ -262,6 +266,7 @@ def _queue_views(call: ApiCall) -> list[messages.QueueView]:
                 name=name,
                 scheduled=counts.scheduled if counts else 0,
                 leased=counts.leased if counts else 0,
+                # Only the leader's dispatcher knows these. A 0 from a follower would be false.
                 ready=dispatcher.ready_depth(name) if serving else None,
                 oldest_due_ms=dispatcher.oldest_due_ms(name) if serving else None,
                 waiting_claims=dispatcher.waiting_claims(name) if serving else None,
@@ -311,6 +316,7 @@ async def _status_of(node: NodeSettings, call: ApiCall) -> messages.NodeStatus:
         why = "has not been reached at its HTTP address" if connected else "is not connected"
         return status(view=None, problem=f"node {node.name} is new, and {why}")
     assert ask_node is not None, "a node of a cluster can reach its peers"
+    # The peer checks the caller's own key, so nobody learns more than by asking it directly.
     headers = {name: value for name, value in call.request.headers.items() if name == AUTHORIZATION}
     try:
         response = await ask_node(node.http_url, Request("GET", "/v1/cluster", headers=headers))
@@ -364,6 +370,7 @@ async def get_node(call: ApiCall) -> messages.Replacement:
         commit_index=replica.commit_index,
         snapshot_percent=None if share is None else int(100 * share),
         quorum=replica.members.quorum,
+        # The caller wants to know whether the others have a quorum without this node.
         voters=sorted(voter for voter in voters if voter != name),
     )
 
@@ -448,6 +455,7 @@ async def compact(call: ApiCall) -> HandlerResult:
     services = call.services
     services.require_level(feature_levels.COMPACTION, "compacting")
     index = await begin_compaction(services.state, services.propose, services.wall_clock_ms())
+    # This takes several operations, none of which is the request's own, so its entry follows them.
     await record_action(call)
     pending = [node.name for node in services.member_list.nodes]
     return HandlerResult(messages.Compaction(index=index, pending=pending), 202)

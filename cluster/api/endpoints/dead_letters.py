@@ -138,6 +138,7 @@ async def list_dead(call: ApiCall) -> messages.ExecutionList:
         page.history is None or (is_empty and page.history.state in ("complete", "off"))
     ):
         call.services.require_known_queue(wanted.queue)
+    # Payloads may cut the page short, so the cursor is that of the last letter that is sent.
     found = limit_page_by_size([letter.execution for letter in page.letters])
     return render_page(call, found, page.first(len(found)).cursor, page.history)
 
@@ -253,6 +254,7 @@ async def _act_on_ids(
             named[place] = decode_execution_id(text)
     results = await move_by_id(call, action, list(named.values()), rewind)
     found = dict(zip(named, results, strict=True))
+    # The response repeats the caller's text, which may be of any length. No real id is cut.
     return [(text[:MAX_ID_SHOWN], found.get(at, ItemResult.UNKNOWN)) for at, text in enumerate(ids)]
 
 
@@ -269,6 +271,7 @@ async def _act_on_matching(call: ApiCall, action: Action) -> messages.DeadMoved:
         cursor=cursor,
         applied_index=services.applied_index,
         warnings=[*warnings_for(body), *call.warnings],
+        # While every dead letter is in memory, the archive's condition cannot affect the result.
         history=history_status(call) if some_left_memory(services.state) else None,
         deferred=deferred,
     )
@@ -328,6 +331,8 @@ async def _count(
     if state.level >= feature_levels.ARCHIVED_DEAD_LETTERS:
         try:
             archived = await archive.dead_groups(archive_filter(call, wanted), limit)
+            # The archive's retention may be shorter than memory's. If it has the oldest letter in
+            # memory, it has the later ones too.
             oldest = next(iter(state.dead), None)
             if archive.status().has_all_dead_letters and (
                 oldest is None or await archive_has(call, oldest)
@@ -359,6 +364,7 @@ async def _with_whole_messages(call: ApiCall, groups: list[DeadGroup]) -> list[D
     for name, letter in letters.items():
         start = cut[name].latest_message
         whole = ""
+        # Since it was counted, the letter may have been replayed, and moved to another queue.
         if letter is not None and letter.state is ExecutionState.DEAD and call.may_see(letter.job):
             whole = group_of(letter).latest_message
         cut[name] = replace(cut[name], latest_message=whole or f"{start}…")
@@ -377,6 +383,7 @@ def _sorted(groups: dict[_Key, DeadGroup], at_least: int, *, truncated: bool) ->
 
 async def _count_in_memory(call: ApiCall, wanted: DeadFilter) -> dict[_Key, DeadGroup]:
     groups: dict[_Key, DeadGroup] = {}
+    # The scan yields, so it runs over a copy, and skips the letters that were replayed meanwhile.
     async for chunk in in_chunks(call, list(call.services.state.dead)):
         for execution in chunk:
             if execution.state is ExecutionState.DEAD and wanted.admits(execution):

@@ -51,13 +51,17 @@ async def preview_erase(call: ApiCall) -> messages.ErasePage:
         raise InvalidRequest.at("filter.state", "only finished jobs can be erased: cancel these")
     position = decode_cursor(body.cursor, _CURSOR, len(START)) or START
     call.services.require_level(feature_levels.ERASURES, "erasing jobs")
+    # A deposed leader would miss recent jobs, and the client would take the erase for complete.
     await call.services.confirm_current()
+    # As a `job` filter, the id of one run selects all runs of its schedule, and an erase is final.
     if run := await run_given_as_job(call, body.filter):
         raise Conflict(refusal_for_run("erase", run))
     selection = Selection(call, conditions)
     plan = Plan(call, selection)
     matches = Matches(call, selection, plan)
     next_after = await matches.add_page(position)
+    # Reactions and notifications quote a job's values, so they go with it. Unfinished runs that
+    # have read one need their copy to replay, and are only named.
     await plan.add_reports()
     await plan.add_readers()
     return messages.ErasePage(
@@ -65,6 +69,7 @@ async def preview_erase(call: ApiCall) -> messages.ErasePage:
         unfinished=list(plan.unfinished.values()),
         uncertain=list(plan.uncertain.values()),
         stored_values=sorted(plan.stored_values),
+        # A damaged file that was set aside may still hold the values, and no erase reaches it.
         incomplete=call.services.archive.status().damaged_copy or matches.incomplete,
         cursor=None if next_after is None else encode_cursor(_CURSOR, next_after),
     )
@@ -102,6 +107,7 @@ async def erase_jobs(call: ApiCall) -> messages.RecordsErased:
 def _parse_id(text: str, place: int) -> tuple[int, int]:
     try:
         if (workflow_id := decode_workflow_id(text)) >= 0:
+            # `WHOLE` takes the place of a nominal time for a workflow, or for an ended schedule.
             return workflow_id, WHOLE
         job_id, nominal_ms = decode_execution_id(text) if "-" in text else (decode_job_id(text), 0)
         if nominal_ms <= MAX_TIME_MS:

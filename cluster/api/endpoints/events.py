@@ -45,6 +45,8 @@ from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.wire.query import JOB, QUEUE, TASK, Parameter, QueryString
 from timeball.cluster.wire.timestamps import render_timestamp
 
+# The two lists are matched by position. The code below also compares kinds by their order:
+# executions first, then jobs, admin actions and workflows.
 TYPES: dict[int, messages.EventType] = dict(
     zip(EventKind, get_args(messages.EventType), strict=True)
 )
@@ -80,7 +82,6 @@ EVENTS_PER_ITERATION = 500
 PART_BYTES = 32 * 1024
 RECONNECT_MS = 1_000
 """How long an EventSource that cannot be served now waits before it reconnects."""
-"""Keep proxies from caching or buffering events."""
 
 _POSITION = r"(oldest|[0-9]{1,16}(-[0-9]{1,9})?)"
 _TYPES = "|".join(map(re.escape, TYPE_WORDS))
@@ -214,10 +215,12 @@ async def open_stream(
     if not {EVENT_STREAM, "text/*", "*/*"} & _accepted_ranges(request):
         raise NotAcceptable(f"events are only available as {EVENT_STREAM}: add it to Accept")
     follow = call.query.choice("follow", ("true", "false")) != "false"
+    # A long poll ends when its client half-closes the connection, or its key is revoked.
     request.long_poll = follow
     try:
         stream = await start(call, follow)
     except (Overloaded, Unavailable, consensus.NotCaughtUp, consensus.TooManyReads) as error:
+        # An EventSource accepts exactly this type. Any other client can handle the real status.
         if not follow or _accepted_ranges(request) != {EVENT_STREAM}:
             raise
         return _reconnect_later(call, as_timeball_error(error))
@@ -262,6 +265,7 @@ async def _start_position(call: ApiCall) -> Position:
     if position is None:
         return behind(event_log.oldest)
     if position.entry > replica.applied_index:
+        # The client may have got its position from a node that is ahead of this one.
         await replica.read(position.entry, strong=False)
     if position.entry < event_log.oldest:
         raise EventsGone.before(event_log.oldest, event_log.index)
@@ -300,6 +304,7 @@ class _Subscription:
         reader = self._reader
         clock = asyncio.get_running_loop().time
         sent_s = -KEEP_ALIVE_S
+        # With a key, the loop wakes more often, to notice a revocation.
         idle_s = KEEP_ALIVE_S if self._principal is None else CHECK_INTERVAL_S
         event_log.counts.open += 1
         try:
@@ -315,6 +320,7 @@ class _Subscription:
                     await asyncio.sleep(0)
                 elif not follow:
                     return
+                # This node is stopping, so the client must reconnect and go on with another.
                 elif event_log.closed:
                     raise StreamBroken
                 elif frames:
@@ -335,6 +341,7 @@ class _Subscription:
     def _admits(self, event: LoggedEvent) -> bool:
         queue = event.happening[2]
         visible = self._visible
+        # A job that runs a workflow is visible only to a key that has the queues of all its steps.
         if visible is not None and not (visible(queue) and all(map(visible, event.step_queues))):
             return False
         return self._wanted.admits(event.happening)
@@ -372,6 +379,8 @@ def frame_event(event: LoggedEvent) -> bytes:
 
 def event_view(event: LoggedEvent) -> messages.Event:
     """Render an event."""
+    # All kinds share one compact tuple, so `token`, `number`, `other_ms` and `who` mean something
+    # else for each. The branches below name them.
     what, state, queue, job, nominal_ms, token, number, other_ms, who, why = event.happening
     head: dict[str, Any] = {
         "id": f"{event.entry}-{event.place}",

@@ -27,6 +27,7 @@ _METRICS = "text/plain; version=0.0.4; charset=utf-8"
     ignores_query=True,
     replies={200: Reply(None, "The process is running.", media_type=_TEXT)},
 )
+# This checks nothing: a failure restarts the process, which would not bring back a quorum.
 async def get_health(_call: ApiCall) -> Response:
     return Response(200, b"ok\n", _UTF8_TEXT)
 
@@ -41,6 +42,8 @@ async def get_health(_call: ApiCall) -> Response:
 )
 async def get_readiness(call: ApiCall) -> Response:
     services = call.services
+    # A follower may be in touch over Raft, and yet not reach the leader over HTTP. It could then
+    # serve no write, so a load balancer must avoid it.
     cannot_forward = services.member_list.health.forwarding_obstacle()
     if cannot_forward or not services.ready():
         reason = services.replica.obstacle or services.log_time.problem or cannot_forward
@@ -56,6 +59,7 @@ async def get_readiness(call: ApiCall) -> Response:
 @endpoints.get(
     INSTANCE_PATH,
     summary="Get the random id by which other nodes recognise this node at its address",
+    # Peers ask for this to learn whether an address is safe to send a caller's key to.
     permission=permissions.PUBLIC,
     kind="plain",
     replies={200: Reply(None, "The id of the node's data directory.", media_type=_TEXT)},
@@ -67,6 +71,7 @@ async def get_instance(call: ApiCall) -> Response:
 @endpoints.get(
     "/metrics",
     summary="Get this node's metrics",
+    # Metrics name every queue, so a key that is limited to some may not read them.
     permission=permissions.READ_CLUSTER,
     kind="plain",
     ignores_query=True,

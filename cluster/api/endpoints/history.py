@@ -123,6 +123,8 @@ class _Part(NamedTuple):
 )
 async def search_executions(call: ApiCall) -> messages.SearchPage:
     """The role `submit` may search only for the `tag` of one result of a Django task."""
+    # A Django application finds a job by its result id, usually with a key that only submits. That
+    # id is random, so such a search cannot list other jobs.
     if not re.fullmatch(RESULT_TAG + RESULT_ID, call.query.get("tag", "")):
         call.require(permissions.READ)
     query, content = search_text.parse_search(call.query)
@@ -169,10 +171,13 @@ async def _search_ended(
     if after is not None:
         return [await _old_part(call, wanted, after, limit)]
     part = await _search_finished(call, wanted, limit, query)
+    # A cursor must work on any node, and one below this level does not know those of `_OLD`.
     is_known = call.services.state.level >= feature_levels.OLD_LETTERS
     if part.kind != _ARCHIVED or part.next_after is not None or not is_known:
         return [part]
     room = limit - len(part.found)
+    # Even after a full page, this finds out whether anything follows. If so, the cursor stays in
+    # the archive, and the next request comes here again.
     old = await _old_part(call, wanted, None, room or limit)
     if room or not (old.found or old.next_after):
         return [part, old]
@@ -202,6 +207,8 @@ async def _search_finished(call: ApiCall, wanted: Filter, limit: int, query: Que
         after = query.cursor(_RECENT, 3)
     if after is None:
         position = query.cursor(_ARCHIVED, 1)
+        # Memory cannot continue from a position in the archive, so the client must try another
+        # node.
         if position is not None and position != _START:
             page = await required(archive.search(wanted, position[0], limit))
             return _archived_part(call, wanted, page)
@@ -236,6 +243,7 @@ async def _respond(call: ApiCall, parts: list[_Part]) -> messages.SearchPage:
     end = parts[-1]
     rows = [(part, *one) for part in parts for one in zip(part.found, part.positions, strict=True)]
     count = count_fitting(rendered_size(one) + len(payload_of(one)) for _, one, _ in rows)
+    # Payloads have cut the page short, so the cursor goes back to the last row that is sent.
     if count < len(rows):
         part, last, position = rows[count - 1]
         end = part._replace(next_after=position, reached_ms=last.finished_ms)
@@ -288,6 +296,7 @@ def _found_view(call: ApiCall, execution: Execution, now_ms: int) -> messages.Fo
         idempotency_key=job.idempotency_key or None,
         job_name=(job.recurrence and job.recurrence.name) or None,
     )
+    # Keys and tags may repeat a sensitive argument.
     return without_repeats(view, payload, call.request.response_format)
 
 

@@ -136,6 +136,7 @@ async def put_job(call: ApiCall) -> HandlerResult:
     call.services.require_capacity()
     name = _parse_name(call.request)
     body: messages.JobPut = call.body()
+    # The decoder keeps only the last of two steps with one name, so the raw body is checked.
     if body.steps:
         require_unique_names(call)
     call.require_access(body.queue)
@@ -161,6 +162,7 @@ async def _put(
     if call.named_job(name) is None:
         require_own_name(call, name, body.queue)
     put = parse_put(call, name, body, workflow, only_new=only_new)
+    # The context is stored with the receipt, so a repeat gets the same warnings.
     write.context = "\n".join(put.warnings)
     caller = calling_run(call, name, body.of_task.caller) if body.of_task else None
     operation = operations.PutJob(name, put.job, only_new, own_job=put.own_job, caller=caller)
@@ -177,6 +179,7 @@ async def _replace(
     workflow = await parse_steps(call, body)
     job = call.named_job(name)
     if job is None:
+        # A deposed leader may lack the job, and this refusal does not go through the log.
         await services.confirm_current()
         job = call.named_job(name)
     if job is None:
@@ -184,6 +187,7 @@ async def _replace(
     put = parse_put(call, name, body, workflow)
     write.context = "\n".join(put.warnings)
     require_same_keys(call, job, put.job)
+    # Versions start again when a name gets a new job, so this entity tag has the job's id too.
     version = condition.version_of(job, named=True)
     if version is None:
         raise version_mismatch(request, job.version)
@@ -272,7 +276,10 @@ def _parse_change(
     if body.payload is not msgspec.UNSET:
         if job.options.on_end is not None:  # its reaction gets these arguments too
             call.require_access(job.options.on_end.queue, "on_end.")
+        # A client that has read the job as JSON sends its references to the store back in that
+        # form.
         payload = with_references(job.payload, decode_value(body.payload, "payload"))
+        # A job has its app in its options, so that header is not stored in the payload.
         payload = split_app(payload)[0] if called_task(payload) else payload
         declared = services.state.declarations.tasks.sensitive
         payload = with_declared_mark(declared, job.queue, called_task(payload), payload)
@@ -307,6 +314,7 @@ def _parse_change(
     if body.deadline_ms is not msgspec.UNSET:
         services.require_level(feature_levels.DEADLINES, "a deadline")
     if body.tags is not msgspec.UNSET:
+        # A client may send back the tags of a masked view, which must not replace the real ones.
         tags = unmasked_tags(body.tags, job.options.tags, marked_call(call, job))
         if len(set(tags)) > messages.MAX_TAGS:
             raise InvalidRequest.at("tags", f"a job has at most {messages.MAX_TAGS} tags")
@@ -354,13 +362,16 @@ async def cancel_job(call: ApiCall) -> messages.JobCancelled:
     body: messages.JobCancel = (
         call.body() if call.request.method == "POST" else messages.JobCancel()
     )
+    # Below this level nothing cleans up, so a plain cancel does the same.
     force = body.force and call.services.state.level >= feature_levels.CLEANUP
     operation = _cancel_of(call, job_id, body, force=force)
     (status,) = await Write(call, list[CancelStatus]).propose(operation)
+    # A cancel takes an unfinished job's children with it. Those of a job that had ended go on.
     may_have_orphans = body.children or status is not CancelStatus.CANCELLED
     executions = await _executions_of(call, job_id, archived=may_have_orphans)
     cleans_up = any(map(cleanup_deadline, executions))
     children = await unfinished_children(call, executions)
+    # A parent that only the archive has is unknown to the state, but its children may still run.
     if status is CancelStatus.UNKNOWN and not children:
         raise no_such_job(call.request)
     if body.children:
@@ -375,10 +386,12 @@ def _cancel_of(
     call: ApiCall, job_id: int, body: messages.JobCancel, *, force: bool
 ) -> operations.CancelJobs:
     state = call.services.state
+    # An ended schedule is remembered apart from the jobs, and a cancel makes the cluster forget it.
     job = state.ended_schedules.by_id.get(job_id)
     if job is None or not call.may_see(job):
         job = call.job(job_id)
         job_id = call.accessible_id(job_id)
+    # A run that deletes its own schedule is spared, so that it can finish.
     operation = operations.CancelJobs([job_id], force, spared_ms_of(call, job_id, body.caller))
     if job is None or job.recurrence is None or state.level < feature_levels.ROUNDS:
         return operation
@@ -393,6 +406,7 @@ async def _job_to_cancel(call: ApiCall) -> int:
     """Return the job in the path. Refuse one run of a schedule, which would end the others too."""
     job_id = parse_job_id(call.request)
     given = call.request.parameters["job_id"]
+    # Only the id of an execution has a dash.
     if "-" not in given:
         return job_id
     try:
@@ -564,6 +578,8 @@ def _skip_at(services: Services, job: Job, at_ms: int) -> operations.SkipNext | 
     run = services.state.execution(job.id, at_ms)
     if run is not None and not is_planned(run, now_ms):
         raise Conflict(f"the run of job {job.id} at {at} has begun or ended: too late to skip it")
+    # These three decide the next time. If one has changed by the commit, the state answers
+    # `OUTDATED` rather than skip another time.
     return operations.SkipNext(job.id, (job.version, recurrence.planned_ms, recurrence.skips))
 
 
@@ -597,6 +613,7 @@ def _require_next_run(job: Job, now_ms: int) -> None:
 async def resume_job(call: ApiCall) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.ResumeRequest = call.body()
+    # Resuming makes the job use its named limits, which a limited key may not have been given.
     call.require_limits_of(call.job(parse_job_id(call.request)))
     operation = operations.ResumeJob(
         call.accessible_id(parse_job_id(call.request)), body.missed == "catch_up"
@@ -611,6 +628,7 @@ async def _pause_or_resume_job(
     job = call.job(operation.job)
     write = Write(call, Changed)
     is_supported = call.services.state.level >= feature_levels.PAUSED_EXECUTIONS
+    # The state gives the errors for an unknown job and, below that level, for a one-time job.
     if job is None or job.recurrence is not None or not is_supported:
         return _render_change(call, await write.propose(operation), call.body())
     paused = isinstance(operation, operations.PauseJob)

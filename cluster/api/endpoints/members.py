@@ -148,6 +148,7 @@ async def remove_member(call: ApiCall) -> messages.Membership | Response:
     name = call.request.parameters["name"]
     lose_history = call.query.choice("lose_history", ("true", "false")) == "true"
     async with _changing(services):
+        # A node that was removed is no member, but a repeat of its removal must succeed.
         if services.replica.members.removal(name) is None:
             _require_member(services, name)
         _require_no_wildcards(services, name)
@@ -177,6 +178,7 @@ async def transfer_leadership(call: ApiCall) -> messages.Membership | Response:
     async with _changing(services):
         _require_member(services, transfer.name)
         if transfer.name != services.me.name:
+            # Raft may reach it, but followers forward writes to the leader over HTTP.
             if (health := services.member_list.health).is_isolated(transfer.name):
                 why = health.address_failure(transfer.name)
                 raise Conflict(f"node {transfer.name!r} cannot lead: {why}")
@@ -190,6 +192,7 @@ async def _changing(services: Services) -> AsyncIterator[None]:
     """Make one change at a time, so that its checks hold until it is made."""
     services.require_level(feature_levels.MEMBERSHIP_CHANGES, "changing members or the leader")
     async with services.membership_lock:
+        # The previous holder of the lock may have handed over. This error forwards the request.
         if not services.serving():
             raise NotLeader(None)
         yield
@@ -320,6 +323,7 @@ async def _require_history_elsewhere(call: ApiCall, name: str) -> tuple[str, ...
         return ()  # a non-voter has only copies, and consensus keeps the last voter
     if services.me.name in staying and own.state == "complete" and not own.complete_since_ms:
         return ()
+    # This is taken before the nodes are asked, so that the time they take does not count as lag.
     current_index = replica.commit_index - MAX_LAG
     views = {each.name: each.view for each in (await node_statuses(call)).nodes}
     view = views.get(name)
@@ -327,6 +331,7 @@ async def _require_history_elsewhere(call: ApiCall, name: str) -> tuple[str, ...
     if leaving is not None and leaving.state == "off":
         return ()
     lacks = {voter: _lack(views.get(voter), leaving, current_index) for voter in staying}
+    # A dead node must be removable from a cluster that keeps no archives, so that only warns.
     if all(lacks.values()) and (leaving is not None or set(lacks.values()) != {_OFF}):
         reasons = "; ".join(f"node {voter} {lack}" for voter, lack in lacks.items())
         start = "" if leaving is not None else f"start node {name} and "

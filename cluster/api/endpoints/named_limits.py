@@ -120,6 +120,7 @@ async def list_limit_keys(call: ApiCall) -> LimitList:
 async def _busiest(services: Services, name: str, waiting: dict[str, int], count: int) -> list[str]:
     limits = services.state.limits
     now_ms = services.now_ms()
+    # Keys with waiting jobs sort first, so if they fill the page, no other needs to be read.
     keys = list(waiting if len(waiting) >= count else {*waiting, *limits.active_keys(name)})
     top: list[tuple[int, int, int, str]] = []
     for start in range(0, len(keys), _KEYS_PER_SLICE):
@@ -153,6 +154,7 @@ async def update_limit(call: ApiCall) -> LimitView:
     name = _name_to_change(call)
     rate = None
     _refuse_plain_key(call, name, body.key)
+    # In the operation, None and -1 leave a value unchanged, and zeros remove it.
     if body.rate_limit is None:
         rate = RateLimit(0, 0, 0)
     elif body.rate_limit is not UNSET:
@@ -164,12 +166,14 @@ async def update_limit(call: ApiCall) -> LimitView:
         if body.key is None and known.declared is None and (places, rate) == (-1, None):
             raise Conflict(f"no code declares limit {name!r}: set other values, or delete it")
         override = known.override if body.key is None else limits.override(name, body.key)
+        # `reset` removes the whole override, but clearing its values must not end a pause.
         if paused is None and override is not None and override.paused:
             paused = True
     change = ConfigureLimit(name, body.key, places, rate, paused, body.reset)
     _check(name, await Write(call, ChangeStatus).propose(change))
     if body.paused is True:
         await _outlast_unstarted_leases(call.services)
+    # A resume also ends a hold. That is a second operation, which needs its own receipt.
     if paused is False:
         await Write(call, ChangeStatus, 1).propose(HoldLimit(name, body.key, shorten=True))
     warnings = (
@@ -201,6 +205,7 @@ async def hold_limit(call: ApiCall) -> LimitView:
     until_ms = 0 if body.until is None else parse_timestamp(body.until, "until")
     delay_ms = min(body.delay_ms or 0, MAX_HOLD_MS)
     _check(name, await call.propose(HoldLimit(name, body.key, until_ms, delay_ms)))
+    # The view is taken first, because a short hold may be over after the wait.
     view = _view(call.services, name, body.key)
     await _outlast_unstarted_leases(call.services)
     return view
@@ -208,6 +213,7 @@ async def hold_limit(call: ApiCall) -> LimitView:
 
 async def _outlast_unstarted_leases(services: Services) -> None:
     """Wait until no worker may start a job that it has leased before a hold or a pause."""
+    # A hold recalls no lease. A worker starts or releases one that uses a limit within this time.
     if services.state.limits.shares:
         await asyncio.sleep(MAX_UNSTARTED_MS / 1_000)
 
@@ -264,6 +270,7 @@ async def _find(call: ApiCall) -> str:
     name = _parse_name(call)
     services = call.services
     await call.wait_until_fresh()
+    # Jobs can wait for a limit that nothing has declared, and an operator must be able to see that.
     if name not in services.state.limits.definitions and not _count(_waiting(services, None), name):
         raise _no_such_limit(name)
     return name

@@ -174,6 +174,8 @@ async def send_test(call: ApiCall) -> HandlerResult:
         rule = call.services.state.notification_rules.get(name)
         if rule is None:
             raise _no_such_rule(name)
+        # Access is not checked here. The operation carries the key's queues, and the state treats a
+        # rule outside them as unknown.
         payload = Composer(call.services, rule).test()
         return await write.propose(
             operations.SendTestNotification(name, call.patterns or (), payload)
@@ -182,6 +184,7 @@ async def send_test(call: ApiCall) -> HandlerResult:
     result = await write.run(attempt)
     if result.status is not ChangeStatus.CREATED:
         raise _no_such_rule(name)
+    # For this operation, `version` holds the nominal time.
     execution_id = encode_execution_id(str(result.job), result.version)
     return HandlerResult(messages.NotificationTestSent(execution_id), 201)
 
@@ -238,6 +241,7 @@ def _parse_condition(call: ApiCall, given: messages.NotificationCondition) -> Co
         call.require(permissions.ADMIN_CLUSTER)
     for pattern in given.queues:
         call.require_access(pattern)
+    # Only the check of the size is wanted.
     pack_value(
         [list(each) for each in filters.values()], "condition", max_bytes=_MAX_CONDITION_BYTES
     )
@@ -247,6 +251,8 @@ def _parse_condition(call: ApiCall, given: messages.NotificationCondition) -> Co
 def _parse_job(call: ApiCall, job: messages.NotificationJob) -> NewJob:
     call.require_access(job.queue, "job.")
     call.services.require_queue(job.queue, "job.")
+    # The notification is added to the arguments under this name. Without a task they are the whole
+    # payload, and a key "task" would make it look like the call of one.
     reserved = ("notification",) if job.task else ("notification", "task")
     for name in reserved:
         if name in job.args:
@@ -255,6 +261,8 @@ def _parse_job(call: ApiCall, job: messages.NotificationJob) -> NewJob:
         _check_mail(job.args)
     return NewJob(
         job.queue,
+        # The state compares the bytes. Sorted, the same arguments in another order change nothing,
+        # and so cancel no undelivered notification.
         pack_value(dict(sorted(job.args.items())), "args", "job.", notifications.MAX_ARGS_BYTES),
         priority=job.priority,
         retry=parse_retry_policy(job.retry, "job."),
@@ -347,6 +355,7 @@ def _delivery(call: ApiCall, rule: NotificationRule, sent: Sent) -> messages.Not
     """A limited key gets only the outcome of a job that may have been moved to another queue."""
     services = call.services
     execution = services.state.execution(call.accessible_id(sent.job), sent.nominal_ms)
+    # The rule remembers the outcome, because the job's record may have left memory.
     state = EXECUTION_STATE_NAMES[ExecutionState(sent.outcome)]
     error = sent.error_type if call.scope is None else "see its execution"
     if execution is not None:
@@ -355,6 +364,7 @@ def _delivery(call: ApiCall, rule: NotificationRule, sent: Sent) -> messages.Not
         error = ": ".join(filter(None, (error_type_of(execution), messages.first_line(message))))
     waited_ms = services.now_ms() - sent.created_ms
     problem = ""
+    # In a paused cluster every job waits, and the attention list reports the pause itself.
     is_late = waited_ms >= LATE_MS and not services.state.cluster_paused_ms
     if state == "dead":
         problem = f"Its job is dead: {error}"

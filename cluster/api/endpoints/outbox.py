@@ -99,11 +99,14 @@ _SCHEDULE_REFUSALS = {
 )
 async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     services = call.services
+    # A batch counts as congestion only once it is proposed, so slots bound how many are parsed at a
+    # time. The slot is released before the wait for the commits.
     await services.admit_batch()
     try:
         await services.time_slice.begin()
         body: messages.OutboxRows = call.body()
         services.require_level(feature_levels.OUTBOX, "the outbox")
+        # A key that lacks a queue fails the whole request, before any row is proposed.
         _require_scope(call, body.rows)
         proposals = await _propose_rows(call, body)
     finally:
@@ -111,6 +114,8 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     results = await _results_of(call, body, proposals)
     takes_schedules = services.state.level >= feature_levels.OUTBOX_SCHEDULES
     unfinished = [each for each in body.watched if _is_unfinished(call, each)]
+    # The relay sends this back as `seen_index` with rows that it reads later. The state refuses a
+    # row whose receipt it may have forgotten since, so no row creates two jobs.
     index = services.state.applied_index
     return HandlerResult(messages.RowsSent(results, index, takes_schedules, unfinished))
 
@@ -134,9 +139,12 @@ async def _propose_rows(call: ApiCall, body: messages.OutboxRows) -> _Proposals:
         try:
             outcome = await _parse(call, row)
         except _ROW_ERRORS as error:
+            # A row that already has its job stays accepted, even if it would be refused now.
             outcome = services.state.row_receipts.find(row.key) or error
         if row.schedule is not None:
             name = outcome[0].name if isinstance(outcome, tuple) else row.schedule.name
+            # `after` keeps a row from overtaking an earlier one of the same schedule that must
+            # wait.
             after = latest.get(name, "")
             latest[name] = row.key
             if isinstance(outcome, tuple):
@@ -344,6 +352,7 @@ def _render(
             error = start_error(call, outcome, parsed)
         case TimeballError():
             error = outcome
+        # The relay reads such a row again, and sends it with a newer `seen_index`.
         case _:
             return messages.RowResult("stale")
     return messages.RowResult("refused", problem=error.problem())

@@ -170,6 +170,7 @@ async def get_queue_slots(call: ApiCall) -> messages.QueueSlots:
     version = call.query.get(_VERSION.name)
     worker = call.query.text(_WORKER)
     version = "" if version is None else checked_version(version)
+    # A new leader is still filling its ready queues. A count that is too low would stop workers.
     while dispatcher.is_loading:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     count = dispatcher.count_slots(name, version)
@@ -196,6 +197,7 @@ async def _jobs_left(call: ApiCall, queue: str, is_empty: bool) -> messages.Jobs
     later = max(counts.scheduled - counts.suspended - due, 0)
     reason = None
     if is_empty and due and (diagnosis := services.diagnosis()):
+        # Paused jobs count as `later`, so their pause is not why the due ones wait.
         not_due = (Cause.JOB_PAUSED, Cause.SCHEDULE_PAUSED)
         delays = [each for each in diagnosis.of_queue(queue) if each.cause not in not_due]
         reason = reason_view(call, delays[0]) if delays else None
@@ -247,6 +249,8 @@ async def _count_planned(state: StateReader, queue: str, now_ms: int) -> int:
 )
 async def put_queue(call: ApiCall) -> HandlerResult:
     body: messages.QueueSettings = call.body()
+    # 0 resets a setting, and -1 leaves it. Only -1 is accepted below the setting's feature level,
+    # where a plain put must still work.
     omitted = 0 if call.services.state.level >= feature_levels.ARCHIVE_LIMITS else -1
     no_quota = 0 if call.services.state.level >= feature_levels.QUEUE_QUOTAS else -1
     change = QueueChange(
@@ -276,6 +280,7 @@ async def put_queue(call: ApiCall) -> HandlerResult:
 async def update_queue(call: ApiCall) -> HandlerResult:
     body: messages.QueueUpdate = call.body()
     unset = msgspec.UNSET
+    # In a change, "", -1 and None leave a setting as it is, and 0 removes it.
     change = QueueChange(
         state="" if body.state is unset else body.state,
         max_concurrency=-1 if body.max_concurrency is unset else body.max_concurrency or 0,
@@ -323,11 +328,13 @@ async def _configure(call: ApiCall, change: QueueChange, reset: bool = False) ->
         required = condition.version_among(current)
         if required is None:
             raise _version_mismatch(name, current)
+        # The state checks the version again, because another change may commit first.
         version = required
     configure = ConfigureQueue(name, version, change, reset)
     result = await Write(call, QueueConfigured).propose(configure)
     match result.status:
         case ChangeStatus.CHANGED | ChangeStatus.UNCHANGED:
+            # The settings come from the result, so a repeat shows those that its ETag stands for.
             view = queue_view(call, name, result.settings, result.version)
             return HandlerResult(view, headers={"ETag": etag_of(result.version)})
         case ChangeStatus.OTHER_VERSION:

@@ -120,6 +120,8 @@ async def explain_job(call: ApiCall) -> messages.JobExplained:
     try:
         archived, _ = await with_archived(call, job, before_ms, limit)
         status = history_status(call, from_ms=job.created_ms)
+        # The job keeps its own totals and latest records, so an archive that is off is worth no
+        # note.
         history = status if status.state in ("incomplete", "degraded") else None
     except ArchiveUnavailable as error:
         history = history_status(call, str(error))
@@ -190,6 +192,8 @@ def _preview_fires(
 ) -> list[messages.FireView]:
     count = min(count, timetable.max_runs or count)
     try:
+        # A first run from `immediately` or `after_end` is no time of the rules, which would miss
+        # it.
         if timetable.after_end or first_ms == after_ms:
             fires = explain_from(timetable, first_ms, count)
         else:
@@ -274,6 +278,8 @@ async def _by_name(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> str | 
     examined = 0
     scan = ScheduleScan(call.services.state, after)
     async for job in scan:
+        # This also hides other queues' jobs. They must not end a page, or its cursor would name
+        # one.
         if wanted.matches_definition(job):
             if page.is_full or examined == MAX_SCANNED:
                 return after
@@ -281,6 +287,7 @@ async def _by_name(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> str | 
             examined = examined + 1
             if wanted.matches_runs(job, scan):
                 page.add(job)
+                # The scan yields to the event loop by this estimate of its work.
                 scan.spent_us += _VIEW_US
     return None
 
@@ -298,6 +305,7 @@ async def _by_next_run(call: ApiCall, wanted: ScheduleFilter, page: _Page) -> st
             fits = place > after and (len(soonest) <= page.limit or place < soonest[-1][0])
             if fits and wanted.matches_runs(job, scan):
                 insort(soonest, (place, job), key=itemgetter(0))
+                # One more than a page is kept, to tell whether another page follows.
                 del soonest[page.limit + 1 :]
     for place, job in soonest[: page.limit]:
         if page.is_full:
@@ -326,6 +334,7 @@ def _schedule_view(call: ApiCall, job: Job, fires: int, outcomes: int) -> messag
         fires=fires,
         listed=True,
     )
+    # One more is read, because the newest may be the planned run, which is left out below.
     past = (
         history_views(call, recurrence, executions, limit=outcomes + 1, now_ms=now_ms)
         if outcomes
@@ -375,6 +384,8 @@ async def forecast_schedules(call: ApiCall) -> messages.ScheduleForecast:
     scan = ScheduleScan(call.services.state)
     matched = 0
     async for job in scan:
+        # After the deadline, schedules are only counted, so the response says how many it has
+        # omitted.
         is_late = clock() >= deadline_s
         if wanted.matches_definition(job) and (is_late or wanted.matches_runs(job, scan)):
             assert job.recurrence is not None

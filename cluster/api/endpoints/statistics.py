@@ -84,6 +84,7 @@ async def get_statistics(call: ApiCall) -> messages.Statistics:
         found = await services.archive.statistics(query)
         status = history_status(call, from_ms=query.from_ms)
     except ArchiveUnavailable as error:
+        # Only the archive has statistics. The response is then empty, and `history` says why.
         found = queries.Statistics(query.from_ms, query.before_ms, [])
         status = history_status(call, str(error))
     if found.truncated:
@@ -94,6 +95,7 @@ async def get_statistics(call: ApiCall) -> messages.Statistics:
         status = messages.HistoryStatus(state="incomplete", detail=detail)
     return messages.Statistics(
         start_at=render_timestamp(found.from_ms),
+        # Rounding up to a whole step may have passed the last time that can be rendered.
         end_at=render_timestamp(min(found.before_ms, messages.MAX_INSTANT_MS)),
         step_ms=query.step_ms,
         series=[await _series_view(call, series) for series in found.series],
@@ -108,6 +110,7 @@ def _parse(call: ApiCall, now_ms: int) -> queries.StatisticsQuery:
     before_ms = query.timestamp("before")
     after_ms = query.timestamp("after")
     if before_ms is None:
+        # The end is exclusive, and the range must include the present millisecond.
         before_ms = max(now_ms, after_ms or 0) + 1
     if after_ms is None:
         after_ms = max(before_ms - _HOUR_MS, 0)
@@ -116,6 +119,7 @@ def _parse(call: ApiCall, now_ms: int) -> queries.StatisticsQuery:
     step_ms = query.number(_STEP) or _step_ms(after_ms, before_ms, now_ms)
     if step_ms % 1_000:
         raise InvalidRequest.at("step_ms", f"expected whole seconds, got {step_ms} ms")
+    # Stored buckets are aligned to the epoch and cannot be split, so the range is widened.
     from_ms = after_ms - after_ms % step_ms
     before_ms = before_ms + -before_ms % step_ms
     group_by = query.choice("group_by", get_args(messages.StatisticsGroup))
@@ -142,6 +146,7 @@ def _step_ms(after_ms: int, before_ms: int, now_ms: int) -> int:
     """Choose the shortest step that gives few enough buckets, and that is kept long enough."""
     for step_ms in STEPS_MS:
         fits = (before_ms - after_ms) // step_ms <= DEFAULT_BUCKETS
+        # Aligning the range may move its start back by up to one step.
         if fits and _is_kept(step_ms, now_ms - after_ms + step_ms):
             return step_ms
     return STEPS_MS[-1]
@@ -152,6 +157,7 @@ def _is_kept(step_ms: int, age_ms: int) -> bool:
 
 
 def _kept_ms(step_ms: int) -> int:
+    # A step can be added up only from stored buckets whose width divides it.
     return max(kept for width, kept in queries.RESOLUTIONS.items() if step_ms % width == 0)
 
 

@@ -50,6 +50,7 @@ _MAX_LISTED_IDS = 16
 )
 async def get_store(call: ApiCall) -> messages.StoreInfo:
     services = call.services
+    # A node that has just restarted would report the barrier and the ids of its snapshot.
     await services.wait_until_caught_up()
     services.require_level(feature_levels.LARGE_VALUES, "an object store")
     directory = (services.settings.path.parent / DEVELOPMENT_STORE).absolute()
@@ -81,12 +82,14 @@ async def use_store(call: ApiCall) -> messages.StoreUses:
         call.require_access(user.queue)
         services.require_queue(user.queue, f"users[{place}].")
     services.require_level(feature_levels.STORE_USES, "recording an object store")
+    # Usually nothing is proposed, so only this keeps a deposed leader from answering.
     await services.confirm_current()
     known = services.state.store_uses
     users = [(user.queue, user.app) for user in body.users]
     new = [StoreUse(*user, body.ids[0], body.store) for user in users if user not in known]
     if body.records and new and all(known[user].id in body.ids for user in users if user in known):
         await call.proposer(UseStores(new))
+    # The state is read again: the first record wins, and another worker's may have come first.
     return _render_uses(filter(None, map(services.state.store_uses.get, users)))
 
 
@@ -138,6 +141,7 @@ def _cluster_id(services: Services) -> str:
 async def find_unused_values(call: ApiCall) -> messages.UnusedValues:
     services = call.services
     body: messages.StoredPrefixes = call.body()
+    # Workers search for their clean-up, but a barrier makes others' requests fail and repeat.
     if call.query.choice("barrier", ("true", "false")) == "true":
         call.require(permissions.ADMIN_CLUSTER)
         used = await raise_barrier(services, body.prefixes)
@@ -179,6 +183,7 @@ async def _unused_at(node: NodeSettings, call: ApiCall, prefixes: list[str]) -> 
         found = msgspec.json.decode(response.body, type=messages.UnusedValues)
     except msgspec.DecodeError:
         raise Unavailable(f"{node.http_url}: the response is not a Timeball node's") from None
+    # A node of another cluster would call every value unused, and the client would delete them.
     if found.cluster != _cluster_id(services):
         raise Unavailable(f"{node.http_url} belongs to another cluster")
     return found.prefixes
@@ -210,6 +215,8 @@ class _Search:
         services = self._services
         clock = asyncio.get_running_loop().time
         await services.confirm_current()
+        # Each open snapshot of the state makes every change more expensive, so there is one at a
+        # time.
         async with services.digest_lock:
             index = services.state.applied_index
             with closing(services.state.records()) as records:
@@ -229,6 +236,8 @@ class _Search:
             piece = await archive.export(Export(after, through, for_backup=as_of_then))
             assert isinstance(piece, Piece)
             status = archive.status()
+            # The client deletes what is unused, so an archive that may lack a record must not
+            # answer.
             if status.state != "complete" or piece.source == "missing" or piece.through == after:
                 raise ArchiveUnavailable(status.detail or "the archive has a gap")
             began_s = clock()

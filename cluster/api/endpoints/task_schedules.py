@@ -44,6 +44,7 @@ _SCANNED_AT_ONCE = 50
     job's name, to use in a put or a cancel.
     """,
     permission=permissions.READ_OR_SUBMIT,
+    # It is a POST only for its body. It changes nothing, so any node serves it.
     kind="read",
     body=messages.TaskScheduleQuery,
     replies={200: Reply(messages.TaskSchedules, "Those of one name, or one page of all.")},
@@ -55,6 +56,8 @@ async def find_task_schedules(call: ApiCall) -> messages.TaskSchedules:
     services = call.services
     task = CallersTask(call, body.of_task)
     index = services.applied_index
+    # The client sends `of_task` and `caller` in its next put or cancel only if this says that every
+    # node knows them. `has_rounds` does the same for `whole_name`.
     follows = services.state.level >= feature_levels.TASK_SCHEDULES
     if body.job_id:
         job = call.job(int(body.job_id))
@@ -64,6 +67,7 @@ async def find_task_schedules(call: ApiCall) -> messages.TaskSchedules:
         views, cursor = await _page(call, task, body.cursor)
         return messages.TaskSchedules(views, cursor, index, follows_tasks=follows)
     place, job = _place(call, task)
+    # A job's name derives from its queue, so the task may have this schedule in other queues.
     jobs = [job] if job is not None else list(filter(call.may_see, task.namesakes()))
     views = [_view(call, each) for each in jobs]
     has_rounds = services.state.level >= feature_levels.ROUNDS
@@ -76,11 +80,15 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
     """Return the place of the caller's name, and its job if that is the task's."""
     name = task.job_name()
     if (job := call.named_job(name)) is None:
+        # The schedule may have moved with its task to a queue that the key lacks. That is an error,
+        # because the caller would otherwise conclude that it has none.
         if (hidden := call.services.state.named(name)) is not None and task.owns(hidden):
             require_reachable(call, hidden)
         return _ended_place(call, task, name), None
     owner = messages.owner_of(job.options.tags)
     is_own = task.owns(job)
+    # A script may move a schedule by a put in the new queue and a delete in the old one. That
+    # delete must not find it.
     if is_own and task.was_put_elsewhere(job):
         return messages.SchedulePlace(name), None
     place = messages.SchedulePlace(
@@ -90,6 +98,7 @@ def _place(call: ApiCall, task: CallersTask) -> tuple[messages.SchedulePlace, Jo
 
 
 def _ended_place(call: ApiCall, task: CallersTask, name: str) -> messages.SchedulePlace:
+    # A round is an earlier job of this name. Its runs may go on after its schedule has ended.
     rounds = list(filter(call.may_see, call.services.state.unfinished_rounds(name)))
     ended = call.ended_schedule(name) or (rounds[-1] if rounds else None)
     if ended is None or not task.owns(ended) or task.was_put_elsewhere(ended):

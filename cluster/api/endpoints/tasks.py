@@ -69,6 +69,7 @@ async def list_tasks(call: ApiCall) -> messages.TaskList:
     queue = query.queue()
     name = query.task()
     count = query.number(LIMIT)
+    # A queue's name has no slash, so the last one is the separator.
     after_name, _, after_queue = (query.text(_CURSOR) or "").rpartition("/")
     await call.wait_until_fresh()
     call.require_access(queue)
@@ -122,6 +123,7 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
     request = call.request
     services.require_capacity()
     body: messages.NewTaskJob = call.body()
+    # A large body leaves its values undecoded, but these must be checked against the schema.
     body = replace(body, args=decode_value(body.args, "args"))
     request_id = call.scoped(parse_request_id(request))
     key = parse_idempotency_key(request, body.idempotency_key or None)
@@ -141,6 +143,7 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
         built = parser.build(job, "", app=task.app)
         return _joining_same_spelling(call, built, job, body.args), warnings
 
+    # Arguments are normalised, so that two spellings of one call match the same keys.
     parsed, warnings = parse(as_written=False)
     if services.state.reuses_key(parsed.job):
         # An older node or declaration has stored the first call in its caller's spelling.
@@ -172,6 +175,8 @@ async def preview_task(call: ApiCall) -> messages.TaskJobPreview:
     call.require_access(body.queue)
     task = _find(call, call.request.parameters["task"], body.queue)
     job, _, warnings = job_of_call(task, replace(body, args=decode_value(body.args, "args")), "")
+    # The caller submits this job itself, so it names its app in the header that `enqueue` sends. A
+    # node moves that to the job's options only from this level.
     if task.app and call.services.state.level >= feature_levels.JOB_APPS:
         job.payload.setdefault("headers", {})[APP_HEADER] = task.app
     return messages.TaskJobPreview(to_builtins(job), warnings)
@@ -207,6 +212,7 @@ def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:
         own = [x for x in named if x.app and any(x.app in worker.apps for worker in workers)]
         found = [replace(one, queue=queue) for one in own if call.may_use(one.queue)][:1]
     if not found:
+        # The suggestion must not reveal the tasks of queues that the key may not use.
         known = {
             one.name for one in call.services.state.declarations.tasks if call.may_use(one.queue)
         }

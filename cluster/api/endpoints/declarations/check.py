@@ -22,7 +22,9 @@ endpoints = Endpoints("tasks")
     returns the results that an admin of the key's queues would get. Tasks need no `definition`. The
     costs of `schedules` are compared with the limits in `queues`.
     """,
+    # A deploy can be checked with a key that cannot change anything.
     permission=permissions.READ,
+    # Which declaration applies depends on the running workers, which only the leader knows.
     kind="leader",
     body=messages.DeclarationsCheck,
     replies={200: Reply(messages.SchedulesDeclared, "The results of each part, in order.")},
@@ -34,6 +36,7 @@ async def check_declarations(call: ApiCall) -> messages.SchedulesDeclared:
     results = []
     if body.schedules is not None:
         limits = body.queues.limits if body.queues else ()
+        # A dry run stores no limit, but the schedules' costs must fit those of the same deploy.
         planned = {one.name: allowance_of(call, one) for one in limits or ()}
         results += await reconcile_schedules(call, body.schedules, True, planned)
     if body.queues is not None:

@@ -40,20 +40,25 @@ def parse_acquire(
     identity = call.identity(item.execution_id)
     execution = services.state.execution(*identity)
     known = _stored(call, item)
+    # A worker's own checkpoints start with "$". Each later lease has to acquire those again.
     renews = item.name.startswith(OWN_PREFIX)
     # Work that was accepted waits if its limit is lowered, as a job does.
     uses = parse_uses(call, limits, "limits", must_fit=not (known or renews or item.settle))
     write = CheckpointWrite(*identity, item.token, item.name, CheckpointKind.ACQUIRE, uses=uses)
     if item.settle:
         return replace(write, settles=True)
+    # A lease that has ended must take no place in the line. The state gives the verdict.
     if execution is None or services.state.leased.get(item.token) is not execution:
         return write
     if known is None or known.acquisition is None or known.status is not CheckpointStatus.PENDING:
         is_new = known is None or renews
+        # The order of the waiters is only in the leader's memory, so the write carries the answer.
+        # Asking also keeps this lease's place in the line.
         has_turn = is_new and services.dispatcher.has_turn(execution, item.name, uses)
         return replace(write, has_turn=has_turn, renews=renews)
     if services.dispatcher.has_turn(execution, item.name, known.acquisition.uses):
         return replace(write, has_turn=True)
+    # Others are still ahead in the line. The worker gets the pending checkpoint, and polls again.
     return Written(WriteStatus.DUPLICATE, known)
 
 

@@ -32,6 +32,8 @@ async def find_awaited(call: ApiCall, items: Sequence[messages.CheckpointWrite])
             continue
         try:
             call.services.require_level(feature_levels.AWAITED_JOBS, "waiting for a job")
+            # The wait gives the caller another job's result, which the role `work` alone may not
+            # read.
             call.require(permissions.READ_OR_SUBMIT)
             if (execution := await _find(call, given)) is None:
                 await call.services.confirm_current()  # a deposed leader may not know it yet
@@ -39,6 +41,7 @@ async def find_awaited(call: ApiCall, items: Sequence[messages.CheckpointWrite])
         except Unavailable as error:
             found[given] = Overloaded(error.detail)  # the worker then waits without a lease
         except TimeballError as error:
+            # A batch mixes unrelated executions, so `parse_wait` raises this for its own item only.
             found[given] = error
     return found
 
@@ -47,6 +50,7 @@ async def _find(call: ApiCall, given: str) -> Execution | None:
     try:
         return await require_execution(call, given)
     except NotFound as error:
+        # Rescheduling a one-time job gives its execution a new id, which the waiter follows.
         return await _find(call, error.replaced_by) if error.replaced_by else None
 
 
@@ -61,6 +65,7 @@ def parse_wait(
     if isinstance(other, TimeballError):
         raise other
     if other is None:  # a job that is hidden from the caller looks the same
+        # A worker gets a checkpoint only if it may use one of its queues, so it names the waiter's.
         own = call.job(write.job)
         awaited = Awaited(0, 0, ("" if own is None else own.queue,))
         return replace(write, awaited=awaited, archived=waiters.UNKNOWN), 0
@@ -69,10 +74,12 @@ def parse_wait(
         raise Overloaded(f"{MAX_WAITERS:,} executions wait for job {other.job.id} already")
     if not other.finished_ms or state.execution(other.job.id, other.nominal_ms) is not None:
         return write, 0
+    # The state machine cannot read the archive, so the write carries the outcome.
     ending = endings.ending_of(other, "job")
     return replace(write, archived=ending), _size_of(ending)
 
 
 def _size_of(ending: Ending) -> int:
     error = ending.error
+    # A character takes up to four bytes in UTF-8.
     return len(ending.result) if error is None else 4 * len(error.message + error.backtrace)

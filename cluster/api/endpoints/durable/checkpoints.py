@@ -104,8 +104,12 @@ _VERDICTS: Final[dict[WriteStatus, tuple[messages.ReportVerdict, int]]] = {
 )
 async def write_checkpoints(call: ApiCall) -> messages.CheckpointResults:
     items: list[messages.CheckpointWrite] = call.body().items
+    # Awaited jobs may be in the archive, so they are looked up before the parsing, which cannot
+    # wait.
     parse = partial(_parse_write, awaited=await find_awaited(call, items))
     outcomes = await _propose(call, items, parse, operations.WriteCheckpoints)
+    # Stored values may make the response too large. The worker repeats the writes that get no
+    # result, which is safe, because the first write of a name wins.
     count = count_fitting(map(_echoed_bytes, outcomes))
     results = [_render_write(call, *pair) for pair in zip(items[:count], outcomes, strict=False)]
     return messages.CheckpointResults(results)
@@ -144,11 +148,13 @@ async def _propose(
         try:
             parsed, size = parse(call, item)
         except TimeballError as error:
+            # A traceback would keep this frame, and so the whole body, in a reference cycle.
             known[place] = error.with_traceback(None)
         else:
             if isinstance(parsed, Written):  # it changes nothing
                 known[place] = parsed
                 continue
+            # Log entries are bounded, so a large batch becomes several operations.
             if size > free_bytes:
                 parts.append([])
                 free_bytes = MAX_OPERATION_BYTES
@@ -156,6 +162,7 @@ async def _propose(
             free_bytes -= size
         if call.is_large:
             await time_slice.begin()
+    # `proposer` checks no queues: `call.identity` has already made hidden jobs unknown ones.
     applied = await all_results([call.proposer(operation(part)) for part in parts])
     results = (result for part in applied for result in part)
     return [known[place] if place in known else next(results) for place in range(len(items))]
@@ -184,6 +191,7 @@ def _parse_write(
     if item.append is not None:
         append, size = _parse_append(call, item, item.append)
         return CheckpointWrite(*head, append=append), size
+    # Older nodes cannot store the hash. It only helps to check a replay, so it is left out.
     call_hash = item.call_hash if _has_facts(call) else 0
     if kind is CheckpointKind.VALUE:
         given = item.value if item.error is None else asdict(item.error)
@@ -216,6 +224,7 @@ def _parse_write(
     write = CheckpointWrite(
         *head,
         delay_ms=-1 if delay_ms is None else delay_ms,
+        # In the operation, 0 means that no time is given, so the epoch itself becomes 1.
         until_ms=0 if item.until_ms is None else max(item.until_ms, 1),
         message=message,
         call_hash=call_hash,
@@ -370,6 +379,7 @@ def _render_write(
     shown_id = item.execution_id[:MAX_ID_SHOWN]
     execution = None
     if item.append is not None and isinstance(outcome, Written) and outcome.refusal is not None:
+        # On "stale" the worker treats its lease as lost. After "refused" the task would go on.
         problem = write_error(call.services.state, outcome, _queue_of(call, item)).problem()
         return messages.CheckpointResult(shown_id, "stale", 409, problem=problem)
     if isinstance(outcome, Written) and outcome.status not in _VERDICTS:
@@ -386,8 +396,10 @@ def _render_write(
     if stored is None:
         return messages.CheckpointResult(shown_id, verdict, status)
     if _is_new_value(outcome):
+        # The worker has just sent this value, so it is not sent back.
         stored = replace(stored, value=b"")
     elif messages.ENCODED_REFERENCE in stored.value and not loads_values(call.request):
+        # A worker that knows no object store would take the reference for the value.
         problem = Conflict(messages.CANNOT_LOAD).problem()
         return messages.CheckpointResult(shown_id, "refused", problem.status, problem=problem)
     form = call.request.response_format
@@ -445,6 +457,7 @@ def _render_suspension(
         outcome = no_room(ChangeStatus.NO_MEMORY)
     if isinstance(outcome, TimeballError):
         shown_id = item.execution_id[:MAX_ID_SHOWN]
+        # A report has no verdict "refused". `refusal` tells the worker that its lease continues.
         return messages.Report(shown_id, "stale", outcome.http_status, refusal=outcome.detail)
     report = render_report(item.execution_id, outcome)
     if outcome is ItemResult.ACCEPTED and item.warnings is not None:

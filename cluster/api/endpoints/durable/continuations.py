@@ -79,6 +79,8 @@ async def continue_execution(call: ApiCall) -> messages.JobCreated:
         for _ in range(_MAX_READS):
             async with exclusive_letters(services):  # only one record can be staged
                 result = await _propose(call, body, write)
+            # `OUTDATED` means that a dead letter was replayed or purged since the children were
+            # read.
             if result.status is not ChangeStatus.OUTDATED:
                 return result
         raise Unavailable("the execution's children changed while it was being copied: try again")
@@ -87,6 +89,7 @@ async def continue_execution(call: ApiCall) -> messages.JobCreated:
     if result.status is not ChangeStatus.CHANGED:
         raise InvalidRequest.at("body", BEYOND_LIMITS)
     execution_id = encode_execution_id(str(result.job), result.nominal_ms)
+    # The context is stored with the receipt, so a repeat gets the same warnings.
     warnings = write.context.splitlines()
     return messages.JobCreated("created", str(result.job), execution_id, warnings=warnings)
 
@@ -105,10 +108,14 @@ async def _propose(
     copy = copy_of(call, job, options, payload)
     new = JobParser(call).build(copy, "", app=options.app).job
     await services.time_slice.wait_for_time()
+    # This is counted before the children are read. The state cannot see the archive, so it compares
+    # the count to learn whether one of them may have been replayed or purged since.
     moved = letters_moved(services.state.counters)
     keeps_version = body.version is None
     record, related = await continued_table(call, ended, rewind, keeps_version=keeps_version)
     table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))
+    # Checkpoints that were made with other arguments would give the new job wrong results.
+    # Timeball's own hold none of the task's values.
     if _may_have_other_arguments(ended) and not all(
         is_internal(x.name) for x in record.checkpoints
     ):
@@ -117,6 +124,8 @@ async def _propose(
     # Staging a large table in vain would fill the log.
     if (no_room := services.state.refusal_of({job.queue: Usage(1, len(table))})) is not None:
         raise refusal_error(services.state, WorkflowResult(no_room), [job.queue])
+    # A log entry is bounded, so a large table is first sent in parts, which the operation refers
+    # to.
     carried = await staged(
         call, msgspec.msgpack.encode(Family(table, related)) if related else table
     )

@@ -43,6 +43,7 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
     job = execution.job
     durable = None
     if execution.table is not None:
+        # Other views hide such a checkpoint's outcome, but a replay without it would go wrong.
         if hides_outcomes(call, execution.table):
             raise PermissionDenied(
                 "it has called or awaited a job in a queue that this API key lacks"
@@ -50,17 +51,21 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
         durable = delivered_table(execution, form, call.services.now_ms(), call)
     step = None
     if (place := state.workflows.steps_by_job.get(job.id)) is not None:
+        # A dry replay loads values from the object store itself, so it gets the references.
         step = StepContexts(form, loads_values=True).render(*place)
     identity = encode_execution_id(str(job.id), execution.nominal_ms)
+    # The mark adds the arguments that the task declares as sensitive to those that the call lists.
     payload = marked_payload(state, execution)
     masked = prefers_masking(call.request)
     if not masked and masked_call(payload) != payload:
+        # The audit entry must be committed before a secret leaves. A follower forwards the request.
         await record_reveal(call, job)
     delivery = messages.Delivery(
         execution_id=identity,
         job_id=str(job.id),
         queue=job.queue,
         token=0,
+        # A worker never sees attempt 0, although this execution may not have started.
         attempt=max(execution.attempts_used, 1),
         max_attempts=retry_of(execution).max_attempts,
         nominal_ms=execution.nominal_ms,
@@ -74,4 +79,5 @@ async def get_delivery(call: ApiCall) -> messages.Delivery:
         durable=durable,
     )
     delivery = with_schedule(delivery, execution, place)
+    # Keys and headers may repeat a sensitive argument.
     return without_repeats(delivery, payload, form) if masked else delivery

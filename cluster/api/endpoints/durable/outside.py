@@ -103,13 +103,16 @@ async def deliver(
     value = pack_at_level(services.state.level, body.value, "value")
     message_id = body.message_id or uuid.uuid4().hex
     receipt_id = receipt_id_of(call, body, is_request)
+    # By the time of a repeat, the key may name another job, which must not get the message too.
     if (first := _first_recipient(call, receipt_id)) is not None:
         return _sent(call, first, message_id, duplicate=True)
     try:
         execution = await _recipient(call, body)
     except NotFound:
+        # A deposed leader may lack a job whose creation was acknowledged.
         await services.confirm_current()
         execution = await _recipient(call, body)
+    # Receipts expire, so the earlier jobs with this key are searched for the message too.
     if (earlier := await earlier_recipient(call, body)) is not None:
         return _sent(call, _id_of(earlier), message_id, duplicate=True)
     job = execution.job
@@ -140,9 +143,11 @@ async def deliver(
         _refuse_deadlock(call, execution)
     if status not in (WriteStatus.STORED, WriteStatus.DUPLICATE):
         raise write_error(services.state, written, job.queue)
+    # From that level on, `call.propose` has committed the audit entry with the message.
     if status is WriteStatus.STORED and services.state.level < feature_levels.AUDIT_LOG:
         with suppress(ConsensusError):  # only an event is lost
             await record_action(call, execution_id, once=False)
+    # A concurrent repeat may have committed first, and with another recipient.
     execution_id = _first_recipient(call, receipt_id) or execution_id
     return _sent(call, execution_id, message_id, duplicate=status is WriteStatus.DUPLICATE)
 
@@ -154,6 +159,7 @@ def _refuse_deadlock(call: ApiCall, asked: Execution) -> None:
     asker_id, token = preferred_asker(call.request)
     if (asker := state.execution(*call.identity(asker_id))) is None:
         return
+    # The header is only a claim, so a wait is noted only for the worker that holds the lease.
     if token == asker.token and call.may(permissions.WORK):
         waits.note_refusal(asker, asked)
     # While the asker may still make room in its own inbox, no wait for room closes a cycle.
@@ -220,11 +226,14 @@ async def _recipient(call: ApiCall, body: messages.NewMessage) -> Execution:
 async def _holder_of(call: ApiCall, key: str, queue: str | None) -> Execution | None:
     """Return the execution of the job that holds a key now, in `queue` if that is given."""
     state = call.services.state
+    # A key is held either within one queue or for the whole cluster.
     for name in (key,) if queue is None else ((queue, key), key):
         held = state.keys.find(name, state.log_time_ms)
         if held is not None:
             job = call.job(held.covering_job())
             current = [] if job is None else state.executions_of(job)
+            # Rescheduling changes the nominal time, so the one that the key remembers may be
+            # outdated.
             nominal_ms = current[-1].nominal_ms if current else held.nominal_ms
             execution = await find_execution(call, held.covering_job(), nominal_ms)
             if execution is not None and queue in (None, execution.job.queue):

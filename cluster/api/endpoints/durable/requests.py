@@ -75,6 +75,8 @@ async def send_request(call: ApiCall) -> HandlerResult:
 async def _expect_reply(call: ApiCall, sent: messages.MessageSent) -> None:
     execution_id, token = preferred_asker(call.request)
     has_level = call.services.state.level >= feature_levels.COPIED_REPLIES
+    # A busy task forgets a reply within seconds, perhaps before the asker resumes. So the asker
+    # gets a copy. Only a worker may ask for that, since it writes to a leased execution.
     if token and has_level and call.may(permissions.WORK):
         asker = (*call.identity(execution_id), token)
         request = (*call.identity(sent.execution_id), sent.message_id)
@@ -114,7 +116,9 @@ async def _outcome(
     execution = await require_execution(call, execution_id)
     headers: dict[str, str] = {}
     wait_s = preferred_wait_s(call.request.headers.get("prefer", ""))
+    # A wait is only a preference. Without `APPLIED`, the client sees that the node has not waited.
     if wait_s and waiters.has_capacity:
+        # The request then ends when its client disconnects or its key is revoked.
         call.request.long_poll = True
         headers[APPLIED] = f"wait={wait_s}"
         by_s = clock() + wait_s
@@ -123,6 +127,7 @@ async def _outcome(
             if left_s < 0.001:
                 break
             await waiters.wait_for_reply(execution, message_id, left_s)
+            # Meanwhile it may have left memory, or a snapshot may have replaced its record.
             execution = await require_execution(call, execution_id)
     return HandlerResult(_render(call, execution, message_id, duplicate), headers=headers)
 
@@ -133,7 +138,10 @@ def _copied_outcome(
     """Render an asker's copy of a reply that is no longer in memory."""
     state = call.services.state
     try:
+        # `call.identity` would hide a job that has left memory from a limited key. So access is
+        # checked by the queue that the copy names.
         copies = state.copied_replies(*decode_execution_id(execution_id), message_id)
+    # The caller's `require_execution` explains a malformed id.
     except ValueError:
         return None
     copy = next((one for one in copies if call.may_use(one.queue)), None)

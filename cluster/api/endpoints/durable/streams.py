@@ -145,6 +145,7 @@ async def _open(call: ApiCall, follow: bool) -> Body | None:
     is_packed = call.query.choice("encoding", ("json", "msgpack")) == "msgpack"
     reader = _Reader(call, position, base64.b64encode if is_packed else _as_json)
     await call.wait_until_fresh()
+    # An EventSource reconnects whenever a stream closes. Only a 204 stops it.
     if last == _END:
         return None
     try:
@@ -209,6 +210,7 @@ class _Reader:
         with suppress(ValueError):  # `require_execution` explains what is wrong
             identity = decode_execution_id(execution_id)
         is_quick = self._is_small or services.state.execution(*identity) is not None
+        # An archived record is read whole, so only a few readers may load a large one at a time.
         async with nullcontext() if is_quick else services.archive.load_slot(*identity):
             execution = await require_execution(self._call, execution_id)
         self._is_small = execution.table is None or execution.table.size < LARGE_BYTES
@@ -228,6 +230,7 @@ class _Reader:
         services = self._call.services
         waiters = services.completion_waiters
         clock = asyncio.get_running_loop().time
+        # With a key, the loop wakes more often, to notice a revocation.
         idle_s = events.KEEP_ALIVE_S if self._call.principal is None else CHECK_INTERVAL_S
         sent_s = -events.KEEP_ALIVE_S
         has_waited = False
@@ -236,6 +239,8 @@ class _Reader:
             if self._starts_at_end:  # so that the client has a position before the first item
                 yield self._discard_frame()
             while True:
+                # Between two parts the execution may move to the archive, or a snapshot may replace
+                # it.
                 execution, stream = await self._find_again()
                 discard = self._discard(stream)
                 chunks = self._window(stream, waiters.sending)
@@ -312,6 +317,7 @@ class _Reader:
         values = split_items(chunk)
         suffix = self._position.suffix
         first = self._position.length + 1
+        # A discard shortens the stream, but ids are never reused, so ids run ahead of lengths.
         offset = chunk.last_id - chunk.end
         self._position = StreamPosition(chunk.last_id, chunk.end, self._position.skipped)
         return b"".join(

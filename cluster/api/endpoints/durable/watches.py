@@ -28,16 +28,19 @@ def parse_watch(
 ) -> CheckpointWrite | Written:
     """Return the write to propose, or the result if there is nothing to change."""
     head = item.execution_id, item.token, messages.WATCH_CHECKPOINT
+    # Tuples are compared because the items of a large body are of a subclass.
     if astuple(item) != astuple(messages.CheckpointWrite(*head, watch=watch)):
         raise InvalidRequest.at("watch", f"needs the name {head[2]!r}, and no other field")
     state = call.services.state
     identity = call.identity(item.execution_id)
+    # Below this level leases cannot be idle, but `render_watch` still reports the ended waits.
     if watch.activity is None or state.level < feature_levels.IDLE_LEASES:
         return Written(WriteStatus.DUPLICATE)
     execution = state.execution(*identity)
     activity = Activity[watch.activity.upper()]
     if activity is Activity.IDLE and execution is not None and execution.is_idle:
         return Written(WriteStatus.DUPLICATE, activity=activity)
+    # In a paused cluster, `active` leaves a lease idle only if its worker has asked for that.
     heeds_pause = prefers_heeding_pause(call.request)
     return CheckpointWrite(
         *identity, item.token, item.name, activity=activity, heeds_pause=heeds_pause
@@ -54,8 +57,11 @@ def render_watch(
         ended = tuple(
             stored.name
             for stored in filter(None, map(execution.table.checkpoints.get, watch.names))
+            # A limited key must not learn that a child in another queue has ended.
             if stored.status is not CheckpointStatus.PENDING and call.may_resume(execution, stored)
         )
+    # Only an explicit grant lets the task go on, because an idle lease has given up its place in
+    # the concurrency limits.
     is_idle = written.activity is not Activity.ACTIVE
     shown_id = item.execution_id[:MAX_ID_SHOWN]
     return messages.CheckpointResult(shown_id, "accepted", 200, ended=ended, idle=is_idle)
