@@ -35,6 +35,7 @@ class NotLeader(ConsensusError):
 
     def __init__(self, leader: str | None) -> None:
         super().__init__(f"not the leader; the leader is {leader or 'unknown'}")
+        # It is also None on a leader that refuses writes during a handover or a repair of log time.
         self.leader = leader
 
 
@@ -45,6 +46,8 @@ class LevelTooLow(ConsensusError):
     """
 
     def __init__(self, feature: str, needed: int, level: int, awaited: str = "") -> None:
+        # With `awaited` the level may still rise by itself, so the API makes the client retry.
+        # Without it, `Services.require_level` responds with a conflict.
         remedy = f" until {awaited}: retry" if awaited else ": upgrade every node"
         super().__init__(
             f"{feature} needs feature level {needed}; the cluster is at level {level}{remedy}"

@@ -41,6 +41,8 @@ class GuardedClock:
     def expect_peers(self) -> None:
         """Stop following every step, because the cluster has more than one node now."""
         if self._alone:
+            # Its own word is no majority any more. The offset is read again, because a node that is
+            # alone follows steps without recording them.
             self._alone = self.confirmed = False
             self.offset_ms = self._seen_offset_ms = self.wall_offset_ms()
 
@@ -50,6 +52,7 @@ class GuardedClock:
         if self._alone:
             return wall_ms
         held_ms = int(self._monotonic() * 1000) + self.offset_ms
+        # The wall clock is preferred, because timers are aligned to its milliseconds.
         return wall_ms if -TOLERANCE_MS <= wall_ms - held_ms <= TOLERANCE_MS else held_ms
 
     def wall_offset_ms(self) -> int:
@@ -68,6 +71,8 @@ class GuardedClock:
         """Whether the wall clock has just stepped and the other nodes may still confirm it."""
         if self._alone:
             return False
+        # Group commit asks before each entry, so the first test reads once. A pause between the two
+        # clocks' reads looks like a step, which the second test rules out.
         if abs(self._read_offset_ms() - self._seen_offset_ms) > TOLERANCE_MS:
             offset_ms = self.wall_offset_ms()
             if abs(offset_ms - self._seen_offset_ms) > TOLERANCE_MS:
@@ -80,4 +85,5 @@ class GuardedClock:
         """Use this offset from now on."""
         self.offset_ms = offset_ms
         self.confirmed = confirmed
+        # The other nodes' clocks have decided, so the leader need not wait any longer.
         self._settling_until = float("-inf")

@@ -80,6 +80,7 @@ class Loading(Protocol):
             NotImplementedError: The chunk is valid, but only a newer release can load it.
         """
 
+    # Loading and freeing are done in steps, so that a follower keeps responding to heartbeats.
     def finish(self) -> Iterable[None]:
         """Replace the state. Raises ValueError, and changes nothing, if chunks are missing.
 
@@ -157,6 +158,8 @@ class Replica(Protocol):
     def leader(self) -> str | None:
         """The name of the leader as far as this node knows (maybe its own), else None."""
 
+    # Leader work goes by this and not by `role`: before its barrier is applied, a leader's state
+    # may lack committed entries.
     @property
     def leading_term(self) -> int | None:
         """The term in which this node is leader with its barrier applied, or None."""
@@ -164,6 +167,7 @@ class Replica(Protocol):
     @property
     def applied_index(self) -> int: ...
 
+    # Group commit sizes the next entries by this.
     @property
     def apply_s(self) -> float:
         """How long the latest entry took to apply, in seconds."""
@@ -171,6 +175,8 @@ class Replica(Protocol):
     @property
     def commit_index(self) -> int: ...
 
+    # `commit_index` never exceeds the local log, so it cannot show that a node lags. Readiness uses
+    # this one.
     @property
     def known_commit_index(self) -> int:
         """The highest commit index that this node has heard of. It may exceed the local log."""
@@ -234,6 +240,7 @@ class Replica(Protocol):
     def incarnation(self) -> int:
         """The random id of this node's data directory."""
 
+    # `cluster_id` follows from names alone, so a cluster that is set up again has the same one.
     @property
     def founding_id(self) -> str:
         """Tells this cluster from any other, even of the same name; "" until it is known."""
@@ -287,6 +294,8 @@ class Member(Replica, Protocol):
     def waiting_reads(self) -> int:
         """The number of reads waiting for a read index or for entries to be applied."""
 
+    # A leader steps down later than the others can elect a new one. Heartbeats extend leases
+    # outside the log, so they must ask this first.
     def may_be_deposed(self) -> bool:
         """Return False if this node leads and has heard a majority too recently for an election."""
 
@@ -296,6 +305,7 @@ class Member(Replica, Protocol):
 
     def take_snapshot(self) -> int: ...
 
+    # An erase needs this, because erased values stay in the journal and in older snapshots.
     def compact(self, index: int) -> bool:
         """Work towards files that hold no entry up to an applied index, and no earlier state.
 

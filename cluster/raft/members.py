@@ -18,6 +18,7 @@ MEMBERS_PREFIX = b"\xc1members"
 """Starts an encoded `Members`. No MessagePack value, so no other entry, starts with 0xC1."""
 
 
+# These structs are stored and sent by position: add new fields at the end, with a default.
 class ClusterMember(msgspec.Struct, frozen=True, array_like=True):
     """One member. Its addresses are those that others connect to."""
 
@@ -40,6 +41,7 @@ class Removal(msgspec.Struct, frozen=True, array_like=True):
     """Epoch time. A certificate for the name is refused if it was issued before this."""
 
 
+# `dict=True` gives `cached_property` a place to store `quorum`, which every commit reads.
 class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """The members in name order, and the names that were removed."""
 
@@ -80,6 +82,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def with_member(self, member: ClusterMember, index: int) -> Members:
         """Return the members after the change at `index` has added or replaced `member`."""
         others = [node for node in self.nodes if node.name != member.name]
+        # A removal outlasts its name's return, so that the old disk and certificate stay refused.
         return Members(_by_name([*others, member]), self.removed, index)
 
     def without(self, name: str, index: int, at_ms: int) -> Members:
@@ -99,4 +102,5 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
 
 def _by_name(nodes: Iterable[ClusterMember]) -> tuple[ClusterMember, ...]:
+    # Files may list the nodes in any order. Each node times its snapshots by its place in this one.
     return tuple(sorted(nodes, key=lambda node: node.name))

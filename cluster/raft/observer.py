@@ -24,6 +24,7 @@ class Applied(Protocol):
         """One result for each operation of the entry, in order."""
 
 
+# Without this, mypyc lets only compiled modules subclass a compiled class.
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Observer:
     """Base class for observers. Each method does nothing unless overridden.
@@ -46,6 +47,7 @@ class Observer:
 
     def on_failed(self, index: int) -> None:
         """Another method has raised. Drop what was derived, and go on from the state at `index`."""
+        # `DerivedViews` calls this. As after a snapshot, the observer has missed some changes.
         self.on_installed(index)
 
     def on_members(self, members: Members) -> None:

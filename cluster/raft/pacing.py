@@ -71,6 +71,7 @@ class Pacing:
     def next_entry_at(self, *, urgent: bool) -> float:
         """Return the earliest time of the next entry."""
         earliest = max(self._not_before, self._expect_callers_until)
+        # Reports that block nothing are not urgent. They share the entry that leases the next jobs.
         return earliest if urgent else max(earliest, self._linger_until)
 
     def is_spacing(self, now: float) -> bool:
@@ -90,6 +91,7 @@ class Pacing:
 
         A worker collects the checkpoints of its tasks itself, and sends one batch at a time.
         """
+        # Under load the spacing holds, because each further entry costs every node a sync.
         return self.load < _LIGHT_LOAD and self._end_wait()
 
     def pause(self, until: float) -> None:
@@ -105,6 +107,7 @@ class Pacing:
             left_over: Whether queued operations did not fit into it.
             in_flight: The number of new jobs in flight, including those of this entry.
         """
+        # An entry without new jobs, such as one of reports, says nothing about the callers.
         if self._outstanding:
             self._recent = [*self._recent[1 - _REMEMBERED_ENTRIES :], self._outstanding]
             self._outstanding = 0
@@ -118,9 +121,12 @@ class Pacing:
         self._linger_until = now + min(_LINGER_FACTOR * self._spacing_s, _MAX_LINGER_S)
         lone_s = _LONE_SPACING_SHARE * self._spacing_s
         if items == 1:
+            # This is a token bucket: a short chain of single operations never waits, but a stream
+            # of them does, and so begins to share entries.
             self._lone_until = max(self._lone_until, now) + lone_s
             self._not_before = self._lone_until - _LONE_BURST * lone_s
         else:
+            # Several items are a sign of load, so the burst counts as used up.
             self._lone_until = now + _LONE_BURST * lone_s
             is_full = left_over or items > _FULL_SHARE * capacity
             busy = 0.0 if is_full else min(1.0, items / _BUSY_ITEMS)
@@ -134,5 +140,6 @@ class Pacing:
 
 def _majority(numbers: list[int]) -> int:
     """Return the number that makes up more than half of a list, or 0."""
+    # A number that fills more than half of a sorted list also fills its middle.
     median = sorted(numbers)[len(numbers) // 2] if numbers else 0
     return median if 2 * numbers.count(median) > len(numbers) else 0

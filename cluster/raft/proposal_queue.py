@@ -49,6 +49,7 @@ class ProposalQueue:
 
     def join(self, proposal: Proposal, *, in_front: bool = False) -> None:
         if in_front:
+            # Group commit returns what it took and could not write, and the order must be kept.
             self.proposals.appendleft(proposal)
         else:
             self.proposals.append(proposal)
@@ -69,6 +70,7 @@ class ProposalQueue:
         chosen: list[Proposal] = []
         while self.proposals:
             proposal = self.proposals[0]
+            # Nothing overtakes a proposal that does not fit, or small ones could starve it.
             if proposal.slots > slots and (chosen or not alone):
                 break
             if proposal.size > free_bytes and (chosen or not alone):
@@ -89,6 +91,8 @@ class ProposalQueue:
         if not self.proposals:
             return 0, 0
         first = self.proposals[0]
+        # A proposal cannot be split, so one that exceeds the share would never fit beside a busy
+        # queue.
         min_slots, min_bytes = (first.slots, first.size) if whole else (0, 0)
         return max(min(self.slots, slots), min_slots), max(min(self.bytes, free_bytes), min_bytes)
 
@@ -103,9 +107,11 @@ class WrittenEntry:
         self.index = index
         self.term = term
         self.proposals = proposals
+        # Group commit sizes later entries by the time that this weight took to apply.
         self.weight = sum([one.slots for one in proposals if not one.is_rider]) or 1
         """The slots of its proposals, without riders."""
         self.slots = slots
         self.backlogged = backlogged
+        # It shows how long the oldest write has waited, by which group commit detects congestion.
         self.oldest = min([proposal.deadline for proposal in proposals])
         """The earliest deadline of its proposals."""

@@ -19,6 +19,8 @@ class Advice(NamedTuple):
     is_directory: bool = False
 
 
+# It is global because errors are worded deep in code that has no settings. A process that declares
+# its advice runs only one node.
 _advice = Advice()
 
 
@@ -33,6 +35,7 @@ def advise_for_directory(url: str, settings: Path, log: Path) -> None:
     _advice = Advice(
         more_memory=f"raise `memory_mib` under [process] in {settings} and restart the node",
         other_node=f"see {log}",
+        # The user's shell may not have this address, and the command is meant to be pasted.
         repair_time=f"{Advice().repair_time} --url {shlex.quote(url)}",
         recover=f"{Advice().recover} {shlex.quote(url)}",
         is_directory=True,

@@ -131,6 +131,7 @@ class DataLock:
                 # A listing needs a file descriptor. The lack of one must not halt the node.
                 if error.errno not in (errno.EMFILE, errno.ENFILE):
                     raise
+                # This needs no descriptor, and raises if a successor has deleted the record.
                 (self._directory / self._own.name).stat()
                 return
 
@@ -216,6 +217,8 @@ class DataLock:
             began = (time.monotonic(), time.time())
             others = self._list_others()
             if not others:
+                # The right counts from before the listing, since a newcomer may appear right after
+                # it.
                 self._listed_at = began
                 return
             for record in others:

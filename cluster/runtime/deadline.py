@@ -31,16 +31,20 @@ class Deadline:
         now = self._loop.time()
         self._expires_at = now + seconds
         self._expire = expire
+        # Each HTTP connection moves its deadline with every request, so a new timer must be rare.
         if self._timer is None or self._expires_at < self._wakes_at:
             self._sleep(now)
 
     def lift(self) -> None:
         """Clear the deadline, but leave the timer running."""
+        # The next `set` usually follows soon and reuses the timer, which otherwise ends when it
+        # wakes.
         self._expires_at = math.inf
         self._expire = None
 
     def end(self) -> None:
         """Clear the deadline and cancel the timer."""
+        # A pending timer would keep this object in memory after its connection has closed.
         self.lift()
         if self._timer is not None:
             self._timer.cancel()
@@ -61,5 +65,6 @@ class Deadline:
         if now < self._expires_at:
             self._sleep(now)
             return
+        # This comes first, because the callback may set the next deadline.
         self.lift()
         expire()

@@ -38,12 +38,16 @@ class EagerTask:
         self._awaited: asyncio.Future[Any] | None = None
         self._cancelling = False
 
+    # This is separate from the constructor, so that the caller can store the task before `ended`
+    # may be called.
     def start(self) -> None:
         """Run the first step now. It may be the last."""
         self._step()
 
     def cancel(self) -> None:
         """Raise CancelledError at the coroutine's current or next wait, in a later iteration."""
+        # A cancelled future raises in the coroutine by itself. If there is none, or it is done
+        # already, the next step must raise instead.
         if self._awaited is None or not self._awaited.cancel():
             self._cancelling = True
 
@@ -73,6 +77,7 @@ class EagerTask:
         awaited._asyncio_future_blocking = False
         self._awaited = awaited
         awaited.add_done_callback(self._step)
+        # The coroutine was cancelled during its own step, when there was no future to cancel.
         if self._cancelling and awaited.cancel():
             self._cancelling = False
 

@@ -42,12 +42,15 @@ class IdlePacer:
 
         `progress` changes with all work, and is None while the node must stay alert.
         """
+        # The node passes its applied index. It passes None if it has peers, which must be watched,
+        # or if it is not serving.
         is_busy = progress is None or progress != self._progress
         if is_busy or now_s >= self._rest_until_s:
             self.is_idle = not is_busy
             self._progress = progress
             self._rest_until_s = now_s + REST_S
             while self._waiting:
+                # They run later, so that a check that waits again does not keep this loop going.
                 asyncio.get_running_loop().call_soon(self._waiting.pop().run)
 
     def call_later(self, period_s: float, callback: Callable[[], None]) -> Handle:

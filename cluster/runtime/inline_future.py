@@ -17,6 +17,7 @@ from mypy_extensions import trait
 T = TypeVar("T")
 
 
+# A compiled class can have only one ordinary base, so mypyc needs this to be a trait.
 @trait
 class Watcher:
     """Waits for a future."""
@@ -73,6 +74,7 @@ class InlineFuture(Generic[T]):
 
         Call at most once.
         """
+        # A subclass may extend this to undo its work, such as leases that nobody will receive.
         self._watcher = None
 
     async def wait(self) -> T:
@@ -119,6 +121,7 @@ class _Sleeper(Watcher):
         self.woken: asyncio.Future[None] = asyncio.Future()
 
     def settled(self) -> None:
+        # A cancelled waiter abandons the future only when it next runs, and it may settle before.
         if not self.woken.cancelled():
             self.woken.set_result(None)
 

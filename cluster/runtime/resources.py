@@ -59,6 +59,7 @@ class MemoryPlan(NamedTuple):
         events = usable // 32
         buffers = min(usable // 6, _MAX_BUFFER_BYTES) + proposals + events
         state = (usable - buffers) * _STATE_PCT // 100 // MIB * MIB
+        # This must match `BUDGET_SHARE` of `search.pending`.
         search_index = state // 16
         clients = usable - 2 * state - search_index - feed - forwarding - events
         return cls(
@@ -72,6 +73,8 @@ class MemoryPlan(NamedTuple):
         """Return a plan for as many jobs, with the buffers and history of a node of this size."""
         if self.total <= size:
             return self
+        # A directory's node shares its machine with the application. It should grow for a backlog,
+        # but not for buffers or finished jobs.
         small = self.of(size, self.source)
         return small._replace(total=self.total, state=self.state, retention=small.state)
 
@@ -105,6 +108,7 @@ def _process_limits(root: Path) -> Iterator[tuple[int, str]]:
         (data_size, "VmData", "data size limit"),
     ):
         if limit is not None:
+            # These limits count what is mapped, so libraries and reserved stacks use up a part.
             unused = max(kib.get(field, 0) - kib.get("VmRSS", 0), 0) * 1024
             yield max(limit - unused - _THREAD_BYTES, 0), source
 
@@ -118,6 +122,7 @@ def _cgroup_limits(root: Path) -> Iterator[int]:
         _, controllers, path = line.split(":", 2)
         if not controllers:
             mount = "sys/fs/cgroup"
+            # Above `memory.high` the kernel throttles the process, which is as bad for a node.
             names = ["memory.max", "memory.high"]
         elif "memory" in controllers.split(","):
             mount = "sys/fs/cgroup/memory"
@@ -127,6 +132,7 @@ def _cgroup_limits(root: Path) -> Iterator[int]:
         group = PurePosixPath(path.lstrip("/"))
         for directory in (group, *group.parents):
             for name in names:
+                # A cgroup without a limit has the word "max".
                 yield from map(int, filter(str.isdecimal, _lines(root / mount / directory / name)))
 
 
@@ -141,6 +147,7 @@ def configure_malloc() -> None:
     """Keep glibc from holding memory that is not in use. Call it before any thread starts."""
     return_large_blocks(_MAPPED_BYTES)
     if any(_process_limits(Path("/"))):
+        # Each further arena reserves address space, which counts against such a limit.
         use_one_arena()
 
 
@@ -199,6 +206,8 @@ class FilePlan(NamedTuple):
     @classmethod
     def of(cls, limit: int) -> Self:
         """Divide a limit of open files."""
+        # On Windows a socket's number is a handle, which says nothing about the files that are
+        # left.
         descriptors = limit if limits.SOCKETS_ARE_FILES else math.inf
         return cls(
             connections=limit * 3 // 4,

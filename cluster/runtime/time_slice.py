@@ -25,6 +25,7 @@ class TimeSlice:
     def __init__(self) -> None:
         """An instance must be used within one event loop."""
         self._active = False
+        # There may be no running loop yet. `_join` takes the loop's clock, which tests can replace.
         self.clock = _never
         self.ends_s = 0.0
 
@@ -56,9 +57,13 @@ class TimeSlice:
             loop = asyncio.get_running_loop()
             self.clock = loop.time
             self.ends_s = loop.time() + SLICE_S
+            # A loop has no hook for the end of an iteration, but this callback runs in the next
+            # one.
             loop.call_soon(self._end, _REST_ITERATIONS)
 
     def _end(self, rest: int) -> None:
+        # The slice stays used up for several iterations, because a Raft message needs more than one
+        # to be read, synced and answered.
         if rest and self.clock() >= self.ends_s + LONG_S:
             asyncio.get_running_loop().call_soon(self._end, rest - 1)
         else:

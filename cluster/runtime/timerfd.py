@@ -37,6 +37,7 @@ def best_timers() -> Iterator[Timers]:
         yield LoopTimers()
         return
     call_soon = asyncio.get_running_loop().call_soon
+    # A loop's own timers add up to 2 ms to each delivery (decision 0024).
     with closing(AlignedTimers(TimerFd, call_soon, time.monotonic_ns, time.time_ns)) as timers:
         yield timers
 
@@ -47,6 +48,8 @@ class TimerFd:
     def __init__(self, callback: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._fd = _checked(_libc.timerfd_create(_MONOTONIC, _CLOSE_ON_EXEC))
+        # The descriptor is never read, which saves a system call. It stays readable until the next
+        # `set`, so `AlignedTimers` sets it after every callback.
         self._loop.add_reader(self._fd, callback)
         self._closed = False
 
@@ -54,6 +57,7 @@ class TimerFd:
         """Fire at a time of `time.monotonic_ns`, replacing the previous time. 0 disarms."""
         when = _itimerspec(0, 0, *divmod(at_ns, 1_000_000_000))
         if not self._closed:  # otherwise the descriptor may have been reused
+            # The time is absolute, so a delay before this call does not make the timer late.
             _checked(_libc.timerfd_settime(self._fd, _ABSOLUTE, when, None))
 
     def close(self) -> None:

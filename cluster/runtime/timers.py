@@ -88,6 +88,7 @@ class _Call:
         self.callback: Callable[[], None] | None = callback
 
     def cancel(self) -> None:
+        # The call stays in its list, because removing it from the heap would take a search.
         self.callback = None
 
 
@@ -132,6 +133,7 @@ class AlignedTimers:
         else:
             self._calls[at_ms] = [call]
             heappush(self._due_times, at_ms)
+            # Setting the alarm is a system call, and `_fire` makes it once when it ends.
             if self._due_times[0] == at_ms and not self._firing:
                 self._set_alarm()
         return call
@@ -149,6 +151,7 @@ class AlignedTimers:
                 calls = self._calls[due_times[0]]
                 if not calls:
                     del self._calls[heappop(due_times)]
+                # Calls are taken one at a time, because a callback may add to this list, or raise.
                 elif (callback := calls.pop(0).callback) is not None:
                     callback()
         finally:  # if a callback raises, the remaining ones run when the alarm fires again
@@ -171,5 +174,6 @@ class AlignedTimers:
         if 2 * (after_ns - before_ns) < _MARGIN_NS:  # else the process was preempted in between
             behind_ns = (wall_ns - after_ns - self._shift_ns) % _MS
             if behind_ns > 2 * _MARGIN_NS:
+                # The clock must never go back, so it always moves forward to the next boundary.
                 self._shift_ns += behind_ns - _MARGIN_NS
             self._compare_at_ms = self.monotonic_ms() + _COMPARE_EVERY_MS

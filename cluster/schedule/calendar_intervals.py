@@ -51,6 +51,7 @@ def count_between(rule: Interval, after_ms: int, to_ms: int) -> int:
     period = tz.period(max(after_ms, rule.anchor_ms) // 1000)
     while period.end_s * 1000 <= to_ms:
         period = tz.period(period.end_s)
+        # A step that such a correction skips has a number, and so was counted, but does not fire.
         if period.offset_s > period.before_s and not fire_times.skips(period):
             step = _step(rule, _number_after(rule, period.start_s * 1000 - 1))
             if not step.fires and step.at_ms == period.start_s * 1000:
@@ -72,6 +73,7 @@ def _number_after(rule: Interval, after_ms: int) -> int:
     mean_ms = rule.interval_ms or rule.months * _MEAN_MONTH_MS
     # Short months and clock changes move a step by less than two intervals.
     number = max((after_ms - rule.anchor_ms) // mean_ms - 1, 0)
+    # All steps beyond the end have the same time, so without the bound this might never stop.
     while _step(rule, number).at_ms <= min(after_ms, _END_MS - 1):
         number += 1
     return number
@@ -79,12 +81,15 @@ def _number_after(rule: Interval, after_ms: int) -> int:
 
 def _step(rule: Interval, number: int) -> Step:
     wall_ms = _wall_ms(rule, number)
+    # The anchor itself may lie in the second pass of a repeated hour, and must not move.
     if not number:
         return Step(rule.anchor_ms, wall_ms)
+    # `datetime` ends soon after, so the zone is not asked.
     if wall_ms >= _END_MS:
         return Step(_END_MS + DAY_MS, wall_ms)
     tz = zone(rule.time_zone)
     period = tz.period((wall_ms - DAY_MS) // 1000)  # no offset is as long as a day
+    # The earliest period that shows this local time wins, which is the first pass of an hour.
     while (at_ms := wall_ms - period.offset_s * 1000) >= period.end_s * 1000:
         period = tz.period(period.end_s)
     if at_ms < period.start_s * 1000:

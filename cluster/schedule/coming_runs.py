@@ -36,6 +36,7 @@ class LaterRuns(NamedTuple):
 def planned_due_ms(recurrence: Recurrence) -> int:
     """Return the due time of the run that exists already, or else 0."""
     planned_ms = recurrence.planned_ms
+    # `planned_ms` stays when its run has ended or was withdrawn. `offset_ms` is the job's jitter.
     return planned_ms + recurrence.offset_ms if planned_ms in recurrence.live else 0
 
 
@@ -44,8 +45,10 @@ def later_runs(recurrence: Recurrence, now_ms: int) -> LaterRuns | None:
     timetable = recurrence.timetable
     after_ms = recurrence.planned_ms
     limit = max(timetable.max_runs - recurrence.made, 0) if timetable.max_runs else None
+    # A paused schedule does not move, but has later runs if its pause has an end.
     if limit == 0 or not (recurrence.moves or recurrence.resume_ms):
         return None
+    # Jitter delays each run, so a nominal time up to that long ago has yet to come due.
     present_ms = now_ms - recurrence.offset_ms
     if recurrence.after_end:
         timetable = _without_durations(recurrence, present_ms)
@@ -63,6 +66,7 @@ def _without_durations(recurrence: Recurrence, present_ms: int) -> Timetable:
     timetable = recurrence.timetable
     rule = recurrence.timetable.rules[0]
     assert isinstance(rule, Every)
+    # A run that has not ended yet cannot end before the present.
     ended_ms = max(recurrence.planned_ms, present_ms if recurrence.awaits_end else 0)
     first_ms = max(ended_ms + rule.interval_ms, recurrence.resume_ms, timetable.begins_ms)
     return replace(timetable, rules=(Every(rule.interval_ms, first_ms),), start_ms=0)
@@ -90,4 +94,5 @@ def _is_used_up(later: LaterRuns, to_ms: int) -> bool:
         return False
     if is_simple(timetable):
         return count_between(timetable, after_ms, to_ms) >= limit
+    # Several rules or an exclusion cannot be counted directly, and a long walk blocks the loop.
     return limit <= _MAX_WALKED and len(walk(timetable, after_ms, to_ms, limit)) == limit

@@ -35,28 +35,35 @@ def edited(
     anchor. An edit that changes nothing returns an equal timetable.
     """
     rule = new.rules[0]
+    # Only an `Interval` can have `immediately`, and it is always its timetable's only rule.
     if not isinstance(rule, Interval):
         return _anchored(
             former=stored, new=new, unanchored=unanchored, now_ms=now_ms, past_ms=now_ms
         )
     start_ms = new.start_ms or rule.anchor_ms
+    # Feature level 18 cannot store `begins_ms`, so it has moved the start itself by 1 ms.
     former = stored and from_level_18(stored, start_ms)
     is_kept = former is not None and start_ms == _start_of(former)
+    # A start on one of the former times is taken as meant, however close it is to the present.
     is_now = _may_mean_now(rule, start_ms, now_ms) and not _has_time(former, start_ms)
     new = _anchored(former, new, unanchored, now_ms, past_ms=max(now_ms, start_ms if is_now else 0))
     begins_ms = new.start_ms
     if is_now and not is_kept and (former is not None or start_ms > now_ms):
         if _has_time(new, start_ms):
+            # `begins_ms` is the lower bound of the times. This drops the run at the start, and
+            # leaves `start_ms` as it was given, so that the next put compares equal.
             begins_ms = start_ms + 1
         elif former is not None:
             # The caller's clock may lead, which must not cost a run that was about to come.
             begins_ms = min(start_ms, max(now_ms, former.begins_ms))
+    # A later edit must not bring back the run that an earlier one has dropped.
     if former is not None and former.begins_ms != former.start_ms:
         if is_kept:
             begins_ms = former.begins_ms
         elif former.begins_ms > now_ms - new.jitter_ms:  # the former start is not due yet
             begins_ms = max(begins_ms, former.begins_ms)
     new = new.beginning_at(begins_ms)
+    # A definition that level 18 has stored in its own form must not count as changed.
     return stored if stored is not None and to_level_18(new) == stored else new
 
 
@@ -82,6 +89,7 @@ def _anchored(
     former: Timetable | None, new: Timetable, unanchored: Collection[int], now_ms: int, past_ms: int
 ) -> Timetable:
     """The n-th interval replaces the former n-th. A start up to `past_ms` is not in the future."""
+    # An interval that counts from the end of each run has no anchor.
     if new.after_end or not unanchored:
         return new
     former_rules = former.rules if former and not former.after_end else ()

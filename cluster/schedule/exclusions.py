@@ -51,6 +51,7 @@ def validate_exclusion(exclusion: Dates | Window) -> None:
             raise TimetableError(field, "expected dates from 1970-01-01 to 9999-12-31")
         if last < first:
             raise TimetableError(field, "the range ends before it starts")
+        # `_dates` finds a range by binary search, which needs this order.
         if first <= before:
             raise TimetableError(field, "expected ascending dates without overlaps")
         before = last
@@ -64,12 +65,15 @@ def coverage_at(exclusion: Dates | Window, instant_s: int) -> Coverage:
         covers, until = _window(exclusion, wall)
     else:
         covers, until = _dates(exclusion, wall)
+    # A clock change may come first, and can set local time back into an excluded period. So the
+    # answer may hold for longer than it says, and the caller then asks again.
     return Coverage(covers, period.until(instant_s, until))
 
 
 def _dates(dates: Dates, wall_s: int) -> tuple[bool, int]:
     """Return whether a wall time's date is excluded, and the wall time until which that holds."""
     day = wall_s // _DAY_S + EPOCH
+    # With `_LAST_DAY` the key sorts after every range that begins on this day.
     position = bisect_right(dates.days, (day, _LAST_DAY))
     if position and day <= dates.days[position - 1][1]:
         return True, (dates.days[position - 1][1] + 1 - EPOCH) * _DAY_S

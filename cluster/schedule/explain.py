@@ -63,6 +63,7 @@ def explain_fires(
         before_ms = explained[-1].nominal_ms if explained else after_ms
         explained.append(_explain(timetable, fire_ms, before_ms, offset_ms))
         latest_ms = fire_ms
+    # The timetable has ended or the walk gave up, and excluded times may be the reason.
     if len(fires) < count:
         explained += _excluded(timetable, latest_ms, to_ms + 1, offset_ms)
     return explained
@@ -75,6 +76,7 @@ def explain_from(timetable: Timetable, first_ms: int, count: int, offset_ms: int
     """
     if not count:
         return []
+    # No rule names this time, so a walk would not find it.
     first = _explain(timetable, first_ms, first_ms, offset_ms)
     if timetable.after_end:
         first.why.append("later times count from the end of the previous run")
@@ -106,6 +108,7 @@ def _explain(timetable: Timetable, at_ms: int, before_ms: int, offset_ms: int) -
     ]
     if len(timetable.rules) > 1:
         why.append("named by " + " and ".join(f"rules[{position}]" for position in named))
+    # Only the time that `explain_from` is given may belong to no rule.
     time_zone = "" if named else timetable.time_zone
     for position in named:
         rule = timetable.rules[position]
@@ -161,6 +164,7 @@ def _explain_calendar(rule: Interval, at_ms: int) -> Iterator[str]:
 
 def _comes_again(tz: Zone, period: OffsetPeriod, wall_s: int) -> bool:
     following = tz.period(period.end_s)
+    # The clocks will be set back to the start of `following`, and then show this time again.
     return fire_times.repeats(following) and wall_s >= following.start_s + following.offset_s
 
 
@@ -223,6 +227,7 @@ def _local(at_ms: int, tz: Zone) -> str:
 def _offset(seconds: int) -> str:
     minutes, rest = divmod(abs(seconds), 60)
     sign = "-" if seconds < 0 else "+"
+    # Some zones had offsets with seconds, such as Africa/Monrovia until 1972.
     return f"{sign}{minutes // 60:02}:{minutes % 60:02}" + (f":{rest:02}" if rest else "")
 
 

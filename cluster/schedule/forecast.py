@@ -39,6 +39,7 @@ class _TooMuchWork(Exception):
     """The forecast has reached `MAX_WORK`."""
 
 
+# It is compared by identity, so that hashing a `_Series` does not read all its times.
 @dataclass(eq=False, slots=True)
 class _Times:
     """Sorted nominal times. Each is a multiple of `grain_ms`, and so is a minute."""
@@ -85,6 +86,7 @@ class Forecast:
 
     def add(self, recurrence: Recurrence, task: str) -> Iterator[int]:
         """Count a job's runs. The job is read before the first yield."""
+        # The planned run exists already, and no later one comes due before it.
         if (due_ms := planned_due_ms(recurrence)) > self._end_ms:
             return
         if due_ms > self._now_ms:
@@ -107,11 +109,14 @@ class Forecast:
 
     def _add_series(self, series: _Series, task: str) -> None:
         times, low, high, shift_ms = series
+        # Adding a few runs directly costs less than keeping a series for them.
         if high - low <= _SHORT:
             for nominal_ms in times.values[low:high]:
                 self._add_run(nominal_ms + shift_ms, task)
             return
         if series not in self._series:
+            # `finish` takes one step for each minute of a series, however many runs that minute
+            # has.
             self._spend(min(high - low, len(self.per_minute)))
             self._series[series] = Counter()
         self._series[series][task] += 1
@@ -133,12 +138,15 @@ class Forecast:
             anchor_ms = every.anchor_ms
             phase_ms = anchor_ms % (gcd(step_ms, 1_000) if exclusions else step_ms)
             rules = (Every(step_ms, anchor_ms % step_ms - phase_ms),)
+            # The shared rule begins in 1970, but this job has no time before its own anchor.
             after_ms = max(after_ms, anchor_ms - 1)
         key = (rules, exclusions, timetable.jitter_ms)
         if (times := self._times.get(key)) is None:
             if every is not None and not exclusions:
                 times = _Times(range(0, self._end_ms + 1, step_ms), gcd(step_ms, MINUTE_MS))
             else:
+                # A past time may still come due, delayed by jitter and by a phase of less than a
+                # second. That is why the key includes the jitter.
                 from_ms = self._now_ms - timetable.jitter_ms - 1_000
                 times = yield from self._list(Timetable(rules, exclusions=exclusions), from_ms)
             if len(self._times) < _MAX_SHARED or len(times.values) > _SHORT:
@@ -156,6 +164,7 @@ class Forecast:
             values.extend(found)
             grain_ms = gcd(grain_ms, *found)
             yield 20 * (len(timetable.rules) + len(timetable.exclusions)) + len(found)
+            # Short lists are free, so that many rare schedules do not use up `MAX_WORK`.
             if len(values) > _SHORT:
                 self._spend(len(found))
         return _Times(values, grain_ms)

@@ -36,6 +36,7 @@ def validate_rule(rule: Every | Cron | At) -> None:
     elif isinstance(rule, Every):
         if isinstance(rule, Interval) and rule.time_zone:
             zone(rule.time_zone)
+        # An interval of months has an `interval_ms` of 0.
         if not (isinstance(rule, Interval) and rule.months):
             require_range("interval_ms", rule.interval_ms, MIN_INTERVAL_MS, MAX_INTERVAL_MS)
         if not 0 <= rule.anchor_ms <= LAST_INSTANT_MS:
@@ -73,6 +74,7 @@ def times_after(rule: Every | Cron | At, after_ms: int) -> Iterator[int]:
     if isinstance(rule, Interval) and rule.time_zone:
         return (step.at_ms for step in calendar_intervals.steps_after(rule, after_ms))
     if isinstance(rule, Every):
+        # It never ends. The walk in `timetable` stops at the schedule's bounds.
         return itertools.count(_first_of_every(rule, after_ms), rule.interval_ms)
     return iter(rule.times_ms[bisect_right(rule.times_ms, after_ms) :])
 
@@ -87,6 +89,7 @@ def count_between(rule: Every | Cron | At, after_ms: int, to_ms: int) -> int:
     if isinstance(rule, Cron):
         expression = parse(rule.expression)
         tz = zone(rule.time_zone)
+        # That function excludes its upper bound, and this one includes it.
         return fire_times.count(expression, tz, _second_after(after_ms), to_ms // 1000 + 1)
     if isinstance(rule, Interval) and rule.time_zone:
         return calendar_intervals.count_between(rule, after_ms, to_ms)
@@ -111,12 +114,14 @@ def _validate_times(times_ms: tuple[int, ...]) -> None:
     for position, at_ms in enumerate(times_ms):
         if not 0 <= at_ms <= LAST_INSTANT_MS:
             raise TimetableError(f"times[{position}]", f"expected a time {_RANGE}")
+        # The other functions search the times by bisection.
         if position and at_ms <= times_ms[position - 1]:
             raise TimetableError(f"times[{position}]", "expected a time after the previous one")
 
 
 def _second_after(after_ms: int) -> int:
     """Return the first whole second that is strictly later. Cron has no finer unit."""
+    # No rule has a time before 1970.
     return max(after_ms // 1000 + 1, 0)
 
 

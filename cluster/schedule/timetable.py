@@ -67,6 +67,7 @@ def first_after(timetable: Timetable, after_ms: int) -> int | None:
 
 def first_time(timetable: Timetable, now_ms: int) -> int | None:
     """Return the first nominal time of a job that is created now. Raises as `first_after` does."""
+    # The immediate run does not wait for `start`, but does obey `until` and the exclusions.
     if timetable.immediately and _first_allowed(replace(timetable, start_ms=0), now_ms) == now_ms:
         return now_ms
     return time_after(timetable, now_ms)
@@ -94,6 +95,7 @@ def next_after_end(timetable: Timetable, ended_ms: int, now_ms: int) -> int | No
 
 def _first_allowed(timetable: Timetable, from_ms: int) -> int | None:
     """Return the first millisecond from `from_ms` on that is within the bounds and not excluded."""
+    # A rule that names every millisecond leaves only the bounds and the exclusions to decide.
     return first_after(replace(timetable, rules=(Every(1, 0),)), from_ms - 1)
 
 
@@ -132,6 +134,7 @@ def walk_far(timetable: Timetable, after_ms: int, to_ms: int, limit: int) -> Wal
     times = list(islice(_times(timetable, from_ms, last_ms, cost), limit))
     if cost.spent_at_ms is not None:
         return Walk(times, cost.spent_at_ms)
+    # A full list may have left out later times, so it is complete only up to its last.
     return Walk(times, times[-1] if times and len(times) == limit else to_ms)
 
 
@@ -152,6 +155,8 @@ def last_times(timetable: Timetable, after_ms: int, to_ms: int, count: int) -> l
         times = walk(timetable, middle_ms, to_ms, count)
         if len(times) == count:
             found = times
+            # No time lies between the middle and the first that was found, so the search skips
+            # ahead.
             low_ms = max(middle_ms, times[0] - 1)
         else:
             high_ms = middle_ms
@@ -179,6 +184,8 @@ def union_times(named: Sequence[Every | Cron | At], after_ms: int) -> Iterator[i
 def bounds(timetable: Timetable, after_ms: int, to_ms: int) -> tuple[int, int]:
     """The part of `after_ms` < t <= `to_ms` that lies from the timetable's start to its end."""
     last_ms = min(timetable.until_ms or LAST_INSTANT_MS, LAST_INSTANT_MS)
+    # The lower bound is exclusive, and a time at the start counts. `begins_ms` is the start, unless
+    # an edit has moved it (see `edits`).
     return max(after_ms, timetable.begins_ms - 1, -1), min(to_ms, last_ms)
 
 
@@ -222,6 +229,8 @@ def _times(timetable: Timetable, after_ms: int, to_ms: int, cost: _WalkCost) -> 
                 first_covered_ms = at_ms
             cost.count += 1
             read_on += 1
+            # With a result the caller has made progress, and can continue from here. Without one it
+            # would repeat the same walk for ever.
             if cost.count > MAX_WALK_COST and found:
                 cost.spent_at_ms = at_ms
                 return
@@ -259,6 +268,7 @@ class _Exclusions:
             if known.until_s <= at_s:
                 self._coverage[position] = coverage_at(self._exclusions[position], at_s)
         covering = [known.until_s for known in self._coverage if known.covers]
+        # A time is excluded until the last covering exclusion ends, and free until any one begins.
         if covering:
             return True, max(covering) * 1000
         return False, min((known.until_s * 1000 for known in self._coverage), default=_FOREVER_MS)

@@ -27,6 +27,7 @@ def validate(timetable: Timetable, *, is_new: bool = True) -> None:
     bounds, or match only times that their zones skip. Unless it `is_new`, it may even end before
     its start, as a subscription does that is given notice during its trial.
     """
+    # The leader evaluates every rule and exclusion on its event loop, so both are limited.
     if not 1 <= len(timetable.rules) <= MAX_RULES:
         raise TimetableError("rules", f"expected 1 to {MAX_RULES} rules")
     for position, rule in enumerate(timetable.rules):
@@ -48,10 +49,14 @@ def validate(timetable: Timetable, *, is_new: bool = True) -> None:
 def _validate_bounds(timetable: Timetable, is_new: bool) -> None:
     if not 0 <= timetable.start_ms <= LAST_INSTANT_MS:
         raise TimetableError("start", "expected a time from 1970 to the end of the year 9990")
+    # An end is only compared, so it may lie beyond the year 9990, in which searches stop. That
+    # admits 9999-12-31 for "never".
     if not 0 <= timetable.until_ms <= LAST_UNTIL_MS:
         raise TimetableError("until", "expected a time from 1970 to the end of the year 9999")
+    # An `until_ms` of 0 means that there is no end.
     if is_new and 0 < timetable.until_ms < timetable.start_ms:
         raise TimetableError("until", "must not be earlier than start")
+    # Here 0 means no limit.
     require_range("max_runs", timetable.max_runs, 0, MAX_RUNS)
     require_range("jitter_ms", timetable.jitter_ms, 0, MAX_JITTER_MS)
 

@@ -75,12 +75,14 @@ class Zone:
 
     def __init__(self, name: str) -> None:
         """Load the zone; raises `TimetableError` for a name that is not on the list."""
+        # The name comes from a request and becomes a path, so only listed ones are opened.
         if name not in zone_names():
             raise TimetableError(
                 "time_zone",
                 f"{name[:_MAX_NAME_LENGTH]!r} is not a known IANA time zone name, "
                 "such as 'Europe/Berlin' or 'UTC'",
             )
+        # `ZoneInfo(name)` would prefer the host's data, which may differ from node to node.
         with _DATA.joinpath("zoneinfo", *name.split("/")).open("rb") as data:
             self._info = ZoneInfo.from_file(data, key=name)
         self._changes: dict[int, list[tuple[int, int, int]]] = {}
@@ -101,6 +103,7 @@ class Zone:
 
     def _period(self, instant_s: int) -> OffsetPeriod:
         year = datetime.datetime.fromtimestamp(instant_s, datetime.UTC).year
+        # With the adjacent years, a change at New Year is seen from both sides.
         changes = self._of_year(year - 1) + self._of_year(year) + self._of_year(year + 1)
         start = _year_start(year - 1)
         end = _year_start(year + 2)
@@ -118,13 +121,16 @@ class Zone:
         found = self._changes.get(year)
         if found is None:
             found = self._find_changes(_year_start(year), _year_start(year + 1))
+            # A request may ask about any of 8,000 years, and zones stay cached.
             if len(self._changes) >= 128:
                 self._changes.clear()
             self._changes[year] = found
         return found
 
     def _find_changes(self, start: int, end: int) -> list[tuple[int, int, int]]:
+        # `zoneinfo` does not reveal a zone's transitions, so they are found by sampling offsets.
         changes = []
+        # A change at the year's first second shows only against the second before it.
         at = start - 1
         offset = self.offset(start - 1)
         while at < end - 1:

@@ -96,9 +96,11 @@ def outline_of(packed: bytes) -> Any:
         if len(packed) <= MAX_DECODED_BYTES:
             return _decode(packed)
         payload = _opened(msgspec.Raw(packed), "args", "call", "kwargs")
+        # These say what must be masked, so they are needed in a large payload too.
         for key in ("task", "sensitive", "ending"):
             if type(payload) is dict and key in payload:
                 payload[key] = _decode(payload[key])
+    # A payload may be any MessagePack, and one that Python cannot hold must not fail a search.
     except _UNDECODABLE:
         return None
     return payload
@@ -144,6 +146,7 @@ def _by_name(call: dict[str, Any]) -> dict[Any, Any]:
 
 def _is_call(payload: dict[str, Any]) -> bool:
     named = type(payload.get("task")) is str
+    # A call without arguments has no `args`. Other keys then show it to be a user's own map.
     return named and ("args" in payload or _CALL_KEYS.issuperset(payload))
 
 
@@ -168,6 +171,7 @@ def with_declared_mark(declared: SensitiveNames, queue: str, called: str, payloa
     by_queue = declared.get(called)
     if by_queue is None or not payload.get("args"):
         return payload
+    # A caller may choose another queue for a job, and masking too much is the safe error.
     meant = [by_queue[queue]] if queue in by_queue else by_queue.values()
     listed = _listed_names(payload)
     names = listed.union(*meant)
@@ -176,6 +180,7 @@ def with_declared_mark(declared: SensitiveNames, queue: str, called: str, payloa
 
 def marked(declared: SensitiveNames, queue: str, packed: bytes) -> bytes:
     """Do the same for a stored payload, which may be older than its task's declaration."""
+    # The stored bytes never change, so the declaration is applied at each read.
     payload = outline_of(packed) if declared else None
     if type(payload) is not dict or not _is_call(payload):
         return packed
@@ -205,6 +210,7 @@ def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
         return payload
     args = hide(payload["args"])
     if call := django_call(args):
+        # The Django backend nests the task's own arguments one level deeper.
         args["call"] = {**call, "kwargs": hide(call["kwargs"])}
     return {**payload, "args": args}
 

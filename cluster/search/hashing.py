@@ -65,6 +65,8 @@ def entries_of(payloads: Sequence[bytes], labels: Iterable[str], errors: Iterabl
     hashes: list[int] = []
     names = bytearray()
     skipped = bytearray()
+    # Names with few values come first, so that one long list does not crowd out the ids. A name is
+    # indexed wholly or not at all, because a partial index would hide matches.
     for name, values in sorted(texts.items(), key=lambda item: len(item[1])):
         if len(hashes) + len(values) > room:
             skipped.append(name)
@@ -96,6 +98,7 @@ def _descend(columns: dict[int, list[Any]], texts: dict[int, list[bytes]]) -> di
             elif kind is str:
                 texts[name] += _lowered(same)
             elif kind is int:
+                # One call formats all the numbers, with the digits that `text_of` gives.
                 texts[name] += msgspec.json.encode(set(same))[1:-1].split(b",")
             else:
                 texts[name] += _lowered(filter(None, map(text_of, same)))
@@ -107,6 +110,8 @@ def _descend(columns: dict[int, list[Any]], texts: dict[int, list[bytes]]) -> di
 def _group_by_key(maps: list[dict[Any, Any]], by_key: dict[Any, list[Any]]) -> None:
     if len(set(map(len, maps))) == 1:
         with suppress(KeyError):  # usually all have the same keys
+            # The list is complete before anything is added, so a KeyError leaves `by_key`
+            # unchanged.
             for key, values in [(key, list(map(itemgetter(key), maps))) for key in maps[0]]:
                 by_key[key] += values
             return
@@ -119,10 +124,13 @@ def _lowered(texts: Iterable[str]) -> list[bytes]:
     """Encode the distinct texts in lower case."""
     distinct = set(texts)
     encoded = "\0".join(distinct).lower().encode().split(b"\0")
+    # The counts differ if a text contains the separator, or if there is no text.
     return encoded if len(encoded) == len(distinct) else [one.lower().encode() for one in distinct]
 
 
 def _name_of(path: str) -> int:
+    # Only the last name of a path counts, because values are indexed by their innermost key. A key
+    # may contain dots itself, so it is cut in the same way.
     return _UNNAMED + 1 + crc32(path.rpartition(".")[2].encode()) % (255 - _UNNAMED)
 
 
@@ -130,6 +138,7 @@ def offsets(entries: bytes | bytearray, needle: bytes, width: int, at: int) -> I
     """Yield the offset of each entry of `width` bytes that has `needle` from its byte `at` on."""
     found = entries.find(needle)
     while found >= 0:
+        # The bytes may also occur by chance across two entries.
         if found % width == at:
             yield found - at
         found = entries.find(needle, found + 1)
@@ -173,6 +182,7 @@ def _in_all(parts: Iterable[Candidates]) -> Candidates:
 def _in_any(parts: Iterable[Candidates]) -> Candidates:
     found: set[int] = set()
     for part in parts:
+        # An alternative that the index cannot narrow may match anywhere.
         if part is None:
             return None
         found |= part

@@ -103,13 +103,16 @@ class PendingIndex(StateObserver):
         before = len(changed)
         for record in applied.touched:
             job = record.job if isinstance(record, Execution) else record
+            # Higher ids need no note, because the next update finds them through `_newest`.
             if job.id <= through:
                 if is_idle(job):
                     changed.discard(job.id)
                 else:
                     changed.add(job.id)
+        # A repair can set log time back.
         unused = abs(self._state.log_time_ms - self._used_ms) > KEEP_MS
         has_erased = self._state.erasures.index == index
+        # Changed ids pile up between searches, so a full index is also dropped once they are many.
         if (
             unused
             or has_erased
@@ -126,6 +129,7 @@ class PendingIndex(StateObserver):
         """
         state = self._state
         self._used_ms = state.log_time_ms
+        # Entries are never removed, so by now most of them are of jobs that have ended or changed.
         if len(self._jobs) > 2 * (len(state.pending) + len(state.leased)) + _SPARE_JOBS:
             self.clear()
         while not self._is_full():
@@ -190,8 +194,11 @@ class PendingIndex(StateObserver):
 
     def candidates(self, query: Query) -> Candidates:
         """Return the ids of the jobs that may match; None if the caller must scan instead."""
+        # An incomplete index would miss matches. It stays so once it has reached its size limit.
         if self._changed or self._gap is not None or self._newest() > self._through:
             return None
+        # The result may have ended jobs and collisions. The caller tests each job against the
+        # query.
         return hashing.candidates(query, self._look_up, lambda term: {term.job})
 
     def _look_up(self, probe: IndexProbe) -> Candidates:
@@ -213,4 +220,5 @@ def _distinct(state: StateMachine, job: Job) -> Iterable[Execution]:
     """Return a job's unfinished executions. Those that were never leased are all alike."""
     if job.recurrence is None:
         return state.executions_of(job)
+    # They all have the token 0, so a large backfill costs as much as one execution.
     return {one.token: one for one in job.recurrence.live.values()}.values()

@@ -21,11 +21,13 @@ _FROM_PARENT: Final = object()
 
 def marked_payload(state: StateMachine, execution: Execution) -> bytes:
     """Return an execution's payload, in which all sensitive arguments are listed as such."""
+    # A job may be older than its task's declaration, or come from a caller that lacks the code.
     return marked(state.declarations.tasks.sensitive, execution.job.queue, payload_of(execution))
 
 
 def summarize(packed: bytes) -> str:
     """Return a payload's arguments as one short line, such as `order=1042, card=***`."""
+    # A list summarizes many jobs on the event loop, so a large payload is not decoded.
     if len(packed) > MAX_DECODED_BYTES:
         return f"<{len(packed)} bytes>"
     arguments = arguments_of(packed)
@@ -35,9 +37,11 @@ def summarize(packed: bytes) -> str:
     if type(inputs) is dict:
         given = {name: value for name, value in arguments.items() if name != _INPUTS}
         arguments = given | dict.fromkeys(inputs, _FROM_PARENT)
+    # The value is in the object store, which the node does not read.
     if is_reference(arguments):
         return describe_reference(arguments)
     text = ""
+    # The pieces are lazy, so a long or deeply nested value is rendered only as far as it is shown.
     for piece in _pairs(arguments) if type(arguments) is dict else _pieces(arguments):
         text += piece
         if len(text) > MAX_SUMMARY:

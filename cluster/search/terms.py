@@ -89,6 +89,7 @@ def text_of(value: Any) -> str | None:
     kind = type(value)
     if kind is str:
         return str.lower(value)
+    # A search for 5 must also find 5.0.
     if kind is float and value.is_integer():
         return str(int(value))
     if kind in (int, float, bool):
@@ -117,6 +118,7 @@ class Matcher:
 
         Each has a job id, and a record in MessagePack that contains its `Content`.
         """
+        # Lowering also changes the bytes of numbers, so `_needles` lowers those in the same way.
         joined = b"".join(records).lower()
         ends = list(accumulate(map(len, records)))
         found: set[int] = set()
@@ -175,6 +177,7 @@ class Matcher:
 
     def _is_in_arguments(self, term: Term, content: Content, in_doubt: bool) -> bool:
         path = term.path if term.place == "argument" else None
+        # Without the declared names, a search could confirm a guess at an older job's hidden value.
         packed = marked(self._sensitive, content.queue, content.payload)
         arguments = arguments_of(packed, reveals=self._reveals)
         values = _scalars(arguments, path)
@@ -182,6 +185,8 @@ class Matcher:
             values = chain(values, _nested_scalars(arguments, path))
             name, _, inner = path.partition(".")
             if type(arguments) is dict and name not in arguments:
+                # The argument may have been passed by position, in a call that has recorded no
+                # names.
                 values = chain(values, _scalars(arguments.get(UNNAMED, []), inner))
         elif self._reveals and not in_doubt and term.typed:  # `aB3` may be another id than `Ab3`
             values = (one for one in values if type(one) is not str or one == term.typed)
@@ -203,6 +208,7 @@ def _scalars(value: Any, path: str | None) -> Iterator[Any]:
 
     Yield `UNREAD` for a large value on the way.
     """
+    # The node cannot read the object store, so an erase must treat such a value as in doubt.
     if value is UNREAD or (type(value) is dict and _STORED_KEY in value):
         yield UNREAD
     if type(value) is list:
@@ -217,6 +223,7 @@ def _scalars(value: Any, path: str | None) -> Iterator[Any]:
     elif path:
         for key, item in value.items():
             name = str(key).lower()
+            # A key may contain dots itself, so the path is not split.
             if path == name or path.startswith(f"{name}."):
                 yield from _scalars(item, path[len(name) + 1 :])
 
@@ -243,6 +250,7 @@ def _needles(term: Term) -> set[bytes] | None:
     if not all(map(str.isascii, texts)) or any(map(_NOT_STORED_AS_TEXT.fullmatch, term.values)):
         return None
     needles = set(map(str.encode, texts))
+    # MessagePack stores a number in binary, and a whole one may be an integer or a float.
     for text in filter(_NUMBER.fullmatch, term.values):
         for kind in (int, float):
             with suppress(ValueError, OverflowError):

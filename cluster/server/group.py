@@ -312,6 +312,8 @@ class RaftGroup(StateObserver):
         )
         archive.feed.max_bytes = min(archive.feed.max_bytes, self._memory.archive_feed)
         if raft is not None:
+            # The archive is fed by applied entries. So a snapshot waits until it has stored them,
+            # and applying waits while its buffer is full.
             raft.before_snapshot = archive.before_snapshot
             raft.may_apply = archive.may_apply
         return archive
@@ -328,10 +330,12 @@ class RaftGroup(StateObserver):
     async def start(self) -> None:
         """Load the data directory, join the cluster and open the archive."""
         await self.consensus.start()
+        # The file is read once consensus has locked the data directory, and before dispatch starts.
         if self._restart is not None:
             self._restart.load()
         if self.archive is not None:
             await self.archive.start()
+        # An erase's compaction may have been interrupted by the stop.
         self._compactor.check()
 
     async def prepare_for_restart(self) -> None:
@@ -348,6 +352,7 @@ class RaftGroup(StateObserver):
         await self.consensus.stop()
         self._compactor.stop()
         self.member_list.stop()
+        # The archive stops after consensus, so that it gets every entry that is applied.
         if self.archive is not None:
             await self.archive.stop()
 
@@ -361,6 +366,7 @@ class RaftGroup(StateObserver):
         """Whether this member can serve clients (see `GET /readyz`)."""
         if self.stopping or self.halt_reason is not None or not self.consensus.quorum_seen:
             return False
+        # A rolling restart goes by readiness, so a node that counts for no quorum is not ready.
         if self.consensus.standing != "voter" or not self.has_space():
             return False
         if not self.member_list.votes(self._name):
@@ -457,11 +463,13 @@ class RaftGroup(StateObserver):
     def _activate(self, term: int) -> None:
         if self.consensus.leading_term != term:
             return
+        # All nodes must apply entries by the same limits, so the leader's go through the log.
         lead = operations.Lead(self._name, self._settings.limits.for_state())
         result = self.commit.propose(lead)
         result.add_done_callback(lambda done: self._activated(term, done))
 
     def _activated(self, term: int, result: asyncio.Future[object]) -> None:
+        # The error is read before the early return, or asyncio would log it as never retrieved.
         error = result.exception()
         if self.consensus.leading_term != term:
             return
@@ -472,6 +480,7 @@ class RaftGroup(StateObserver):
             )
             asyncio.get_running_loop().call_later(ACTIVATION_RETRY_S, self._activate, term)
             return
+        # The state keeps its earlier limits, so the leader can still serve.
         if result.result() is not None:
             _log.error("the [limits] of node %s were rejected: %s", self._name, result.result())
         if (problem := self.log_time.problem) is not None:
@@ -520,6 +529,7 @@ class RaftGroup(StateObserver):
             self._activate(term)
 
     def _check_proposal(self, operation: operations.Operation) -> ConsensusError | None:
+        # An entry with the old log time would undo the repair. Clients retry after NotLeader.
         if self.log_time.refuses(operation):
             return NotLeader(None)
         return self._check_level(operation)

@@ -120,6 +120,7 @@ class Node:
         self._exposure = settings.exposure_warning([self.me])
         self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.stalls.observe_ms.append(self.metrics.loop_stall.observe_ms)
+        # The lag monitor wakes regularly anyway, so this check needs no timer of its own.
         self.stalls.observe_ms.append(lambda _: self.group.note_idleness(clock()))
         if archive is None and disk is None and member is None:
             archive = Location(ProcessLink(), settings.data_dir(name) / DIRECTORY)
@@ -229,6 +230,7 @@ class Node:
         if self._private is None:
             self.group.services.openapi_document()  # later, building it would stall the loop
         try:
+            # The port is bound first, so that a conflict shows before a long load of the data.
             self.http.bind(self._private)
         except OSError as error:
             raise self._address_error("http", self.me.http_bind, error) from error
@@ -242,12 +244,14 @@ class Node:
         except OSError as error:
             await self._close()
             unresolved = isinstance(error, socket.gaierror)
+            # HTTP is bound already, and storage errors name a file. So this is the Raft port.
             if unresolved or (error.filename is None and error.errno in _ADDRESS_ERRORS):
                 raise self._address_error("raft", self.me.raft_bind, error) from error
             raise
         except BaseException:
             await self._close()
             raise
+        # This freezes all that exists, so it follows the load of the state.
         configure_gc()
         collector = GrowthCollector(self._count_items)
         self.stalls.observe_ms.append(lambda _: collector.check())
@@ -304,6 +308,7 @@ class Node:
             await self._stop_requested.wait()
         finally:
             checking.cancel()
+        # A removed node is healthy and can finish its requests. A failed one must not serve any.
         if self.group.halt_reason is None or self.group.removed:
             await self._leave()
         else:
@@ -332,14 +337,17 @@ class Node:
 
     async def _leave(self) -> None:
         _log.info("node %s is stopping", self.me.name)
+        # This comes first, because the workers' heartbeats must still be served.
         if self._worker_wait_s != 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._worker_wait_s):
                     await self.group.prepare_for_restart()
         self.group.stopping = True
         await self.http.stop_accepting()
+        # Streams and long polls would otherwise last for the whole of `drain_ms`.
         self.group.end_waits()
         self.forwarder.end_claims()
+        # This hands over the leadership, and ends the writes that open requests wait for.
         await self.group.consensus.stop()
         if not await self.http.wait_idle(self.settings.process.drain_ms / 1000):
             _log.warning(

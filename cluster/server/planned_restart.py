@@ -75,7 +75,10 @@ class PlannedRestart:
             return
         except (OSError, msgspec.DecodeError) as error:
             _log.warning("cannot read %s, so all leases are extended: %s", self._path, error)
+            # A worker may rely on an extension. A lease that ends late is safer than a job that
+            # runs twice.
             stored = _Stored(self._wall_clock_ms() + EXTENSION_MS, None)
+        # The limit keeps a wall clock that was set back from prolonging the leases.
         left_ms = min(stored.until_ms - self._wall_clock_ms(), EXTENSION_MS)
         if left_ms > 0:
             self._extension.until_ms = self._now_ms() + left_ms + 2  # both clocks round down
@@ -85,8 +88,10 @@ class PlannedRestart:
         """End the claims, and wait until no running job would suffer from a restart."""
         dispatcher = self._dispatcher
         began_ms = self._now_ms()
+        # A lease that is granted later might miss the extension.
         dispatcher.end_claims()
         await self.extend_leases()
+        # The node waits while there is any lease, whose worker may yet say that it is stopping.
         await self._wait_while(
             lambda: dispatcher.has_lease_ending_before(_NEVER_MS), began_ms + NOTICE_MS
         )
@@ -114,6 +119,7 @@ class PlannedRestart:
             lambda: dispatcher.has_lease_ending_before(until_ms), now_ms + HEARTBEAT_WAIT_MS
         )
         extension.is_offered = False
+        # A failure does no harm: the earlier file covers all leases.
         self._save(until_ms, extension.tokens)
 
     async def _wait_while(self, condition: Callable[[], bool], until_ms: int) -> None:
@@ -121,6 +127,7 @@ class PlannedRestart:
             await asyncio.sleep(_POLL_S)
 
     def _save(self, until_ms: int, tokens: set[int] | None) -> bool:
+        # The monotonic clock does not survive a reboot.
         stored = _Stored(self._wall_clock_ms() + until_ms - self._now_ms(), tokens)
         fresh = self._path.with_suffix(".tmp")
         try:

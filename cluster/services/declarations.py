@@ -26,6 +26,7 @@ def in_effect(state: StateMachine, subject: Subject) -> InEffect:
     """Look up a subject of any kind."""
     (kind, name, queue) = subject
     known = state.declarations
+    # Access is checked by the subject's queue, so a namesake in another queue must not show.
     if kind == "schedule" and (job := known.get(name)) and job.queue == queue:
         return InEffect(app_of_module(job.module), job.fingerprint, job.superseded)
     if kind == "task" and (task := known.tasks.named(name).get(queue)):
@@ -42,6 +43,7 @@ def in_effect(state: StateMachine, subject: Subject) -> InEffect:
 
 def fingerprint_of(limits: QueueSettings | Allowance) -> str:
     """Hash the values that are set. It is stored, so a new optional field must not change it."""
+    # Code that declares no limits for a queue is like code that has removed them.
     if limits == DEFAULT_QUEUE_SETTINGS:
         return REMOVED
     values = {name: value for name, value in msgspec.structs.asdict(limits).items() if value}
@@ -60,10 +62,12 @@ def versions_in_charge(call: ScopedCall) -> list[str]:
     found = []
     known = state.declarations.versions
     for app, order in known.order.items():
+        # A variant without a fingerprint is a removal.
         variants = [
             x for x in known.of_app(app) if x.fingerprint and may_use_subject(call, x.subject)
         ]
         candidates = {name for one in variants for name in one.versions}
+        # A version is not in charge if any one of its declarations has given way to other code.
         candidates -= {name for x in variants if _is_replaced(state, app, x) for name in x.versions}
         found += [x for x in order if x in candidates and x not in state.draining_versions][:1]
     return found

@@ -12,6 +12,8 @@ _REUSED_MS = 1_000
 _MAX_TASKS = 20
 
 
+# A client that finds a queue full waits for room only while there is a sign of progress. Jobs that
+# run, or that only a rate limit delays, are one even if none has ended lately.
 class Progress(NamedTuple):
     """See the fields of `Problem` with these names."""
 
@@ -35,6 +37,7 @@ class FullQueues:
             self._found.clear()
         if queue not in self._found:
             diagnosis = diagnose()
+            # Only the serving leader has a diagnosis.
             delays = [] if diagnosis is None else diagnosis.of_queue(queue)
             is_at_rate = any(delay.is_at_rate for delay in delays)
             self._found[queue] = Progress(_running_tasks(state, queue), is_at_rate)
@@ -43,6 +46,7 @@ class FullQueues:
 
 def _running_tasks(state: StateMachine, queue: str) -> tuple[str, ...]:
     """The end of a schedule's run makes no room, and a run that only waits may never end."""
+    # Names are given so that a task which enqueues into its own queue can discount itself.
     tasks = {
         one.job.options.task
         for one in state.leased.values()

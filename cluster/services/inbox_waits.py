@@ -40,7 +40,11 @@ class InboxWaits:
     def note_refusal(self, asker: Execution, recipient: Execution) -> None:
         """Record that the current lease of `asker` has found the inbox of `recipient` full."""
         wait = _identity(recipient), (_progress(asker), _progress(recipient))
+        # Removing it first moves it to the end, so that the askers that are evicted are the quiet
+        # ones.
         before = self._refusals.pop(_identity(asker), None)
+        # One refusal proves little: the asker may go on to make room in its own inbox. Only one in
+        # a later lease, with no progress between, shows that it waits.
         token = before.token if before is not None and before[:2] == wait else asker.token
         is_confirmed = token != asker.token and not _has_pending_call(asker)
         self._refusals[_identity(asker)] = _Refusal(*wait, token, is_confirmed)
@@ -55,6 +59,7 @@ class InboxWaits:
         recipient = state.execution(*refusal.recipient)
         if recipient is None or asker.cancel_requested:
             return None
+        # Nothing removes a refusal. Progress on either side shows that it may be out of date.
         return recipient if refusal.progress == (_progress(asker), _progress(recipient)) else None
 
 
@@ -65,6 +70,7 @@ def _identity(execution: Execution) -> _Identity:
 def _progress(execution: Execution) -> object:
     """Return a value that changes when an execution stores a checkpoint or receives a message."""
     table = execution.table
+    # A restart discards the checkpoints, so their number alone could repeat.
     return table and (table.generation, len(table.checkpoints), table.checkpoint_bytes)
 
 

@@ -44,6 +44,7 @@ class Leftovers:
 
 ByVersion: TypeAlias = dict[str, dict[str, Leftovers]]
 """By version and queue."""
+# A result holds only for its roster, and is dropped when a change of the workers replaces that.
 _scans: WeakKeyDictionary[Roster, tuple[int, dict[str, Leftovers]]] = WeakKeyDictionary()
 """Until when the latest result for a roster is reused, and that result by version."""
 
@@ -78,6 +79,7 @@ async def _scan(
         roster = rosters[queue]
         if is_misfit:  # the active code will decline it
             codes = [UNLIKE_TAG + one.code for one in roster.able(needs, roster.active)]
+            # This asks who is left once each active code has declined it, which adds such a tag.
             needs = roster.needs((tuple(sorted({*needs[0], *codes})), needs[1]), "")
         able = roster.able(needs, roster.replaced) if needs[1].endswith(LEFTOVER) else []
         return {x for one in able for x in one.versions if x in state.draining_versions}
@@ -95,10 +97,12 @@ async def _scan(
             needs = rosters[step.queue].needs((options.requires, options.task), options.app)
             count(step.queue, options.task, needs, step.payload)
     after: tuple[int, int] | None = (0, 0)
+    # Job ids derive from log indexes. This bound lets the scan end while new jobs keep arriving.
     end = (state.applied_index + 1) * NUMBERED_PER_ENTRY
     while after is not None:
         page = state.list_unfinished(after, end, _PAGE)
         for one in page.items:
+            # Pinned runs are left out, because `versions_of` counts them itself.
             if one.job.queue in rosters and (task := one.job.options.task) and not one.version:
                 count(one.job.queue, task, ready.needs(one), payload_of(one), one)
         after = page.next_after
@@ -120,6 +124,7 @@ async def _future_steps(services: Services, queues: set[str]) -> AsyncIterator[N
                     yield step.job
                     await time_slice.begin()
         await time_slice.begin()
+    # These are copies, because entries are applied during each wait.
     for workflow in list(state.workflows.by_id.values()):
         if workflow.counts[WAITING] and not queues.isdisjoint(workflow.queues):
             for subgraph in list(workflow.subgraphs.values()):
@@ -130,6 +135,7 @@ async def _future_steps(services: Services, queues: set[str]) -> AsyncIterator[N
 
 
 def _has_next_run(job: Job) -> bool:
+    # An execution without a token has never been leased, so its steps have yet to be created.
     return job.recurrence is not None and any(not x.token for x in job.recurrence.live.values())
 
 
@@ -155,10 +161,12 @@ def _schema(state: StateMachine, queue: str, task: str) -> _Schema | None:
 def _is_misfit(packed: bytes, schema: _Schema | None) -> bool:
     """Compare the names of the arguments, as a worker does before it declines a job."""
     payload = None if schema is None else outline_of(packed)
+    # A reaction carries the arguments of the task that has ended, not those of its own.
     is_own_call = isinstance(payload, dict) and "ending" not in payload
     args = payload.get("args", {}) if payload and is_own_call else None
     if schema is None or not isinstance(args, dict) or django_call(args):
         return False
+    # These name the arguments of a workflow step that its parents' results will fill.
     inputs = args.pop("$inputs", None)
     names = {*args, *(inputs if isinstance(inputs, dict) else ())}
     has_unknown = schema.additional_properties is False and not names.issubset(schema.properties)

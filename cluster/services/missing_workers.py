@@ -22,6 +22,7 @@ def missing_worker(services: Services, queue: str, task: str, tags: Sequence[str
     """Return "worker", "task NAME" or "tags TAG,…"; "" if a worker is or may be there."""
     if queue not in services.state.served and _has_never_had_worker(services, queue):
         return "worker"
+    # Only the leader knows the workers. In doubt the answer is "", so that no warning is false.
     if not ((task or tags) and services.serving()):
         return ""
     rosters = services.dispatcher.rosters()
@@ -33,6 +34,7 @@ def missing_worker(services: Services, queue: str, task: str, tags: Sequence[str
             return ""
     if any(_has_task(one, task) for one in everyone):
         return "tags " + ",".join(tags)
+    # With no profile at all, nothing is known: a worker may not have described itself yet.
     return f"task {task}" if everyone else ""
 
 
@@ -46,6 +48,7 @@ def other_import_name(services: Services, queue: str, task: str) -> str:
 
 
 def _has_task(profile: Profile, task: str) -> bool:
+    # A worker that names no tasks takes all.
     return not task or profile.tasks is None or task in profile.tasks
 
 
@@ -57,6 +60,8 @@ def _has_never_had_worker(services: Services, queue: str) -> bool:
         counts.leased or counts.total_succeeded or counts.total_dead or counts.suspended
     ):
         return False
+    # The state lists served queues only from this level on, and only so many. Otherwise a queue's
+    # absence from the list proves nothing.
     remembers = (
         state.level >= feature_levels.SERVED_QUEUES and len(state.served) < MAX_SERVED_QUEUES
     )
@@ -98,6 +103,7 @@ def _moved_to(call: ScopedCall, queue: str, task: str) -> str:
         return ""
     for declared in by_queue.values():
         lineage = declared.lineage
+        # The name of a queue outside the caller's API key must not be revealed.
         if lineage is not None and queue in lineage.former_queues and call.may_use(declared.queue):
             return declared.queue
     return ""
@@ -106,5 +112,6 @@ def _moved_to(call: ScopedCall, queue: str, task: str) -> str:
 def due_without_worker(services: Services) -> Iterator[tuple[str, str, Sequence[str]]]:
     """Yield the kinds of due job that no current worker takes, however they were created."""
     for queue, mismatch in services.dispatcher.mismatches():
+        # For other reasons the detail holds something else, such as versions.
         tags = mismatch.detail.split(", ") if mismatch.reason == "tags" else ()
         yield queue, mismatch.task, tuple(tags)

@@ -48,10 +48,12 @@ def limit_view(services: Services, name: str, key: str | None, waiting: int | No
     """Render a limit, or one of its keys."""
     limits = services.state.limits
     now_ms = services.now_ms()
+    # Jobs may name a limit before any code has declared it.
     known = limits.definitions.get(name) or LimitDefinition(name)
     override = known.override
     allowance = known.allowance
     used = None
+    # Without a declaration an operator's values are the limit itself, and override nothing.
     has_base = key is not None or known.declared is not None
     paused = override.paused
     held_until_ms = known.held_until_ms
@@ -90,6 +92,7 @@ def unreached_keys(services: Services, name: str, change: Override) -> tuple[str
     """Return a warning if keys have their own value for a setting that a whole limit has got."""
     sets_places = change.max_concurrency != -1
     sets_rate = change.rate_limit is not None
+    # A key's own value wins, so an operator who lowers the whole limit would miss these keys.
     keys = [
         key
         for key, own in services.state.limits.overrides.get(name, {}).items()
@@ -125,11 +128,13 @@ def limit_waits(call: ScopedCall, execution: Execution) -> tuple[LimitWait, ...]
     if services.serving():
         obstacles = services.dispatcher.limit_waits(execution)
     else:
+        # The state shows what each limit allows, but not that earlier jobs are ahead in line.
         obstacles = services.state.limit_obstacles(execution, now_ms)
     waits = []
     for name, key, reason, until_ms in obstacles:
         until = render_optional(until_ms)
         subject = f"Key {key!r} of limit {name!r}" if key else f"Limit {name!r}"
+        # Only a whole limit is declared, so the key is of no interest.
         if reason == "undeclared":
             subject = f"Limit {name!r}"
         text = f"{subject} {_REASONS[reason]}" + (f" until {until}" if until else "")

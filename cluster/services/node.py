@@ -68,6 +68,7 @@ class Holds:
 
     def enter(self, term: int) -> None:
         """Call this first in each request. It forgets what an earlier term saw."""
+        # Nothing else removes subjects. Forgetting is safe, because it only prolongs the holds.
         if term != self._term or len(self._confirmed_s) > 4 * MAX_DECLARATIONS:
             self._term = term
             self._since_s = _now_s()
@@ -199,6 +200,7 @@ class Services:
             return Health(
                 "blocked", f"Its health is unknown: see the log of node {self.me.name}", 0
             )
+        # While log time is ahead, no schedule fires on time, whatever its own record says.
         if health.status != "paused" and (problem := self.log_time.problem):
             return Health("blocked", problem[0].upper() + problem[1:], health.succeeded_ms)
         return health
@@ -244,6 +246,7 @@ class Services:
         clock = asyncio.get_running_loop().time
         arrived_s = clock()
         await self.batch_slots.acquire()
+        # Congestion may have begun during the wait, and a long wait is a sign of overload itself.
         if self.congested() or clock() - arrived_s > MAX_SLOT_WAIT_S:
             self.batch_slots.release()
             raise Overloaded
@@ -293,6 +296,7 @@ async def all_results(proposed: Sequence[InlineFuture[Any]]) -> list[Any]:
     unknown = bool(results) or any(
         isinstance(failure, ConsensusOutcomeUnknown | OutcomeUnknown) for failure in failures
     )
+    # An error such as NotLeader would tell the client that nothing was applied.
     if unknown and len(proposed) > 1:
         raise OutcomeUnknown(PARTLY_APPLIED) from failures[0]
     raise failures[0]

@@ -39,6 +39,7 @@ def settings_of(services: Services, name: str) -> tuple[QueueSettings, int]:
 
 async def queue_views(call: ScopedCall, names: list[str]) -> list[QueueDetails]:
     """Render queues with their current settings."""
+    # All queues share one, so that its count of examined jobs covers the whole request.
     diagnosis = call.services.diagnosis()
     views = []
     for name in names:
@@ -62,6 +63,7 @@ def queue_view(
     diagnosis = diagnosis or services.diagnosis()
     delays = [] if diagnosis is None else diagnosis.of_queue(name)
     reasons = tuple(reason_view(call, delay) for delay in delays[:_REASONS_SHOWN])
+    # The state has counts only while a queue holds jobs, but its settings can exist without any.
     counts = services.state.queues.get(name) or QueueCounts(name)
     serving = services.serving()
     held_back_by = cast("list[messages.HeldBackBy]", dispatcher.held_back_by(name))
@@ -132,7 +134,9 @@ def memory_warning(memory: MemoryAccount, cause: WaitingRuns | None) -> str | No
     used_pct = memory.used * 100 // memory.limit
     if used_pct < WARNING_PCT:
         return None
+    # Every node holds the whole state, so only more memory on the smallest one helps.
     node = f" (node {memory.budget.node} has the least)" if memory.budget.node else ""
+    # A directory has no nodes to name, so its advice names the setting instead.
     more = advice().more_memory if advice().is_directory else f"add memory{node}"
     remedy = f". {cause.describe()}" if cause else ": let jobs finish, cancel them"
     return (

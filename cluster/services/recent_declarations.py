@@ -29,6 +29,8 @@ class RecentDeclarations:
     """A key has a request's body. Keys are compared, because hashing one takes much longer."""
 
     def __init__(self) -> None:
+        # The virtual test cluster turns this off. It tracks what each worker confirms, and a reused
+        # result confirms nothing.
         self.is_enabled = True
         self._kept: deque[tuple[float, object, Reconciled]] = deque(maxlen=_MAX_KEPT)
 
@@ -37,8 +39,10 @@ class RecentDeclarations:
         now_s = asyncio.get_running_loop().time()
         while self._kept and self._kept[0][0] <= now_s:
             self._kept.popleft()
+        # A key is added again when `changes` has outdated its result, so the newest one counts.
         for _, kept_key, reconciled in reversed(self._kept):
             if kept_key == key:
+                # The caller must still compare `changes`, and confirm that this node leads.
                 return reconciled
         return None
 

@@ -56,6 +56,7 @@ class QueueScope:
 
     def allows_limit(self, name: str) -> bool:
         """Return whether the key was given a limit."""
+        # `in_scope` takes an empty list for no restriction, but a key without limits has none.
         return bool(self.limits) and in_scope(self.limits)(name)
 
     def require_limit(self, name: str, field: str) -> None:
@@ -81,6 +82,8 @@ class QueueScope:
         """Return names in scope, including the first `limit` of them that sort after `after`."""
         for pattern in self.patterns:
             stem = pattern.removesuffix("*")
+            # Each pattern seeks to its own names, so that others' queues neither cost time nor fill
+            # a page.
             wanted = limit if pattern.endswith("*") else 1
             found = names.starting_at(stem, wanted) if stem > after else names.after(after, wanted)
             yield from filter(self.allows, found)
@@ -121,6 +124,7 @@ class ScopedCall:
 
     def may_see(self, job: Job) -> bool:
         """Return whether the caller may use a job's queues."""
+        # A scheduled workflow also shows, and creates, steps in other queues.
         return self.scope is None or is_visible(job, self.scope.allows)
 
     def require_access(self, queue: str | None, prefix: str = "") -> None:
@@ -176,6 +180,7 @@ class ScopedCall:
         if self.scope is None:
             return True
         job = self.services.state.job(job_id)
+        # A relative may have left memory, so the table remembers its queues.
         return self.scope.allows(table.last_queue(job_id) if job is None else job.queue)
 
     def may_see_awaited(self, awaited: Awaited) -> bool:
@@ -186,6 +191,8 @@ class ScopedCall:
     def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool:
         """Return whether a worker gets a checkpoint. It gets the calls that it could have made."""
         table = execution.table
+        # Any queue that the job has had counts: a replay needs its checkpoint even if an operator
+        # has since moved the job.
         if self.scope is not None and checkpoint.awaited is not None:
             return any(map(self.scope.allows, checkpoint.awaited.queues))
         if self.scope is None or checkpoint.child is None or table is None:
@@ -198,6 +205,8 @@ class ScopedCall:
 
     def propose(self, operation: AnyOperation) -> InlineFuture[Any]:
         """Propose an operation on existing jobs. Its effects stay within the caller's queues."""
+        # The state checks the scope again when it applies this, as a job may move meanwhile and
+        # effects reach its relatives. Nodes below this level cannot read the wrapper.
         if self.scope is not None and self.services.state.level >= feature_levels.SCOPED_OPERATIONS:
             operation = Scoped(self.scope.patterns, operation)
         return self.services.propose(operation)

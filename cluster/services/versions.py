@@ -29,14 +29,18 @@ def versions_of(
     served = registry.queues_by_version()
     views = []
     leftovers = leftovers or {}
+    # A version without workers is listed too: its runs are then stuck, which an operator must see.
     for name in sorted({*served, *leftovers, *state.durable.pinned, *in_charge}):
         with_workers = set(filter(may_use, served.get(name, ())))
         pinned = state.durable.pinned.get(name, {})
         counts = {queue: len(pinned[queue]) for queue in sorted(pinned) if may_use(queue)}
         left = {queue: each for queue, each in leftovers.get(name, {}).items() if may_use(queue)}
+        # Leftovers are not pinned, but the version's workers must stay for them too.
         counts |= {queue: counts.get(queue, 0) + each.count for queue, each in left.items()}
+        # A version that has only other queues must not be revealed to a limited API key.
         if not (with_workers or counts or name in in_charge):
             continue
+        # Only a few examples are shown, and those without a worker are the ones that need action.
         stuck_first = sorted(counts, key=with_workers.__contains__)
         held = [
             chain(pinned.get(x, ()), left[x].examples if x in left else ()) for x in stuck_first

@@ -18,6 +18,7 @@ _OF_MEMORY = (Cause.QUEUE_FULL, Cause.FULL_QUEUE_STALLED, Cause.LIMIT_FULL)
 
 def remedy_of(cause: Cause) -> str:
     """Return a cause's remedy, without its full stop."""
+    # A directory has a default limit on its memory, so the remedy names the setting to raise.
     if advice().is_directory and cause in _OF_MEMORY:
         return f"{cause.remedy}. For more memory, {advice().more_memory}"
     return cause.remedy
@@ -26,6 +27,7 @@ def remedy_of(cause: Cause) -> str:
 def reason_view(call: ScopedCall, delay: Delay) -> WaitReason:
     """Render a delay."""
     return WaitReason(
+        # The text must not name a limit that the caller's API key was not given.
         text=delay.describe(call.may_use_limit),
         stuck=delay.is_stuck,
         cause=delay.cause.label,
@@ -40,6 +42,7 @@ def extent_and_remedy(delay: Delay) -> str:
     """Return the sentences that follow the cause in a finding or a notification."""
     extent = f"{delay.jobs:,} waiting, the oldest for" if delay.jobs else "It has lasted"
     if delay.cause.is_intended:
+        # For an intended cause, such as a pause, the time is that of the cause and not of a job.
         extent = f"{delay.jobs:,} waiting. It has lasted"
     return f"{extent} {format_duration(max(delay.waited_ms, 0))}. {remedy_of(delay.cause)}."
 
@@ -47,6 +50,8 @@ def extent_and_remedy(delay: Delay) -> str:
 def reason_of_execution(call: ScopedCall, execution: Execution) -> WaitReason | None:
     """Return an execution's own delay, or else the most serious of the jobs that it waits for."""
     diagnosis = call.services.diagnosis()
+    # Only the leader has a diagnosis. The trace follows only jobs that the caller may see, because
+    # the text names the job and its queue.
     if diagnosis is None or (found := diagnosis.trace(execution, call.may_see)) is None:
         return None
     worst = found[0]

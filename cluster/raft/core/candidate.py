@@ -112,7 +112,9 @@ class Candidacy:
     def _start_pre_vote(self) -> None:
         """Start a pre-vote, if this node's status, disk and clock allow it to run."""
         engine = self._engine
+        # `_election` is kept, so that a vote which a slow disk has delayed still counts.
         self._ballot = None
+        # A joining disk may lack what its node has acknowledged, and a non-voter is in no quorum.
         if not engine.membership.may_lead:
             return
         if engine.clock() < self._yields_until:
@@ -122,6 +124,7 @@ class Candidacy:
         if not engine.clocks.may_campaign(engine.clock()):
             return
         self._ballot = Ballot(engine.term, engine.members.voters, engine.name, pre_vote=True)
+        # An only voter has won already, and no reply would come to count it.
         self._count()
         self._ask()
 
@@ -150,6 +153,7 @@ class Candidacy:
         self._ask()
 
     def _note_election(self, *, transfer: bool) -> None:
+        # Operators are warned of these, so a new cluster's first election is left out.
         if not transfer and self._engine.term > 1:
             self._engine.stats.unplanned_elections += 1
 
@@ -197,12 +201,15 @@ class Candidacy:
         return True
 
     def _protects_live_leader(self, message: VoteRequest) -> bool:
+        # Otherwise a node that has only lost its own link could depose a working leader. In a
+        # transfer, that leader has asked for the election.
         return not message.transfer and self._engine.has_live_leader()
 
     def _answer_lower_term(self, peer: str, message: Message) -> None:
         """Reject a request from an older term with the current term. Ignore stale replies."""
         engine = self._engine
         match message:
+            # The term in the reply makes a deposed leader step down.
             case Append():
                 engine.send(peer, engine.membership.append_reply(False, message.prev_index))
             case SnapshotChunk():
@@ -227,6 +234,8 @@ class Candidacy:
                 if message.granted:
                     self._on_grant(peer, self._election)
             case TimeoutNow():
+                # A successor with little space or a wrong clock would only hand over again. It
+                # skips the pre-vote, which nodes that hear the leader refuse.
                 votes = self._engine.membership.may_lead and not self._engine.space.low
                 if not self._engine.clocks.fit:
                     return
@@ -265,6 +274,7 @@ class Candidacy:
 
     def _on_vote_request(self, peer: str, message: VoteRequest) -> None:
         engine = self._engine
+        # The same candidate gets the vote again, because it repeats a request whose reply is lost.
         granted = (
             engine.vote in (None, peer)
             and engine.leadership is None

@@ -127,6 +127,7 @@ class Changes:
                     ClusterMember(name, raft, http=http, votes=False, added_index=index),
                     index,
                 )
+            # An equal request succeeds, because callers repeat one whose outcome is unknown.
             if (known.raft, known.http) != (raft, http):
                 raise ChangeRefused(
                     f"node {name!r} is already a member, with other addresses; move it instead"
@@ -175,6 +176,7 @@ class Changes:
             return future
         self._requests.append(_Request(future, engine.clock(), edit, successor))
         with engine.guard():
+            # Only replies after the request show that a voter is up, so they are asked for now.
             engine.leadership.beat_all()
             self._advance()
         return future
@@ -235,6 +237,7 @@ class Changes:
         members = request.edit(engine.members, engine.last_index + 1)
         silent = self._silent(leadership, members, request.asked_at)
         if len(members.voters) - len(silent) < members.quorum:
+            # The replies to the heartbeats that `_ask` has sent may still be on their way.
             if now - request.asked_at < engine.settings.election_min_s:
                 return None
             raise ChangeRefused(_lost_quorum(members, silent))
@@ -252,8 +255,10 @@ class Changes:
     def _may_change(self, leadership: Leadership) -> bool:
         """Return whether this leader may append a change now."""
         engine = self._engine
+        # A successor must have the whole log, so a further entry would delay the handover.
         if engine.handing_over or engine.clocks.handing_over:
             return False
+        # `announced` says that an entry of this term, the barrier, is committed and applied.
         return leadership.announced and engine.members.index <= engine.commit_index
 
     def _silent(self, leadership: Leadership, members: Members, since: float) -> list[str]:
@@ -263,11 +268,14 @@ class Changes:
 
     def _live(self, leadership: Leadership, name: str, since: float) -> bool:
         progress = leadership.progress(name)
+        # `last_response` begins as the time at which tracking began, which is no reply. Without
+        # `votes` the disk was emptied and is not admitted yet, so it counts for no quorum.
         heard = progress.incarnation is not None and progress.last_response > since
         return heard and progress.votes and self._engine.connected(name)
 
     def _await_commit(self, request: _Request, written: Members, overdue: bool) -> Members | None:
         engine = self._engine
+        # The next leader may commit the change or truncate it.
         if engine.leadership is None or engine.term != request.term:
             raise OutcomeUnknown("the leadership was lost")
         if engine.applied_index >= written.index:
@@ -312,6 +320,7 @@ class Changes:
         name = request.successor
         assert name is not None
         if leadership is None:
+            # A removal of this node ends in NotLeader, so that it is repeated on the successor.
             if engine.leader == name and request.edit is None:
                 return engine.members
             if engine.leader is not None or overdue:
@@ -334,9 +343,12 @@ class Changes:
         """Promote a non-voter that is ready."""
         engine = self._engine
         members = self._engine.members
+        # The members have never changed, and all those in the file are voters.
         if not members.index:
             return
         timeout_s = engine.settings.election_min_s
+        # The target stands still for a while: under load a follower is nearly always a little
+        # behind.
         if now - self._recent_commit[1] >= timeout_s:
             self._recent_commit = (engine.commit_index, now)
         if self._requests or not self._may_change(leadership):

@@ -127,6 +127,7 @@ class ClockMonitor:
         """Begin to compare clocks when a single node gets its first peer."""
         if self._clocks is None and self._available is not None:
             self._clocks = self._available
+            # A leader has been stamping entries with its own time, and goes on with it.
             self._has_time = self._engine.leadership is not None
 
     @property
@@ -140,6 +141,7 @@ class ClockMonitor:
         if report is None or self._clocks is None:
             return None
         offset_ms = self._clocks.guarded.offset_ms
+        # This is the least skew that the reading proves, so a slow reply does not look like skew.
         return min(max(offset_ms, report.wall.low_ms), report.wall.high_ms) - offset_ms
 
     # Eligibility for leadership.
@@ -160,6 +162,8 @@ class ClockMonitor:
         A skewed node lets the others try first. It may hold the only complete log, so it runs in
         the end, and then leads by its time, not by its wall clock.
         """
+        # A leader stamps entries with its time, and log time only rises. One unchecked clock that
+        # is ahead would deliver future jobs at once.
         if not self._has_time:
             return False
         engine = self._engine
@@ -213,6 +217,7 @@ class ClockMonitor:
 
     def _notice_step(self, clocks: Clocks, now: float) -> None:
         """Readings from before a step say nothing about it: the peers may have stepped too."""
+        # This call is what detects a step and counts it in `steps`.
         clocks.guarded.settling()
         if clocks.guarded.steps != self._steps:
             self._steps = clocks.guarded.steps
@@ -244,6 +249,7 @@ class ClockMonitor:
         clocks = self._clocks
         if isinstance(message, Introduction):
             self._answers_probes[peer] = message.answers_clock_probes
+        # A node that believes itself alone replies too: its peer may need it for a majority.
         elif isinstance(message, ClockProbe) and self._available is not None:
             self._answers_probes[peer] = True
             self._reply(self._available.guarded, peer, message)
@@ -251,6 +257,7 @@ class ClockMonitor:
         elif isinstance(message, ClockReply) and clocks is not None:
             self._on_reply(clocks, peer, message)
             return True
+        # An introduction is passed on, because the member status needs it too.
         return False
 
     def _reply(self, guarded: GuardedClock, peer: str, probe: ClockProbe) -> None:
@@ -290,6 +297,7 @@ class ClockMonitor:
             self._follow(guarded, agreed, confirmed=True)
         elif final and not guarded.confirmed:
             self._decide_without_majority(clocks, own, reports)
+        # A late reply to an older round must not overrule this one.
         if agreed is not None or (final and reports):
             self._rounds = {key: later for key, later in self._rounds.items() if key >= number}
         if final:
@@ -303,6 +311,8 @@ class ClockMonitor:
         older_releases = sum(not answers for answers in self._answers_probes.values())
         if remembered:
             self._follow(clocks.guarded, min(remembered), confirmed=True)
+        # Older releases report no clock. They count until this node has a time, or it could never
+        # run for election among them.
         elif len(walls) + (0 if self._has_time else older_releases) >= self._quorum:
             log_time_ms = clocks.log_time_ms(self._last_entry()) - int(self._engine.clock() * 1000)
             if not reports:
@@ -323,6 +333,7 @@ class ClockMonitor:
         """Take a clock's earliest possible time, unless the present offset fits the reading."""
         slack_ms = TOLERANCE_MS // 2
         fits = clock.low_ms - slack_ms <= guarded.offset_ms <= clock.high_ms + slack_ms
+        # A kept offset does not jitter with each round trip. The low end makes no job early.
         guarded.adopt(guarded.offset_ms if fits else clock.low_ms, confirmed=confirmed)
         self._has_time = True
 

@@ -24,6 +24,7 @@ STOPPED = "the node has stopped"
 """The value of `halted` after an orderly stop, which is no failure."""
 
 
+# `leader` imports the parts that use this, so they cannot import `Leadership` itself.
 class Leading(Protocol):
     """A `Leadership`, as seen by the parts that it is built on."""
 
@@ -52,6 +53,7 @@ class Local(Protocol):
     @property
     def term(self) -> int: ...
 
+    # These are properties so that they are read-only. A part's `Host` can then narrow a type.
     @property
     def leadership(self) -> Leading | None: ...
 
@@ -64,8 +66,12 @@ class Local(Protocol):
     @property
     def applied_index(self) -> int: ...
 
+    # Every timer or task that changes state enters this. It halts the node on an error, except on
+    # DiskFull, and swallows the expected ones, so the code after the block may still run.
     def guard(self) -> AbstractContextManager[None, bool]: ...
 
+    # A task calls this after each wait: a node that has stopped meanwhile may have released its
+    # data directory.
     def cancel_if_halted(self) -> None: ...
 
     def step_down(self, term: int) -> None: ...
@@ -76,6 +82,7 @@ class Networked(Local, Protocol):
 
     members: Members
 
+    # These include the non-voters, so a quorum must be counted by `members.voters`.
     @property
     def others(self) -> list[str]: ...
 

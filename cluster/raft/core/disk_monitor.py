@@ -65,12 +65,15 @@ class DiskMonitor:
             self._hand_over_leadership(now)
         else:
             self._was_elected_low = space.low
+        # The mark is a write of the metadata file, which needs space.
         if not space.full:
             self._mark(now)
 
     def _mark(self, now: float) -> None:
         """Store the high-water mark when the log is idle, and periodically when it is not."""
         settings = self._engine.settings
+        # The mark lets a restart tell lost entries from a torn last batch. It takes syncs of its
+        # own in the journal's thread, so a busy node does not write one for each batch.
         rests = now - self._engine.journal_sync.synced_at >= settings.mark_after_s
         if rests or now - self._marked_at >= settings.mark_every_s:
             self._engine.journal_sync.mark_soon()
@@ -92,6 +95,7 @@ class DiskMonitor:
 
     def _probe(self) -> None:
         """Try a write. After a failed write, only a successful one ends the `full` state."""
+        # Free space may be reported although a quota keeps this process from using it.
         try:
             self._engine.storage.probe()
         except DiskFull as error:
@@ -130,5 +134,7 @@ class DiskMonitor:
             self._replicated = replicated
             timeouts = _ELECTED_LOW_TIMEOUTS if self._was_elected_low else 1
             self._lead_until = now + timeouts * engine.settings.transfer_timeout_s
+        # A low leader refuses all writes, so it leaves even without a successor. A full one cannot
+        # even store its own entries.
         if self.space.full or now >= self._lead_until:
             engine.step_down(engine.term)

@@ -20,6 +20,7 @@ def quorum(members: int) -> int:
 
 def log_is_current(last_term: int, last_index: int, own_term: int, own_index: int) -> bool:
     """Whether a candidate's log is at least as up to date as one's own (Raft, §5.4.1)."""
+    # The term comes first: a longer log may end in entries that a later leader has replaced.
     return (last_term, last_index) >= (own_term, own_index)
 
 
@@ -42,6 +43,8 @@ class Ballot:
         return len(self._granted) >= quorum(len(self._voters))
 
     def unanswered(self) -> list[str]:
+        # Those that have refused are asked again, as they may stop hearing their leader soon. The
+        # order is fixed so that a seeded simulation repeats.
         return sorted(self._voters - self._granted)
 
 
@@ -62,6 +65,7 @@ class ElectionTimer:
         """Draw a new random timeout, starting now."""
         low = self._settings.election_min_s
         high = self._settings.election_max_s
+        # Equal timeouts would make the nodes run together, and split the vote again and again.
         self._timeout_s = self._rng.uniform(low, high)
         self._wait(now)
 
@@ -75,6 +79,8 @@ class ElectionTimer:
 
     def lost_link_to_leader(self, now: float) -> None:
         """Forget the leader and shorten the timeout, because the connection to it broke."""
+        # A closed connection usually means that the leader's process has ended. If it lives, the
+        # others still hear it and refuse the pre-vote, so the short timeout deposes nobody.
         self._last_contact = float("-inf")
         low = self._settings.broken_link_min_s
         high = self._settings.broken_link_max_s
@@ -90,6 +96,8 @@ class ElectionTimer:
     def rest(self, now: float, rest_s: float) -> bool:
         """Return whether the next check may wait for `rest_s`. It then does not count as late."""
         settings = self._settings
+        # A broken link shortens the deadline without waking the ticker, so no rest may be longer
+        # than that shortest timeout.
         if now + rest_s + settings.tick_s >= self.deadline or rest_s > settings.broken_link_min_s:
             return False
         self._last_check = now + rest_s - settings.tick_s
@@ -104,6 +112,7 @@ class ElectionTimer:
         last = self._last_check
         self._last_check = now
         late = last is not None and now - last > 3 * self._settings.tick_s
+        # Without the limit, a node that is always late would never replace a dead leader.
         if late and not self._excused:
             self._excused = True
             self.deadline = max(self.deadline, now + 2 * self._settings.tick_s)

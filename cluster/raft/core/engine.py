@@ -72,6 +72,8 @@ class _FailStopGuard:
             self._engine.disk_monitor.on_disk_full(error)
             return True
         self._engine.halt(f"{type(error).__name__}: {error}")
+        # These are expected faults, which the halt reports. Any other is a bug, and is raised so
+        # that its traceback is logged.
         return isinstance(error, OSError | Halted)
 
 
@@ -148,6 +150,7 @@ class Engine(PySyncObjAdapter):
         self.read_waiters = ReadWaiters(self, rng.getrandbits(48))
         self.snapshotter = Snapshotter(self)
         self.snapshotter.stagger_among(self.members)
+        # This comes last, because pysyncobj's constructor reads every attribute and property.
         super().__init__(name, storage, network, self._follower.receiving)
         # The commit index is volatile: beyond the snapshot, it is learned from the next leader.
         self._set_commit_index(storage.position.index)
@@ -183,6 +186,7 @@ class Engine(PySyncObjAdapter):
     def use_members(self, members: Members) -> None:
         """Count by `members` from now on: a change was appended, truncated or installed."""
         self.members = members
+        # A ballot counts by the voters that it began with.
         self._candidacy.abandon()
         self.clocks.members_changed()
         self.snapshotter.stagger_among(members)
@@ -236,6 +240,7 @@ class Engine(PySyncObjAdapter):
             _logger.info("node %s: stepped down as leader in term %d", self.name, self.term)
             leadership.close()
             self.read_waiters.lost("this node is no longer the leader")
+            # Observers have heard of this leadership only if its barrier was applied.
             if leadership.announced:
                 self._notify(lambda observer: observer.on_leadership(None))
 
@@ -310,6 +315,8 @@ class Engine(PySyncObjAdapter):
                 self.on_aside(peer, message.data)
             return
         with self.guard():
+            # The steps before `agree_on_term` handle what is valid in any term. They also keep a
+            # removed node's higher term from deposing the leader.
             replication = type(message) in _REPLICATION
             if (
                 not replication or self.member_tracker.committed.removed
@@ -359,12 +366,15 @@ class Engine(PySyncObjAdapter):
         """
         if self.leadership is not None and self.space.low:
             raise DiskFull("the leader's disk is almost full")
+        # The log stands still, so that a successor can catch up. No leader is named, because
+        # callers would be sent back to this node.
         if self.clocks.handing_over or self.changes.transferring:
             raise NotLeader(None)
         if self.leadership is None or self.handing_over or self.halted is not None:
             raise NotLeader(None if self.leader == self.name else self.leader)
         with self.guard():
             return self.leadership.append(data)
+        # This is reached only if the guard has swallowed an error.
         raise OutcomeUnknown("the node halted while writing the entry")
 
     def write(self, entry: Entry) -> None:
@@ -405,6 +415,7 @@ class Engine(PySyncObjAdapter):
             while self.applied_index < min(self.commit_index, limit) and self.halted is None:
                 if self.clock() >= ends:
                     break
+                # The archive holds the log back while its buffer of unwritten rows is full.
                 if not self.may_apply():
                     self._held = True
                     break
@@ -419,6 +430,7 @@ class Engine(PySyncObjAdapter):
     def _apply_deadline(self) -> float:
         """Return when applying must stop. All callers in a loop iteration share the deadline."""
         if self._apply_until is None:
+            # A long backlog must not keep heartbeats waiting until an election begins.
             self._apply_until = self.clock() + self.settings.max_apply_s
             self.loop.call_soon(self._reset_apply_deadline)
         return self._apply_until
@@ -448,13 +460,16 @@ class Engine(PySyncObjAdapter):
             began = self.clock()
             applied = self.machine.apply(entry.index, entry.data)
             self.apply_s = self.clock() - began
+            # To skip the entry would make this node's state differ from the others'.
             if applied.halt is not None:
                 raise Halted(f"log entry {entry.index} cannot be applied: {applied.halt}")
+            # This precedes the observers, so that an error of theirs cannot apply it twice.
             self._set_applied_index(entry.index)
             self.snapshotter.grown_bytes += len(entry.data)
             self.stats.entries_applied += 1
             for observer in self._observers:
                 observer.on_applied(entry.index, entry.term, entry.data, applied)
+        # Only now does the state have all that earlier leaders committed, so leader work may begin.
         if self.leadership is not None and self.leadership.barrier_index == entry.index:
             self.leadership.announced = True
             term = self.term

@@ -42,6 +42,7 @@ class SendWindow:
     @property
     def has_room(self) -> bool:
         """Whether another message may be sent. An empty window admits a message of any size."""
+        # An entry cannot be split, so one that is larger than the window must still get through.
         return self.inflight_bytes < self.size
 
     @property
@@ -69,11 +70,14 @@ class SendWindow:
             self._adapt(ahead, ahead + size, now - sent_at)
 
     def _adapt(self, ahead: int, delivered: int, elapsed_s: float) -> None:
+        # Time spent in a queue must not count as distance, or a backlog would widen the horizon and
+        # so the window. A faster reply is always believed, since a queue only adds time.
         if ahead < self._min_bytes or elapsed_s < self._round_trip_s:
             self._round_trip_s = min(elapsed_s, MAX_ROUND_TRIP_S)
         horizon_s = self.horizon_s
         if elapsed_s > horizon_s:
             size = min(self.size, int(delivered * horizon_s / elapsed_s))
+        # Doubling would overshoot the horizon here, so the window grows only to the measured rate.
         elif 2 * elapsed_s > horizon_s:
             size = max(self.size, int(delivered * horizon_s / elapsed_s))
         else:
@@ -84,4 +88,5 @@ class SendWindow:
         """Forget what is in flight, because it is lost or obsolete, and start small again."""
         self._inflight.clear()
         self.inflight_bytes = 0
+        # The link may have become slower, and a full window would delay heartbeats behind it.
         self.size = self._min_bytes

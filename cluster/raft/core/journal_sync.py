@@ -59,6 +59,7 @@ class JournalSync:
     @property
     def is_slow(self) -> bool:
         """Whether the task in flight has taken longer than the time between two heartbeats."""
+        # A follower acknowledges only after its sync, so meanwhile it must report that it is alive.
         if self._began_at is None:
             return False
         return self._engine.clock() - self._began_at > self._engine.settings.heartbeat_s
@@ -107,11 +108,14 @@ class JournalSync:
         if self._engine.halted is None:
             with self._engine.guard():
                 self._begin_next()
+                # While `busy` was true, `Engine.commit` has left the applying to this call.
                 if not self.busy:
                     self._engine.acknowledge_durable()
 
     def _begin_next(self) -> None:
         storage = self._storage
+        # `sync_now` or a truncation may have left nothing to write. Syncs follow marks and rolls,
+        # because under load one is always wanted, and would starve them.
         self._sync_wanted &= storage.unsynced
         if self._mark_wanted:
             self._mark_wanted = False
@@ -145,6 +149,7 @@ class JournalSync:
                 if error is not None:
                     raise error
                 if size:
+                    # An entry may leave memory only once it can be read back from the journal.
                     storage.shed()
                     self._synced(size, self._took_s)
                 wanted = self._sync_wanted or self._mark_wanted or self._roll_wanted
@@ -177,6 +182,7 @@ class LeaderSyncPolicy:
         """Record an appended entry. `followers_suffice`: the followers alone form a majority."""
         now = self._engine.clock()
         settings = self._engine.settings
+        # A leader with CPU time to spare syncs at once, so that the faster follower suffices.
         busy = now - self._written_at < 2 * settings.tick_s
         self._written_at = now
         self._unsynced_bytes += size

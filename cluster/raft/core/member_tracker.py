@@ -73,6 +73,7 @@ class MemberTracker:
             self.newest = newest
             engine.publish_members(newest, self._directory())
             for peer in self._introductions:
+                # A removed node that is silent would otherwise not learn of its removal.
                 self._rejects(peer)
 
     def _directory(self) -> Members:
@@ -81,6 +82,7 @@ class MemberTracker:
         committed = self.committed
         leaving = [node for node in committed.nodes if node.name not in newest]
         nodes = Members.first([*newest.nodes, *leaving]).nodes
+        # The network refuses removed nodes' certificates, so it gets no removal that may be undone.
         return Members(nodes, committed.removed, newest.index)
 
     def disconnected(self, peer: str) -> None:
@@ -107,6 +109,8 @@ class MemberTracker:
         """
         removal = self.committed.removal(peer)
         seen = self._introductions.get(peer)
+        # A peer that has not introduced itself is refused. If the notice is not about its disk, it
+        # responds with an introduction.
         if removal is None or (seen is not None and seen.added_index > removal.index):
             return False
         added_again = peer in self.newest
@@ -123,6 +127,8 @@ class MemberTracker:
             return
         if own.standing != VOTER and notice.added_again:
             return
+        # A disk that has never been a member stores nothing, so it stays usable for a later
+        # addition.
         if own.standing == VOTER or own.added_index:
             with suppress(DiskFull):  # a peer repeats the notice after a restart
                 engine.storage.save_removal()

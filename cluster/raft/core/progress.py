@@ -94,6 +94,8 @@ class FollowerProgress:
         and a new disk is probed from scratch.
         """
         if incarnation == self.incarnation:
+            # A disk that is a voter stays one, so a late reply from before its admission is
+            # outdated.
             self.votes = self.votes or votes
             return True
         if incarnation in self._gone:
@@ -104,6 +106,8 @@ class FollowerProgress:
             self._earlier_match = 0
         self.incarnation = incarnation
         self.votes = votes
+        # The previous disk may have acknowledged entries after its join entry, so this one needs
+        # its own.
         self.join_index = None
         return True
 
@@ -133,6 +137,7 @@ class FollowerProgress:
         """Start over on a new connection: the follower may have lost everything."""
         self._earlier_match = max(self._earlier_match, self.match)
         self.match = 0
+        # The follower may have restarted with another release, even an older one.
         self.level = None
         self.catching_up = False
         self.become_probing(next_index)
@@ -148,6 +153,8 @@ class FollowerProgress:
         self.close()
         self.state = INSTALLING
         self.snapshot = snapshot
+        # The leader now keeps the entries after this snapshot. Otherwise a transfer that outlasts
+        # the next snapshot would be followed by another, for ever.
         self.catching_up = True
         self.rewind_snapshot(0, now)
 
@@ -211,8 +218,11 @@ class FollowerProgress:
 
     def refused(self, reply: AppendReply, next_index: int) -> bool:
         """Record a rejection and probe at `next_index`. Return False if it is stale."""
+        # This also drops a refusal at index 0, by which a slow or full follower says that it is
+        # alive.
         if self.state is INSTALLING or reply.index <= self.match:
             return False
+        # Each append in flight is refused in turn. Only the reply to the latest probe is news.
         if self.state is PROBING and reply.index != self.next - 1:
             return False
         self.become_probing(max(self.match + 1, min(next_index, reply.index)))
@@ -220,6 +230,8 @@ class FollowerProgress:
 
     def reveals_rollback(self, refusal: AppendReply) -> bool:
         """Return True, once, if the disk lacks an entry that it has acknowledged."""
+        # With a term, the hint is where a conflicting run begins, and part of that run may be
+        # valid. Without one, it is the first index beyond the follower's log.
         missing_index = refusal.index if refusal.hint_term else refusal.hint_index
         if not 0 < missing_index <= self._earlier_match:  # a reply to an old term has no hint
             return False

@@ -133,9 +133,12 @@ class PySyncObjAdapter(_SyncObj, ABC):
     ) -> None:
         self._nodes = _Nodes()
         self._link = _Link(network, self._nodes, on_receiving)
+        # With `autoTick` the library would start a thread, and with file names it would write
+        # files.
         conf = SyncObjConf(
             autoTick=False, dynamicMembershipChange=False, fullDumpFile=None, journalFile=None
         )
+        # The library takes no poller or journal as an argument, so its own are replaced afterwards.
         super().__init__(self._nodes[name], [], conf=conf, transport=self._link)
         self._poller = _NoPoller()
         self._SyncObj__needLoadDumpFile = False
@@ -178,6 +181,8 @@ class PySyncObjAdapter(_SyncObj, ABC):
         self._SyncObj__raftLeader: Node | None = None if leader is None else self._nodes[leader]
 
     def _set_term(self, term: int, vote: str | None) -> None:
+        # The library stores this through `_Log`. That writes nothing, because `Engine.save_term`
+        # has stored it first, so that a full disk leaves the term in memory unchanged.
         self._SyncObj__setCurrentTerm(term, vote)
 
     def _set_commit_index(self, index: int) -> None:
@@ -222,6 +227,7 @@ class PySyncObjAdapter(_SyncObj, ABC):
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: ARG002, N802, N803
         self._on_tick()
 
+    # The library's handlers are private, so only their mangled names override them.
     def _SyncObj__onMessageReceived(self, node: Node, message: Message) -> None:  # noqa: N802
         self._on_message(node.id, message)
 

@@ -54,6 +54,8 @@ class ReadIndex:
 
     def join(self, member: str, number: int) -> None:
         """Respond to a member's request after a round that starts no earlier than now."""
+        # One number for each member is enough: a member has one request in flight, for all its
+        # reads.
         if self._in_flight.get(member) != number:  # else a retry of a request in flight
             self._waiting[member] = number
             self.begin()
@@ -66,8 +68,11 @@ class ReadIndex:
         self._waiting = {}
         self.number += 1
         self._engine.stats.read_rounds += 1
+        # Every read of this round has arrived by now, so a later index would only make it wait
+        # longer.
         self._index = self._engine.commit_index
         self._leadership.beat_all()
+        # An only voter is its own majority, and gets no reply that would end the round.
         self.conclude()
 
     def heard(self, peer: str, number: int) -> None:

@@ -115,6 +115,7 @@ class ReadWaiters:
             read.timer.cancel()
         if self._asked.pop(waiter, None) is None:
             self._gathered.pop(waiter, None)
+        # If all reads of the request in flight have left, those gathered behind it need not wait.
         self._ask_soon()
 
     # Requests.
@@ -141,12 +142,14 @@ class ReadWaiters:
         self._asked_at = engine.clock()
         if engine.leadership is not None:
             engine.leadership.read_index.join(engine.name, self._number)
+        # A backup needs a strong read, and must be possible while the disk is nearly full.
         elif engine.space.low and engine.membership.may_lead and not engine.others:
             # The only member cannot lead. No other log can replace what it has stored.
             engine.commit(engine.storage.durable_index)
             self._on_answer(self._number, engine.commit_index)
         elif engine.leader is None:
             self.lost(engine.settings.no_space_error if engine.space.low else "no leader is known")
+        # Such a release closes the connection on a message that it does not know.
         elif not self.leader_answers:
             self.lost("the leader's release does not support strong reads")
         else:
@@ -187,6 +190,7 @@ class ReadWaiters:
             self._engine.send(member, ReadReply(self._engine.term, number, index))
 
     def _on_answer(self, number: int, index: int) -> None:
+        # The reply to an earlier request may lack writes that ended before these reads arrived.
         if number != self._number:
             return
         answered = self._asked
@@ -207,6 +211,7 @@ class ReadWaiters:
             return
         self._lowest = float("inf")
         for waiter, read in self._reads.items():
+            # A finished read stays listed until `_leave` runs, in a later loop iteration.
             if not read.confirmed or waiter.done():
                 continue
             if read.index <= applied:

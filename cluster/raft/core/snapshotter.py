@@ -72,10 +72,13 @@ class Snapshotter:
         settings = self._engine.settings
         index = engine.applied_index
         period = engine.settings.snapshot_entries
+        # Fixed points in the log keep the members apart. A count from the latest snapshot would let
+        # them drift together, and slow a majority at once.
         passed = (index + self._offset) // period > (self._considered + self._offset) // period
         self._considered = index
         grown = index - engine.storage.position.index
         too_large = self.grown_bytes >= settings.snapshot_bytes and index >= self._not_before
+        # A point is skipped soon after a snapshot that was installed, requested or due to size.
         if (passed and grown >= period / 2) or too_large:
             self.begin()
 
@@ -164,6 +167,7 @@ class Snapshotter:
         engine = self._engine
         term = engine.log.term_at(engine.applied_index)
         assert term is not None
+        # The dump is opened before the task starts, because more entries may be applied until then.
         self._position = SnapshotPosition(engine.applied_index, term)
         self._dump = dump = engine.machine.dump()
         engine.stats.snapshot_under_way = True
@@ -179,6 +183,8 @@ class Snapshotter:
             self._failed = False
             retained = self._retained_index()
             segments = engine.storage.adopt(position, retained)
+            # What was applied during the write is not in this snapshot, and counts towards the
+            # next.
             self.grown_bytes -= bytes_before
             stats.snapshots_taken += 1
             stats.snapshot_error = ""
@@ -188,6 +194,7 @@ class Snapshotter:
             await engine.storage.run_in_thread(lambda: engine.storage.remove_old(segments))
             while engine.storage.forget_some(retained):
                 await self._pause()
+        # The previous snapshot and the journal still hold everything, so the node need not halt.
         except (OSError, DiskFull) as error:
             self._failed = True
             stats.snapshot_failures += 1
@@ -226,6 +233,8 @@ class Snapshotter:
         writing = snapshots.begin(position)
         try:
             await self._fill(writing, dump)
+            # After a restart the archive resumes from the entries, which this snapshot will
+            # replace.
             if engine.before_snapshot is not None:
                 await engine.before_snapshot()
                 self._engine.cancel_if_halted()
@@ -235,6 +244,7 @@ class Snapshotter:
             self._engine.cancel_if_halted()
             return writing.size
         except BaseException:
+            # After a failure the node must not touch its files. The next start deletes this one.
             if engine.halted in (None, STOPPED):
                 snapshots.abandon(writing)
             raise
@@ -258,6 +268,7 @@ class Snapshotter:
         """Write the chunks of the dump, and pause after each slice of them."""
         engine = self._engine
         writing.open()
+        # `engine.members` may have a later change, which can still be truncated.
         members = engine.storage.members_at(writing.position.index)
         if members is not None:
             writing.add(members.encode())

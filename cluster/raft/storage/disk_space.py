@@ -36,6 +36,8 @@ class DiskSpace:
     @property
     def low(self) -> bool:
         """Whether free space is too low for this node to be the leader. Also true when full."""
+        # A leader takes new work, which would use up the space that is left to store votes, entries
+        # and a snapshot. So it stops earlier than a follower.
         return self.room != "plenty"
 
     @property
@@ -61,6 +63,7 @@ class DiskSpace:
 
     def write_succeeded(self) -> None:
         """Record that a write succeeded."""
+        # While `refused` is set, the disk monitor tries a write at each check, and then calls this.
         self.refused = False
         self._judge()
 

@@ -139,6 +139,7 @@ class RealFile:
                 self._confirm()
                 written = files.pwrite(self._fd, view, offset)
                 offset += written
+                # It follows each partial write, so that the size is right after an error too.
                 self._size = max(self._size, offset)
                 view = view[written:]
 
@@ -195,6 +196,7 @@ def _create_data_directory(directory: Path) -> None:
     missing = [each for each in directory.parents if not each.exists()]
     directory.mkdir(parents=True, exist_ok=True)
     for each in missing:
+        # A power loss that drops a parent's name would take the acknowledged data with it.
         _sync_name(each)
 
 
@@ -217,6 +219,7 @@ class RealDisk:
         _sync_name(directory)  # the process that created or renamed it may have been killed
         try:
             self._locks[directory] = DataLock(directory, waiting)
+        # This is a subclass of InUse, so it comes first.
         except InUseElsewhere as error:
             raise HeldElsewhere(str(error)) from error
         except InUse as error:
@@ -225,6 +228,7 @@ class RealDisk:
 
     def confirm_locks(self) -> None:
         """Raise OSError if another process has taken over a directory that this disk has locked."""
+        # The I/O threads call this too, so it iterates over a copy.
         for lock in tuple(self._locks.values()):
             lock.confirm()
 
@@ -262,5 +266,6 @@ class RealDisk:
         try:
             await shielded(done)
         except asyncio.CancelledError:
+            # A thread cannot be cancelled, and the caller's clean-up closes or deletes its files.
             await asyncio.wait([done])
             raise

@@ -63,11 +63,14 @@ class IntactLog:
     def find_damage(self, cluster_id: str, machine: StateMachine) -> str:
         """Load the newest snapshot as a node does. Return why it would not start, or ""."""
         try:
+            # `open` repairs and quarantines files, but this disk discards all such changes.
             with closing(Storage(self._disk, self._directory, RaftSettings())) as storage:
                 storage.open(cluster_id, self._node, machine, derived=True)
         except Corrupted as error:
             return str(error)
         except OSError as error:
+            # Only EIO is damage. Another error, such as a missing permission, is no reason to give
+            # up data.
             if error.errno != errno.EIO:
                 raise
             return f"{error.filename} cannot be read: {error.strerror}"
@@ -75,6 +78,7 @@ class IntactLog:
 
     def earliest_start(self) -> int:
         """Return the oldest snapshot's index, or 0, from which the journal is intact."""
+        # An earlier start replays more entries, from which a recovery restores lost history.
         for start in sorted({0, *self._snapshots}):
             if start + sum(1 for _ in self.entries_after(start)) == self.last_index:
                 return start
@@ -96,6 +100,8 @@ class IntactLog:
 
     def _segments_after(self, index: int) -> Iterator[tuple[list[Entry], bool]]:
         for first_index in self._segments:
+            # Entries after a hole may be valid, but would be applied to a state that the node never
+            # had.
             if first_index > index + 1:
                 return
             raw = b"".join(read_sectors(self._directory / segment_name(first_index)))
@@ -112,9 +118,12 @@ class IntactLog:
                 if match[1] == "journal":
                     self._segments.append(index)
                     index -= 1  # it may have no entry yet
+                # Even a damaged file's name proves an index. Ids and tokens derive from log
+                # indexes, so the recovered log must continue above every one that was used.
                 self.highest_index = max(self.highest_index, index)
 
     def _read_metadata(self) -> None:
+        # In a directory without a log, `load` would invent new metadata.
         if (self._directory / FILE).exists():
             with suppress(Corrupted, OSError):  # `find_damage` reports both
                 self.metadata = MetadataStore(self._disk, self._directory).load("", self._node)
@@ -125,6 +134,7 @@ class IntactLog:
             if isinstance(found, Snapshot):
                 found.close()
                 self._snapshots[found.position.index] = found.path
+                # The newest snapshot comes first.
                 self.members = self.members or found.members
 
     def _read_journal(self) -> None:

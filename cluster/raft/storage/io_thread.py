@@ -42,14 +42,19 @@ class IoThread:
             return
         if self._thread is None:
             loop = asyncio.get_running_loop()
+            # The loop's executor would not do: the loop must be able to block until a task has
+            # ended, as before a vote or a truncation (decision 0023).
             thread = threading.Thread(target=self._run, args=(loop,), name="journal", daemon=True)
             thread.start()
             self._thread = thread
+        # It is taken here and not in the thread, so that `wait` also covers a task that is queued.
         self._in_flight.acquire()
         self._queue.put((work, ended))
 
     def wait(self) -> Exception | None:
         with self._in_flight:
+            # A caller that waits must learn of a failed sync before it writes, and so before
+            # `ended`.
             return self._error
 
     def close(self) -> None:
@@ -65,9 +70,11 @@ class IoThread:
                 work()
             except Exception as error:  # noqa: BLE001 — handed to the loop
                 self._error = error
+            # The loop may be blocked in `wait`, so the release cannot be left to `_report`.
             self._in_flight.release()
             loop.call_soon_threadsafe(self._report, ended)
 
     def _report(self, ended: Ended) -> None:
+        # A report may still be queued in the loop when the storage is closed.
         if not self._closed:
             ended(self._error)

@@ -90,6 +90,7 @@ class MemoryLog:
         for position in range(first, min(first + max_entries, len(self._entries))):
             entry = self._entries[position]
             size += len(entry.data)
+            # An entry cannot be split, so one above the limit would otherwise never be sent.
             if chosen and size > max_bytes:
                 break
             chosen.append(entry)
@@ -102,6 +103,7 @@ class MemoryLog:
 
     def last_index_up_to_term(self, index: int, term: int) -> int:
         """The last index, at most `index`, whose entry is of `term` or older."""
+        # Terms only rise along a log, so the runs are sorted by term too.
         newer = bisect_right(self._run_terms, term)
         last = self._run_starts[newer] - 1 if newer < len(self._run_starts) else self.last_index
         return min(index, max(last, self.base_index))
@@ -114,6 +116,7 @@ class MemoryLog:
         self.last_index = entry.index
         if entry.data.startswith(MEMBERS_PREFIX):
             self.changes.append(Members.decode(entry.data))
+            # A follower compares this around an append, because a change counts once it is logged.
             self.changes_revision += 1
         if entry.term != self._run_terms[-1]:
             self._run_starts.append(entry.index)
@@ -125,6 +128,7 @@ class MemoryLog:
             return
         target = self._max_bytes - self._max_bytes // _SHED_SHARE
         size = self._size
+        # An evicted entry is read from the journal, so one that is not durable must stay.
         until = min(durable_index - self.held_index, len(self._entries))
         count = 0
         while count < until and size > target:
@@ -145,6 +149,7 @@ class MemoryLog:
         kept = max(0, index - self.held_index - 1)
         self._size -= self._size_of(self._entries[kept:])
         del self._entries[kept:]
+        # The cut may lie among evicted entries. Their replacements begin at `_entries[0]`.
         self.held_index = min(self.held_index, index - 1)
         self.last_index = min(self.last_index, index - 1)
         self.changes = [members for members in self.changes if members.index < index]
@@ -160,6 +165,8 @@ class MemoryLog:
         assert index <= self.last_index
         if index > self.held_index:
             self._drop(index - self.held_index)
+        # `changes` is kept: `Storage` knows only the members of the snapshot that it has loaded,
+        # not those of the snapshots that it has taken since.
         run = self._run_at(index)
         del self._run_starts[:run], self._run_terms[:run]
         self._run_starts[0] = self.base_index = index

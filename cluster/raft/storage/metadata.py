@@ -55,6 +55,8 @@ def founding_id(founders: Mapping[str, int]) -> str:
     disks = hashlib.sha256(repr(sorted(founders.items())).encode()).hexdigest()[:16]
     if ORIGIN not in founders:
         return disks
+    # Restored nodes know their origin before they know each other's disks. The id then is a prefix
+    # of the later one, so that they can connect and bootstrap.
     return f"{founders[ORIGIN]:012x}:{disks if len(founders) > 1 else ''}"
 
 
@@ -65,9 +67,11 @@ def is_restored(founding: str) -> bool:
 
 def foundings_agree(one: str, other: str) -> bool:
     """Whether two results of `founding_id` can belong to the same cluster."""
+    # An empty disk agrees with every cluster, so that it can join one.
     return one.startswith(other) or other.startswith(one)
 
 
+# Fields are stored by position: add new ones at the end, with a default.
 class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The content of the metadata file."""
 
@@ -107,6 +111,8 @@ class MetadataStore:
         """
         names = self._disk.names(self._directory)
         if FILE not in names:
+            # New metadata would forget the term and the vote, so the node could vote twice in a
+            # term.
             if any(name.startswith(("journal-", "snapshot-")) for name in names):
                 raise Corrupted(self._path, "it is missing, but journal or snapshot files exist")
             fresh = Metadata(cluster, node)
@@ -115,6 +121,8 @@ class MetadataStore:
         with closing(self._disk.open(self._path)) as file:
             raw = file.read(0, _MAX_BYTES)
         stored = self._decode(raw)
+        # `Storage.open` checks the cluster's id. Once the members have changed, the stored id need
+        # not match the file's, and only the log shows that.
         if stored.node != node:
             raise Misconfigured(
                 f"{self._directory} belongs to node {stored.node!r}, this node is {node!r}"
@@ -146,5 +154,6 @@ class MetadataStore:
         with raising_disk_full(), closing(self._disk.create(fresh)) as file:
             file.append(MAGIC + crc32(body).to_bytes(4, "big") + body)
             file.sync()
+        # From here on even a full disk halts the node, because the new content may be in effect.
         self._disk.replace(fresh, self._path)
         self._disk.sync_directory(self._directory)

@@ -75,6 +75,8 @@ class PreallocatedFile:
         end = self.end + len(data)
         self._dirty_end = max(self._dirty_end, end)
         with raising_disk_full():
+            # The zeros erase the rest of a longer write that failed, which would look like
+            # corruption.
             self._file.write(self.end, data + bytes(self._dirty_end - end))
         self.end = end
         self._dirty_end = 0
@@ -87,6 +89,8 @@ class PreallocatedFile:
         unwritten, and read zeros from it. No step changes the data or leaves the file without its
         zeros, so a crash does no harm.
         """
+        # Every start calls this. After a failed sync Linux calls the lost pages clean: they can
+        # still be read, but only another write stores them.
         size = self._file.size()
         kept = self.end + zeros
         self._overwrite(self.end - len(data), data + bytes(zeros))
@@ -95,6 +99,7 @@ class PreallocatedFile:
             try:
                 self._grow_to(size)
             except DiskFull:
+                # The node can start without new zeros, but a torn tail must stay removed.
                 self._file.sync()
 
     def _overwrite(self, offset: int, data: bytes) -> None:
@@ -116,6 +121,7 @@ class PreallocatedFile:
         No zeros follow until the next `append`, so the caller must record the truncation elsewhere.
         """
         self._file.truncate(end)
+        # Otherwise a power loss could bring back entries that the leader has replaced.
         self._file.sync()
         self.end = end
 

@@ -15,6 +15,7 @@ _SECTOR_BYTES = 4096
 def read_sectors(path: Path) -> Iterator[bytes]:
     """Yield a file's content. A sector that the disk cannot read is replaced by invalid bytes."""
     with closing(RealDisk().open(path)) as file:
+        # A read fails as a whole, so a larger one would lose the good sectors before a bad one.
         for offset in range(0, file.size(), _SECTOR_BYTES):
             try:
                 yield file.read(offset, _SECTOR_BYTES)
@@ -28,6 +29,7 @@ class ReadOnlyDisk(RealDisk):
     """Discards every change, so that `Storage.open` can show whether a node would start."""
 
     def lock(self, directory: Path, waiting: Callable[[], None] = lambda: None) -> Lock:  # noqa: ARG002
+        # A real lock would create files, and this one only has to be closable.
         return ExitStack()
 
     def create(self, path: Path) -> DiskFile:  # noqa: ARG002
@@ -57,6 +59,7 @@ class _ReadOnlyFile:
         if self._file:
             self._file.close()
 
+    # These do not raise, because `Storage.open` writes even to an intact directory.
     def append(self, data: bytes) -> None: ...
 
     def write(self, offset: int, data: bytes) -> None: ...

@@ -71,7 +71,10 @@ def recover_from_survivor(
         members = _new_members(storage.members_at(last_index), sorted(directories), members)
         indexes = range(storage.position.index + 1, last_index + 1)
         apply_entries(map(storage.entry, indexes), machine, on_applied)
+        # Ids and fencing tokens derive from log indexes, and lost entries may have used some. The
+        # fence starts the new log beyond them.
         position = SnapshotPosition(fence(last_index), before.term + 1)
+        # New disk ids give a new founding id, so a node with the old data cannot connect.
         founders = {name: new_incarnation() for name in directories}
         for name in sorted(directories, key=lambda name: name == survivor):
             identity = replace(
@@ -102,6 +105,8 @@ def write_founder(
     added_index = 0
     if members is not None:
         added_index = position.index
+        # Every member gets the whole state, so none has to catch up. The new `added_index` lies
+        # after all removals, which therefore do not apply to these disks.
         nodes = [replace(one, votes=True, added_index=added_index) for one in members.nodes]
         head = [Members(tuple(nodes), members.removed, added_index).encode()]
     metadata = replace(
@@ -127,6 +132,7 @@ def _new_members(stored: Members | None, names: list[str], given: Members | None
             f"the cluster's members are {', '.join(members.names)}, not {', '.join(names)}; "
             "update the configuration file"
         )
+    # The file has no removals, and a removed node's certificate must stay refused.
     return Members(members.nodes, stored.removed, stored.index)
 
 
@@ -145,6 +151,7 @@ def apply_entries(
 
 
 def _check_empty(disk: Disk, name: str, directory: Path) -> None:
+    # The lock fails if the node still runs. Its own files are among those that hold no data.
     with closing(disk.lock(directory)):
         held = [found for found in disk.names(directory) if not holds_no_data(found)]
         if held:

@@ -59,6 +59,7 @@ def _read(path: Path, file: DiskFile, offset: int, length: int) -> bytes:
     """Read part of a snapshot. An I/O error is raised as Corrupted."""
     try:
         return file.read(offset, length)
+    # Callers handle Corrupted by using or taking another snapshot. An OSError halts the node.
     except OSError as error:
         raise Corrupted(path, f"it cannot be read at byte {offset}: {error}") from error
 
@@ -85,6 +86,7 @@ def _read_chunks(path: Path, file: DiskFile) -> Iterator[bytes]:
         length, crc = _CHUNK.unpack(head)
         if length == _END:
             break
+        # The length is not verified yet, and a damaged one could allocate gigabytes.
         if length > MAX_CHUNK_BYTES:
             raise Corrupted(path, f"the chunk at byte {offset} has an impossible length")
         data = _read(path, file, offset + _CHUNK.size, length)
@@ -98,6 +100,7 @@ def _read_chunks(path: Path, file: DiskFile) -> Iterator[bytes]:
     if len(trailer) < _TRAILER.size:
         raise Corrupted(path, "its trailer is truncated")
     _, crc, told_chunks, told_total = _TRAILER.unpack(trailer)
+    # Each chunk's own checksum cannot show that whole chunks are missing or out of order.
     if crc32(trailer[8:]) != crc or (told_chunks, told_total) != (chunks, total):
         raise Corrupted(path, "its trailer does not match its content")
     if file.size() != offset + _TRAILER.size:
@@ -214,6 +217,7 @@ class SnapshotStore:
                 file = self._disk.open(path)
                 snapshot = Snapshot(path, file)
                 snapshot.verify()
+                # Other methods go by the names alone to decide which files may be deleted.
                 if snapshot.position.index != index:
                     raise Corrupted(path, "its name does not match its index")
             except OSError as error:
@@ -255,6 +259,7 @@ class SnapshotStore:
 
     def oldest_index(self) -> int:
         """The index of the oldest snapshot, also among the quarantined; 0 when there is none."""
+        # An erase is complete only once no file has the earlier state, not even a damaged one.
         return min(
             (index for index, _ in self._stored() + self._stored(_SUFFIX_DAMAGED)), default=0
         )
@@ -288,6 +293,7 @@ class SnapshotStore:
         self._publish(writing.path, writing.position.index)
 
     def _publish(self, path: Path, index: int) -> None:
+        # A compaction needs two snapshots after an erase, and an idle node's index does not move.
         target = self._directory / snapshot_name(index)
         if (index, target) in self._stored():  # it keeps its name: a leader may be opening it
             target = self._directory / f"{_COPY_PREFIX}{index:020d}"
@@ -331,6 +337,7 @@ class SnapshotStore:
     def incoming_publish(self, index: int) -> None:
         """Make the received snapshot the newest one, durably."""
         assert self._incoming is not None
+        # The follower has called `incoming_sync` already, in a thread, before it loaded the file.
         self._incoming.close()
         self._incoming = None
         self._publish(self._directory / _INCOMING, index)

@@ -105,10 +105,13 @@ class Storage:
         if self.log.base_index < self.metadata.truncating_from <= self.log.last_index:
             self._cut_from(self.metadata.truncating_from)
         self.durable_index = self.journal.durable_index
+        # A term is stored before any entry of it. Older metadata may have forgotten a vote.
         if self.log.last_term > self.metadata.term:
             raise Corrupted(self._directory / "metadata", "it is older than the journal")
         if self.members_at(self.log.last_index) is None:
             self._check_cluster(cluster_id)
+        # Files are renamed only after every check. Otherwise the next start would not see the
+        # damage for which this one was refused.
         for corruption in corruptions:
             _logger.error("%s; using an older snapshot and the journal", corruption)
             self.snapshots.quarantine(corruption.path)
@@ -137,6 +140,7 @@ class Storage:
                 continue
             try:
                 machine.load(found.chunks())
+            # A newer release wrote it. It is valid, so it must not be quarantined.
             except NotImplementedError as error:
                 raise Halted(f"{found.path} cannot be loaded: {error}") from error
             except ValueError as error:
@@ -162,6 +166,7 @@ class Storage:
         position = self.position
         log = self.log
         if self.journal.empty:
+            # A voter has had a journal since its first start, so this one was deleted.
             nothing = position == NOTHING and self.metadata.standing == VOTER
             if nothing or position.index < self.metadata.acked_index:
                 raise Corrupted(self._directory / segment_name(1), "the journal is missing")
@@ -176,6 +181,8 @@ class Storage:
             # snapshot's index followed a different entry and were never committed.
             self._restart_log_after(position)
         else:
+            # Some covered entries are kept, so that a follower that lags a little needs no
+            # snapshot.
             log.forget_to(position.index - self._settings.trailing_entries)
 
     def _restart_log_after(self, position: SnapshotPosition) -> None:
@@ -193,6 +200,7 @@ class Storage:
         Raises the error of its last task, except DiskFull. A failed sync is never retried.
         """
         error = self.writer.wait()
+        # Linux calls the pages of a failed sync clean, so a second sync would succeed without them.
         if error is not None and not isinstance(error, DiskFull):
             raise error
 
@@ -205,6 +213,7 @@ class Storage:
 
     def identify(self, incarnation: int) -> None:
         """Store the disk's id durably, unless it already has one."""
+        # This needs no `wait`: it runs at the start, before the I/O thread has had a task.
         if self.metadata.incarnation == 0:
             self._save(msgspec.structs.replace(self.metadata, incarnation=incarnation))
 
@@ -308,6 +317,7 @@ class Storage:
             # So that a missing segment is detected, and a finished truncation is not repeated.
             truncating_from = 0 if cut_is_over else metadata.truncating_from
             self._save(msgspec.structs.replace(metadata, truncating_from=truncating_from))
+        # This comes last, because the event loop may acknowledge up to it at any moment.
         self.durable_index = durable
 
     def entries_from(self, start: int, max_entries: int, max_bytes: int) -> list[Entry]:
@@ -337,6 +347,8 @@ class Storage:
     def truncate_from(self, index: int) -> None:
         """Remove the entries from `index` on; DiskFull changes nothing."""
         self.wait()
+        # The intent is stored first. The cut leaves a file without its zeros and below the mark,
+        # which a start after a crash would otherwise take for corruption.
         if index <= self.journal.durable_index:
             mark = min(self.metadata.acked_index, index - 1)
             truncating_from = min(index, self.metadata.truncating_from or index)

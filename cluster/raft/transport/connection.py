@@ -54,6 +54,7 @@ class Encoded:
         self._digest = b""
 
     def digest(self) -> bytes:
+        # The leader sends the same append to all followers, and each MAC covers only this hash.
         self._digest = self._digest or digest_of(self.content)
         return self._digest
 
@@ -185,6 +186,7 @@ class PeerConnection(asyncio.Protocol):
             self._network.refused(self, str(rejection))
             self._close_rejected()
             return
+        # A follower counts part of a message as a heartbeat, because the real ones wait behind it.
         # Without plaintext, a TLS record is incomplete.
         if (self._buffer or not plaintext) and self.peer is not None and not self.closed:
             self._network.receiving(self.peer)
@@ -210,6 +212,7 @@ class PeerConnection(asyncio.Protocol):
 
     def _decrypt(self, tls: TlsStream, data: bytes) -> bytes:
         plaintext = tls.receive(data)
+        # The TLS context proves only that a trusted CA issued the certificate, not to whom.
         if self._dialled is not None and self._hello is None and tls.established:
             tls.check_peer(self._dialled)
             self._send_hello(self._dialled)
@@ -221,6 +224,7 @@ class PeerConnection(asyncio.Protocol):
         while len(buffer) - start >= 4 and not self.closed:
             length = int.from_bytes(buffer[start : start + 4], "big")
             limit = self._network.settings.max_frame_bytes
+            # A stranger must not make this node buffer a large frame.
             if length > (limit if self.peer is not None else MAX_HANDSHAKE_FRAME):
                 raise PeerRejected(f"a frame of {length} bytes exceeds the size limit")
             if len(buffer) - start - 4 < length:
@@ -247,12 +251,14 @@ class PeerConnection(asyncio.Protocol):
             return
         try:
             message = _decoder.decode(body)
+        # This includes an unknown kind, so a new kind is sent only to peers that announce it.
         except msgspec.MsgspecError as error:
             raise PeerRejected(f"invalid message: {error}") from error
         self._network.receive(peer, message)
 
     def _on_tls_hello(self, tls: TlsStream, content: bytes) -> None:
         hello = self._network.check_hello(_decode(content, Hello))
+        # The network checks this again, and acts on a rival cluster only after authentication.
         self.founding = hello.founding
         if self._dialled is None:
             tls.check_peer(hello.sender)
@@ -296,6 +302,8 @@ class PeerConnection(asyncio.Protocol):
         assert transport is not None
         if self.closed or transport.is_closing():
             return False
+        # A stalled peer must not fill the memory, and Raft repeats what is lost. The frame is
+        # dropped before it takes a MAC's number, because a gap would fail authentication.
         unsent = transport.get_write_buffer_size()
         if unsent + len(content) > self._network.settings.max_send_buffer_bytes:
             return False

@@ -24,9 +24,11 @@ import hmac
 
 import msgspec
 
+# Peers refuse any other version, so a change would split a cluster during a rolling upgrade.
 VERSION = 2
 NONCE_BYTES = 32
 MAC_BYTES = 16
+# This bounds what an unauthenticated peer can make a node buffer. A `Hello` must fit.
 MAX_HANDSHAKE_FRAME = 512
 
 
@@ -93,6 +95,7 @@ class Transcript:
 
     def key(self, role: str) -> bytes:
         """The key of the frames that `role` sends."""
+        # Both directions count from 0, so with one key a frame could be reflected to its sender.
         return self._derive(b"frames of the " + role.encode())
 
 
@@ -116,5 +119,6 @@ class FrameMac:
         """The MAC of the next frame, given the digest of its content."""
         state = self._keyed.copy()
         state.update(self._number.to_bytes(8, "big") + digest)
+        # The number is not sent. Each MAC that is computed must therefore be sent, and in order.
         self._number += 1
         return state.digest()

@@ -23,6 +23,7 @@ class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """`asked_term` repeats the request's term."""
 
     term: int
+    # A refusal has the voter's term in `term`. The candidate matches a reply to its ballot by this.
     asked_term: int
     granted: bool
 
@@ -33,6 +34,7 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     term: int
     last_index: int
     last_term: int
+    # Voters that still hear a leader refuse every other request.
     transfer: bool
 
 
@@ -77,8 +79,12 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     hint_term: int = 0
     round: int = 0
     """The highest round among the requests that this reply covers."""
+    # An emptied disk has lost what its node acknowledged. So the leader drops a previous disk's
+    # late replies, and counts none of a new one's before its admission.
     incarnation: int = 0
     votes: bool = True
+    # The cluster's level rises only as far as every member supports. A release that lacks this
+    # field supports only the first.
     level: int = 1
     """The highest feature level that the sender's release supports."""
     has_history: bool = True
@@ -92,6 +98,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
     term: int
     index: int
+    # A follower whose log has this term at `index` has all that the snapshot covers.
     last_term: int
     size: int
     offset: int
@@ -119,6 +126,7 @@ class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=10):
     """Requests a read index. It is sent only to a leader whose appends carry rounds."""
 
     term: int
+    # The reply echoes it, because the index for an earlier request may be too old for this one.
     number: int
 
 
@@ -142,6 +150,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
     founders: dict[str, int]
     answers_clock_probes: bool = False
     """False from release 0.1.0, which closes the connection on a message that it does not know."""
+    # A peer that does not announce this gets no `Aside`, since it may not know that message.
     accepts_asides: bool = False
     state_capacity: int = 0
     """The bytes of state that the sender's memory can hold; 0 if unknown."""
@@ -159,6 +168,7 @@ class Admission(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """From the leader: the joining disk becomes a voter if it holds `index` durably."""
 
     term: int
+    # The node's disk may have been replaced again meanwhile, and only this one is admitted.
     incarnation: int
     index: int
     founders: dict[str, int]
@@ -169,6 +179,7 @@ class ClockProbe(msgspec.Struct, frozen=True, array_like=True, tag=14):
     """Asks for the peer's clock. It claims no term, and neither does the reply."""
 
     term: int
+    # It names a round. Only the replies of one round are compared with each other.
     number: int
 
 
@@ -203,9 +214,12 @@ class RemovalNotice(msgspec.Struct, frozen=True, array_like=True, tag=18):
 
     term: int
     index: int
+    # If so, a disk that is not a voter ignores the notice: it may be the name's new one.
     added_again: bool
 
 
+# An older release closes the connection on a tag that it does not know. So a new message is sent
+# only to a peer that has shown support for it, as in its `Introduction`.
 Message: TypeAlias = (
     PreVoteRequest
     | PreVoteReply

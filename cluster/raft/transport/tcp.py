@@ -69,6 +69,7 @@ class TcpNetwork:
     ) -> None:
         uses_secret = tls is None or tls.accepts_plain
         self.can_authenticate = not uses_secret or len(secret) >= MIN_SECRET_BYTES
+        # A single node may run without a secret. `transcript` then admits no peer.
         if len(members) > 1 and not self.can_authenticate:
             raise ValueError(f"the cluster's secret must have at least {MIN_SECRET_BYTES} bytes")
         self.name = name
@@ -201,6 +202,8 @@ class TcpNetwork:
             raise PeerRejected(f"it uses protocol version {hello.version}, not {VERSION}")
         if hello.cluster_id != self.cluster_id:
             raise PeerRejected("its cluster name or node names differ from this configuration")
+        # A rival passes here and is dealt with in `authenticated`. That halts this node, which an
+        # unauthenticated `Hello` must not be able to do.
         if not foundings_agree(self._founding(), hello.founding) and not self._is_rival(hello):
             raise PeerRejected(
                 f"the data of node {hello.sender!r} is from a different cluster with the same "
@@ -214,6 +217,7 @@ class TcpNetwork:
     def _may_be_member(self, hello: Hello) -> bool:
         name = hello.sender
         members = self._members
+        # A removed node may connect, because that is how it learns of its removal.
         known = name in members or members.removal(name) is not None
         return name != self.name and (known or hello.members_changed)
 
@@ -242,6 +246,7 @@ class TcpNetwork:
     def authenticated(self, connection: PeerConnection, peer: str) -> None:
         if self._rejects(connection):
             return
+        # Either the peer is a rival, or this node has learned its founders during the handshake.
         if not foundings_agree(self._founding(), connection.founding):
             connection.abort()
             if not self._members.index and peer not in self._members:
@@ -259,6 +264,7 @@ class TcpNetwork:
             return
         known = bool(by_dialler)
         by_dialler[dialler] = connection
+        # The peer may have restarted unnoticed, so the engine must forget what it knew of it.
         if old is not None and not known:
             self._receiver.on_disconnected(peer)
         if not known:
@@ -298,6 +304,7 @@ class TcpNetwork:
         if peer is None or dialler is None:
             return
         by_dialler = self._connections[peer]
+        # A connection that was replaced closes later, and must not remove its successor.
         if by_dialler.get(dialler) is connection:
             del by_dialler[dialler]
             self._disconnected[peer].set()
@@ -330,6 +337,7 @@ class TcpNetwork:
                 except OSError as error:
                     _logger.debug("node %s: cannot connect to node %s: %s", self.name, peer, error)
                 else:
+                    # `_dial` returns before the handshake, which gets this time to finish.
                     await asyncio.sleep(low)
                 # An emptied first member must be reached before it starts a cluster of its own.
                 eager = self._members.index and not member.added_index
@@ -359,6 +367,7 @@ class TcpNetwork:
         """Ping idle connections; close dead ones and handshakes that take too long."""
         quiet = min(self.settings.idle_timeout_s / 4, MAX_PING_INTERVAL_S)
         while True:
+            # A node without peers then has no timer that wakes it.
             if not self._all():
                 self._admitted.clear()
                 await self._admitted.wait()

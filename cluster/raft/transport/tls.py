@@ -64,8 +64,12 @@ class TlsStream:
             if not self.established:
                 self._ssl.do_handshake()
                 self.established = True
+            # All is read now: nothing signals data that is left in the buffer, not even data that
+            # came with the handshake's last message.
             while record := self._ssl.read(_RECORD_BYTES):
                 records.append(record)
+        # This is the normal end: the input is used up. An empty read means that the peer has
+        # closed.
         except ssl.SSLWantReadError:
             return b"".join(records)
         except ssl.SSLError as error:
@@ -84,6 +88,7 @@ class TlsStream:
         """Raise PeerRejected unless the other side's certificate belongs to the node `peer`."""
         certificate = self._ssl.getpeercert(binary_form=True)
         assert certificate is not None, "the context requires a certificate"
+        # The context checks only the CA. Without this, one node could speak and vote as another.
         mismatch = self._tls.peer_mismatch(certificate, peer)
         if mismatch is not None:
             raise PeerRejected(f"its certificate does not belong to node {peer}: {mismatch}")
@@ -92,6 +97,7 @@ class TlsStream:
         """Return when the other side's certificate was issued, in seconds since the epoch."""
         certificate = self._ssl.getpeercert(binary_form=True)
         assert certificate is not None, "the context requires a certificate"
+        # The network refuses a certificate from before its name's removal, which revokes it.
         return self._tls.issued_at_s(certificate)
 
 
@@ -102,6 +108,7 @@ def _explain(error: ssl.SSLError) -> str:
             "issued by a CA in this node's tls.ca_file"
         )
     reason = (error.reason or "unknown error").lower().replace("_", " ")
+    # An alert is the peer's verdict, so the remedy lies on that node.
     if "alert" in reason and ("certificate" in reason or "unknown ca" in reason):
         return f"it rejected this node's certificate ({reason}); check its tls.ca_file and clock"
     return f"TLS error: {reason}"

@@ -46,6 +46,7 @@ def _repeating_times(fields: CronFields) -> str:
     if fields.seconds == (0,):
         del units[0]
         if fields.minutes == (0,):
+            # The last run of such a range is on the hour, so the range must not end in ":59".
             return _every("hour", fields.hours, 24) or f"every hour {_hours(fields.hours, 0)}"
     unit, values, size = units[0]
     every = _every(unit, values, size)
@@ -65,6 +66,7 @@ def _repeating_times(fields: CronFields) -> str:
 def _every(unit: str, values: Sequence[int], size: int) -> str | None:
     """Describe values that start at 0 and are evenly spaced, also across the end of the field."""
     step, rest = divmod(size, len(values))
+    # A single value is no repetition: minute 0 reads better than "every 60 minutes".
     if rest or step == size or list(values) != list(range(0, size, step)):
         return None
     return f"every {unit}" if step == 1 else f"every {step} {unit}s"
@@ -89,6 +91,7 @@ def _days(fields: CronFields) -> str:
     if of_month and of_week:
         return f"on {of_month}{' if it is' if fields.both_days else ', and also on'} {of_week}"
     only = of_month or of_week
+    # If either field suffices and one has every day, as in `0 9 1-31 * 1`, the job runs daily.
     return f"on {only}" if only and fields.both_days else ""
 
 
@@ -111,6 +114,8 @@ def _days_of_week(days: DaysOfWeek) -> str:
         return ""
     parts = []
     if days.numbers:
+        # Cron counts Sunday as 0. As 7 it follows Saturday, so that "Friday to Sunday" is one
+        # range.
         from_monday = sorted(day or 7 for day in days.numbers)
         parts.append(_ranges(from_monday, lambda day: WEEKDAYS[day % 7]))
     counted = [f"the {_ORDINALS[nth - 1]} {WEEKDAYS[day]}" for day, nth in sorted(days.nth)]
@@ -129,5 +134,6 @@ def _ranges(values: Sequence[int], name: Callable[[int], str]) -> str:
 
 
 def _runs(values: Sequence[int]) -> list[list[int]]:
+    # Consecutive values have the same difference from their positions.
     grouped = groupby(enumerate(values), key=lambda pair: pair[1] - pair[0])
     return [[value for _, value in run] for _, run in grouped]

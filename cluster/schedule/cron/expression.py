@@ -72,6 +72,7 @@ class CronExpression:
 
     def __init__(self, text: str, *, window: bool = False) -> None:
         """Parse `text`. Raises `TimetableError`, which names the invalid field."""
+        # A window is an exclusion. With second 0 alone it would miss the rest of each minute.
         fields = parse_fields(text, second="*" if window else "0")
         self.is_wildcard: Final = fields.is_wildcard
         self._times: Final = _Times(fields.hours, fields.minutes, fields.seconds)
@@ -111,6 +112,7 @@ class CronExpression:
 
         Tests at most 60 seconds, because it skips minutes, hours and days that match completely.
         """
+        # Exclusions use this to find the end of a window, so that a walk skips it in one step.
         while self.includes(wall_s):
             if self._times.stride == _DAY_S:
                 day = self._days.first_not_from(wall_s // _DAY_S)
@@ -124,6 +126,8 @@ class CronExpression:
             return 0
         first_day, first_second = divmod(from_s, _DAY_S)
         last_day, last_second = divmod(to_s, _DAY_S)
+        # These are whole days from the first up to, but without, the last. The ranks correct both
+        # ends.
         total = self._days.count(first_day, last_day) * self._times.a_day
         if self._days.includes(first_day):
             total -= self._times.rank(first_second)
@@ -182,6 +186,7 @@ class _Times:
 
     def times_from(self, second: int) -> Iterator[int]:
         """The times at or after this second of the day, in order."""
+        # Most days are walked from midnight, and this is faster than a division for each time.
         if second == 0:
             return map(sum, product(*self._parts))
         return map(self._at, range(self.rank(second), self.a_day))
@@ -201,6 +206,7 @@ def _stride(hours: int, minutes: int, seconds: int) -> int:
     return 3600 if hours < 24 else _DAY_S
 
 
+# The state stores only the text, so every evaluation of a rule comes through here.
 @lru_cache(maxsize=8192)
 def parse(expression: str, *, window: bool = False) -> CronExpression:
     """Parse an expression, with caching. Raises `TimetableError`."""

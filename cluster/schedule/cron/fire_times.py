@@ -42,6 +42,8 @@ def first_from(expression: CronExpression, tz: Zone, instant_s: int) -> int | No
         wall = expression.first_from(wall_from(expression, period, instant_s))
         if wall is None:
             return None
+        # The match is a fire only within this period. Beyond it the offset may differ, so the
+        # search starts again from an instant that is certainly not past the match.
         following = period.until(instant_s, wall)
         if following < period.end_s:
             return following
@@ -59,6 +61,7 @@ def times_from(expression: CronExpression, tz: Zone, instant_s: int) -> Iterator
         wall = wall_from(expression, period, first + 1)
         for match in expression.matches(wall, period.end_s + offset):
             yield match - offset
+        # Only `first_from` knows the fire that replaces the times in a gap.
         first = first_from(expression, tz, period.end_s)
 
 
@@ -72,6 +75,7 @@ def count(expression: CronExpression, tz: Zone, from_s: int, to_s: int) -> int:
         wall = wall_from(expression, period, instant)
         if instant == period.start_s and fires_after_gap(expression, period):
             total += 1
+            # A time that matches the gap's end itself is the same fire, and must not count twice.
             wall = max(wall, instant + 1 + period.offset_s)
         total += expression.count(wall, end + period.offset_s)
         instant = end
@@ -82,6 +86,8 @@ def wall_from(expression: CronExpression, period: OffsetPeriod, instant_s: int) 
     """Return the local time to search from. Fixed times skip the second pass of an hour."""
     wall = instant_s + period.offset_s
     if not expression.is_wildcard and repeats(period):
+        # This is the local time at which the clocks were set back. Earlier ones have had their
+        # fire.
         wall = max(wall, period.start_s + period.before_s)
     return wall
 

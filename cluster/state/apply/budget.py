@@ -52,6 +52,8 @@ def has_room(store: Store, count: int) -> bool:
 
 def capacity_refusal(store: Store, queue: str, requires: tuple[str, ...]) -> WorkflowResult | None:
     """Return why a queue can take no further job, whatever its size; None if it can."""
+    # Nearly every create takes this shortcut. Only a configured queue can drain, and only a new one
+    # can exceed the number of queues.
     is_ordinary = queue in store.queues and not (store.configured and queue in store.configured)
     if is_ordinary and not requires and store.backlog < store.settings.max_pending:
         return None
@@ -69,6 +71,7 @@ def capacity_refusal_of_all(
 
     `added_in` is the queue of the job that adds them, which takes them even while it drains.
     """
+    # All nodes must give the same refusal, and a set's order differs between processes.
     for queue in sorted(queues):
         if queue != added_in and is_draining(store, queue):
             return WorkflowResult(ChangeStatus.DRAINING, 0, queue)
@@ -109,6 +112,7 @@ def refusal_of_all(
     `with_margin` raises each limit by a sixteenth, for work that lets other work end. For work that
     `is_let_through`, a queue may exceed its quota by as much as it leaves free for the others.
     """
+    # Releases without a budget accept this work, and all nodes must apply an entry alike.
     if store.level < feature_levels.MEMORY_BUDGET:
         return None
     memory = store.memory
@@ -134,12 +138,14 @@ def refusal_of_all(
         if with_margin:
             max_jobs += (max_jobs + _MARGIN_PART - 1) // _MARGIN_PART
             max_bytes += max_bytes // _MARGIN_PART
+        # Only what the work adds to is checked, so too many jobs do not stop a job from growing.
         if (more.jobs and 0 < max_jobs < jobs) or (more.size and 0 < max_bytes < size):
             return ChangeStatus.OVER_QUOTA
         if more.jobs and free_jobs < 0:
             return ChangeStatus.FULL
         if more.size and free < 0:
             return ChangeStatus.NO_MEMORY
+        # A quota replaces the share, so an operator can give one queue more than its share.
         if more.jobs and not max_jobs and _exceeds_share(jobs, free_jobs, memory.share_pct):
             return ChangeStatus.OVER_PENDING_SHARE
         if more.size and not max_bytes and _exceeds_share(size, free, memory.share_pct):
@@ -199,6 +205,7 @@ def shed_details(store: Store, execution: Execution) -> None:
     if execution.state is not ExecutionState.SCHEDULED:
         return
     why = refusal(store, execution.job.queue, 0, 1)
+    # A queue at its quota is no shortage of memory, so the details stay while its margin lasts.
     if why is None or (why is ChangeStatus.OVER_QUOTA and may_grow(store, execution.job.queue, 0)):
         return
     attempt = execution.latest
@@ -209,6 +216,7 @@ def shed_details(store: Store, execution: Execution) -> None:
         message = error.message[:_MESSAGE_KEPT] + DETAILS_DROPPED
         attempt.error = AttemptError(error.error_type, message)
     attempt.progress = attempt.output = b""
+    # A batch task's lost attempts decide the size of its next batch, so they must be kept.
     lost = [] if execution.job.options.batch is None else lost_attempts(execution)
     earlier = [one for one in lost if one is not attempt]  # or it would be retried for ever
     for one in earlier:

@@ -36,11 +36,14 @@ def cancel(store: Store, execution: Execution, why: str = "", *, force: bool = F
     table = execution.table
     waits = execution.state is ExecutionState.SCHEDULED
     timeout_ms = execution.job.options.cleanup_timeout_ms
+    # The wait for the job that had its key is stored before any of the task's code has run.
     has_begun = not waits or (table is not None and bool(table.checkpoints.keys() - {PREDECESSOR}))
+    # A pause would keep the clean-up from being leased, and the job's deadline must not end it.
     tables.end_pause(store, execution)
     store.deadlines.discard(execution)
     if force:
         _skip_cleanups(store, execution)
+    # A repeated cancel must neither end a clean-up nor extend its time.
     elif execution.cancel_requested and table is not None and table.cleanup is not None:
         return
     elif timeout_ms and has_begun and not execution.cancel_requested:
@@ -56,6 +59,7 @@ def _skip_cleanups(store: Store, execution: Execution) -> None:
     timeout_ms = execution.job.options.cleanup_timeout_ms
     # A worker may store its first checkpoint before it learns of the cancellation.
     is_beginning = bool(timeout_ms) and execution.state is not ExecutionState.SCHEDULED
+    # Earlier releases create no table here, and all nodes must reach the same state.
     is_beginning = is_beginning and store.level >= feature_levels.EARLY_FORCE_WARNING
     table = tables.table_of(store, execution) if is_beginning else execution.table
     if table is None:
@@ -72,6 +76,7 @@ def _allow_cleanup(store: Store, execution: Execution, timeout_ms: int, why: str
     table = tables.table_of(store, execution)
     table.cleanup = Cleanup(store.log_time_ms, timeout_ms, execution.token)
     store.durable.cleaning_up[execution] = None
+    # A later entry may cancel the children, and must stay within the queues of this caller's key.
     table.scope = store.scope
     execution.cancel_requested = True
     store.events.of_cancel_request(execution, why)
@@ -87,6 +92,8 @@ def _interrupt(store: Store, execution: Execution, table: ExecutionTable) -> Non
         if one.status is CheckpointStatus.PENDING:
             failed = replace(one, status=CheckpointStatus.FAILED, error=_INTERRUPTION)
             tables.settle(store, execution, failed)
+    # The clean-up continues work that has started, so rate limits do not count it again. It gets
+    # new attempts, because the cancellation may have interrupted the last one.
     table.continues = store.level >= feature_levels.FREE_RESUMPTIONS
     execution.attempts_used = 0
     store.retrying.pop(execution, None)

@@ -30,6 +30,7 @@ def replay(store: Store, operation: Replay) -> list[ItemResult]:
     """Give dead executions a new attempt budget. Their earlier attempts are kept."""
     letters = operation.executions
     results = [ItemResult.UNKNOWN] * len(letters)
+    # A parent replays its dead children. One that came later would then be reported as not dead.
     for place in replays.children_first([store.execution(one[0], one[1]) for one in letters]):
         results[place] = _replay(store, letters[place], operation)
     return results
@@ -40,6 +41,7 @@ def _replay(store: Store, letter: tuple[int, int, int], operation: Replay) -> It
     execution = _dead(store, job_id, nominal_ms, token)
     if not isinstance(execution, Execution):
         return execution
+    # A step is retried through its workflow, which must reopen the steps that depend on it.
     if job_id in store.workflows.steps_by_job:
         return ItemResult.IN_WORKFLOW
     return replay_dead(store, execution, operation.from_checkpoint, operation.drop_messages)
@@ -49,10 +51,12 @@ def replay_dead(
     store: Store, execution: Execution, from_checkpoint: str = "", drop_messages: bool = False
 ) -> ItemResult:
     """Replay a dead execution that was looked up for a change."""
+    # This is checked before `_reopen`, because a refusal must change nothing.
     if not replays.has_checkpoint(store, execution, from_checkpoint):
         return ItemResult.UNKNOWN_CHECKPOINT
     result = _reopen(store, execution)
     if result is ItemResult.ACCEPTED and execution.has_extra_state:
+        # `_reopen` is passed on for the dead children, because `replays` cannot import this module.
         replays.prepare(store, execution, from_checkpoint, _reopen, drop_messages=drop_messages)
     return result
 
@@ -63,6 +67,8 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
         return ItemResult.JOB_CANCELLED
     if expires_by(execution, max(store.log_time_ms, execution.due_ms)):
         return ItemResult.EXPIRED
+    # This is the last refusal, because it takes the key if it succeeds. Without the key, two jobs
+    # that it should exclude could run.
     if job.idempotency_key and not successors.acquire_key_again(store, execution):
         return ItemResult.KEY_TAKEN
     if job.state is JobState.COMPLETED and job.recurrence is not None:
@@ -103,6 +109,7 @@ def _dead(store: Store, job_id: int, nominal_ms: int, token: int) -> Execution |
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
         return ItemResult.UNKNOWN
+    # A token of 0 stands for any attempt.
     if execution.state is not ExecutionState.DEAD or token not in (0, execution.token):
         return ItemResult.NOT_DEAD
     return execution
