@@ -30,6 +30,8 @@ class ConsensusError(Exception):
     """The base of all errors that the consensus layer raises on purpose."""
 
 
+# The API forwards a request that fails with this. So it must never be raised for an operation that
+# is in the log, which could then be applied twice.
 class NotLeader(ConsensusError):
     """This node is not the leader; nothing was proposed. `leader` names the leader, if known."""
 
@@ -71,12 +73,15 @@ class Expired(ConsensusError):
         super().__init__("the deadline passed before the proposal was written to the log")
 
 
+# This is only the default of `RaftSettings.no_space_error`. A directory words its own.
 NO_SPACE_TO_LEAD = (
     "this node is low on disk space and no other node is the leader; free some space, or lower "
     "`process.min_free_mib`"
 )
 
 
+# The engine carries on after this, whereas an OSError halts it. So it may be raised only before
+# anything has changed.
 class DiskFull(ConsensusError):
     """The disk is full, or too low on space for a leader; nothing was written."""
 
@@ -128,6 +133,7 @@ class UnknownMember(ChangeRefused):
         super().__init__(f"node {name!r} is not a member of this cluster")
 
 
+# A follower may hold the entry, and the next leader may commit it or truncate it.
 class OutcomeUnknown(ConsensusError):
     """The proposal was written to the log, and whether it will be applied is not known."""
 

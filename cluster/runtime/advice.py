@@ -45,6 +45,7 @@ def advise_for_directory(url: str, settings: Path, log: Path) -> None:
 def advise_for_server(recover: str) -> None:
     """Declare the command that recovers this process's data."""
     global _advice
+    # The command depends on the settings and the name with which this node was started.
     _advice = Advice(recover=recover)
 
 

@@ -58,6 +58,8 @@ class IdlePacer:
         if not self.is_idle:
             return asyncio.get_running_loop().call_later(period_s, callback)
         waiting = _Waiting(callback)
+        # Raft's own tick waits here too, which is safe only because a node with peers is never
+        # idle.
         self._waiting.append(waiting)
         return waiting
 

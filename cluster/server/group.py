@@ -485,6 +485,8 @@ class RaftGroup(StateObserver):
             _log.error("the [limits] of node %s were rejected: %s", self._name, result.result())
         if (problem := self.log_time.problem) is not None:
             _log.warning("%s", problem)
+        # Serving waits for a raise of the feature level that is about to happen, so that the first
+        # requests are not refused for features that all members support.
         self.upgrader.start(partial(self._serve, term))
 
     def _serve(self, term: int) -> None:
@@ -517,6 +519,8 @@ class RaftGroup(StateObserver):
         term = self.consensus.leading_term
         loop = asyncio.get_running_loop()
         if term is not None and not self._rebuilding:
+            # The failure may have come in the middle of an entry, so the rebuild runs in a later
+            # callback.
             at_s = max(loop.time(), self._rebuild_after_s)
             self._rebuilding = True
             self._rebuild_after_s = at_s + REBUILD_PAUSE_S
@@ -537,4 +541,5 @@ class RaftGroup(StateObserver):
     def _latest_log_time_ms(self, last_entry: bytes) -> int:
         if not last_entry:
             return self.state.log_time_ms
+        # After a restart the state is only at its snapshot, so the log has the later time.
         return operations.log_time_of(last_entry)

@@ -118,6 +118,7 @@ class Node:
 
             self.tls = NodeTls(settings, name)
         self._exposure = settings.exposure_warning([self.me])
+        # This gets the raw clock, because the guarded one hides the steps that it must report.
         self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.stalls.observe_ms.append(self.metrics.loop_stall.observe_ms)
         # The lag monitor wakes regularly anyway, so this check needs no timer of its own.
@@ -383,6 +384,7 @@ def _origin_policy(settings: Settings, member_list: MemberList, me: NodeSettings
     policy = OriginPolicy(settings.process.allowed_origins, settings.process.allowed_hosts)
 
     def allow(nodes: Iterable[NodeSettings]) -> None:
+        # Followers forward requests to the members' hosts, so those must pass the check of `Host`.
         policy.allow_nodes(node.http.host for node in (me, *nodes))
 
     allow(member_list.nodes)

@@ -129,6 +129,7 @@ class Services:
     """Sends a read to the node at a base URL. Raises Unavailable if there is no response."""
     forward: Callable[[Request], Awaitable[Response]] | None = None
     """Sends a write to the leader; see `Forwarder.forward`."""
+    # A restarted node begins at its snapshot, which is older than what it has served before.
     catch_up: Callable[[], Awaitable[None]] | None = None
     may_be_deposed: Callable[[], bool] | None = None
     archiving_peers: Callable[[], Mapping[str, bool | None]] = dict
@@ -182,6 +183,7 @@ class Services:
 
     def now_ms(self) -> int:
         """Return the current time, but never less than log time, even if the clock steps back."""
+        # The state's timestamps are in log time, and none of its past events may seem to lie ahead.
         return max(self.wall_clock_ms(), self.state.log_time_ms)
 
     def diagnosis(self) -> Diagnosis | None:
@@ -216,6 +218,8 @@ class Services:
 
     async def confirm_leadership(self) -> None:
         """Raise like a strong read if another node may lead. Free while the followers respond."""
+        # A cut-off leader steps down later than the others can elect a new one. Responses that
+        # write nothing to the log, such as a heartbeat's, would not notice that.
         if self.may_be_deposed is not None and self.may_be_deposed():
             await self.confirm_current()
 

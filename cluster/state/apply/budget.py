@@ -191,6 +191,7 @@ def reserve_bytes(store: Store, queue: str) -> int:
 
 def may_grow(store: Store, queue: str, size: int) -> bool:
     """Return whether work in progress may store something that it can do without."""
+    # `fits` goes by the whole budget, of which new work may fill only a part.
     if not store.memory.fits(size):
         return False
     return store.level < feature_levels.DRAINING_BUDGET or size <= reserve_bytes(store, queue)
