@@ -22,7 +22,6 @@ from timeball.cluster.dev.local_cluster import free_ports
 from timeball.cluster.provisioning.member_files import update_config
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.server.node import Node
-from timeball.cluster.state.indexes.key_costs import LANE_BYTES
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 GROWN = ("0.1.0", "0.4.0")
@@ -120,15 +119,6 @@ def restricted(value, recorded):
     return value
 
 
-def with_key_cost(release, path, record):
-    """`record`, with the memory that the keys of the sample's waiting jobs count since 0.24."""
-    is_waiting = path.startswith("/v1/queues/") and path.endswith("-waiting")
-    is_earlier = tuple(map(int, release.name.split("."))) < (0, 24)
-    if is_waiting and is_earlier and "used_bytes" in record:
-        return record | {"used_bytes": record["used_bytes"] + LANE_BYTES}
-    return record
-
-
 async def finish_open_work(api, work):
     """Check that keys, request ids and leases of the release are still valid."""
     for job_id, request in work["keyed"].items():
@@ -168,8 +158,7 @@ async def test_data_directories_of_a_release_open_with_their_records_and_metrics
             await cluster.grow("new")
         for node, api in nodes.items():
             for path, record in recorded_releases.read(release, "records").items():
-                expected = with_key_cost(release, path, record)
-                assert restricted(await api.get(path), record) == expected, (node.me.name, path)
+                assert restricted(await api.get(path), record) == record, (node.me.name, path)
 
         metrics = server_interface.metrics([await api.metrics() for api in nodes.values()])
         changes = facts.breaking_changes(recorded_releases.read(release, "metrics"), metrics)

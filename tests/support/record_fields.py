@@ -99,7 +99,7 @@ NOT_IN_SNAPSHOTS = fields(
     " roster_changes declaration_changes"
     " deleted_runs scope _next_job _next_token _next_occurrence",
     Workflows="views stopping _oldest",
-    QueueCounts="leased_by_key leased_to_workflows idle",
+    QueueCounts="leased_by_key leased_to_workflows idle key_size",
     RecurringJobs="_bounds defined changes",
     TaskDeclarations="changes",
     Declarations="_by_module",

@@ -148,7 +148,8 @@ def refusal_of_all(
         # A quota replaces the share, so an operator can give one queue more than its share.
         if more.jobs and not max_jobs and _exceeds_share(jobs, free_jobs, memory.share_pct):
             return ChangeStatus.OVER_PENDING_SHARE
-        if more.size and not max_bytes and _exceeds_share(size, free, memory.share_pct):
+        with_keys = size if counts is None else size + counts.key_size
+        if more.size and not max_bytes and _exceeds_share(with_keys, free, memory.share_pct):
             return ChangeStatus.OVER_MEMORY_SHARE
     return None
 
@@ -168,9 +169,12 @@ def free_bytes(store: Store, queue: str) -> int:
     """Return how far a queue is below its limit: its quota or share, and the room for new work."""
     memory = store.memory
     free = memory.free
-    own = memory.of_queue(queue, store.queues.get(queue)).size
+    counts = store.queues.get(queue)
+    own = memory.of_queue(queue, counts).size
     limit = quota_bytes(store, queue)
     if limit == bounds.MAX_SETTING:
+        if counts is not None:
+            own += counts.key_size
         limit = (own + free) * memory.share_pct // 100
     return min(free, limit - own)
 

@@ -3,7 +3,10 @@
 The leader keeps a partition or a lane for each key with due jobs, and for each task and set of
 limits that those use. Any unfinished job may come due, and every node must count the same, so each
 such *kind* of job is charged while it has an unfinished execution. A million jobs of one customer
-pay once, and jobs without a key pay nothing.
+pay once, and jobs without a key pay nothing. A key is charged after its job was admitted, so a
+limit may be exceeded by one key.
+
+A queue's `max_bytes` leaves keys out, because operators have chosen it for the sizes of their jobs.
 """
 
 # Compiled with mypyc.
@@ -23,7 +26,6 @@ PARTITION_BYTES: Final = 700
 CONCURRENCY_KEY_BYTES: Final = 1_100
 LANE_BYTES: Final = 2_500
 """The sizes of a kind, with its entry here. A lane is for limits, a batch, or a second key."""
-MAX_KEY_BYTES: Final = LANE_BYTES
 
 
 @mypyc_attr(acyclic=True)
@@ -46,11 +48,6 @@ class KeyCosts:
         self.kinds: dict[Execution, _Kind] = {}
         """Where each execution is counted. Its job may change before it is removed."""
 
-    def growth(self, queue: str, partition_key: str, options: Options) -> int:
-        """Return what the key of a new job would add."""
-        size = key_bytes(partition_key, options)
-        return 0 if not size or _name_of(queue, partition_key, options) in self._by_name else size
-
     def add(self, execution: Execution, counts: QueueCounts) -> None:
         """Count an unfinished execution, and charge its queue if it is the first of its kind."""
         job = execution.job
@@ -64,7 +61,7 @@ class KeyCosts:
             if not size:
                 return
             kind = self._by_name[name] = _Kind(name, counts, size)
-            counts.size += size
+            counts.key_size += size
             self._memory.jobs += size
         kind.executions += 1
         self.kinds[execution] = kind
@@ -77,7 +74,7 @@ class KeyCosts:
         kind.executions -= 1
         if not kind.executions:
             del self._by_name[kind.name]
-            kind.counts.size -= kind.size
+            kind.counts.key_size -= kind.size
             self._memory.jobs -= kind.size
         if not self.kinds:  # deleting from a dict does not shrink it
             self.kinds.clear()

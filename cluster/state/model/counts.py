@@ -50,6 +50,8 @@ class QueueCounts:
     """The bytes of its unfinished executions and of its schedules."""
     leased_to_workflows: int = 0
     """The part of `leased` that occupies no worker: occurrences whose workflows are running."""
+    key_size: int = 0
+    """The bytes of its keys; see `key_costs`. They count toward its share, but not its quota."""
     idle: int = 0
     """The part of `leased` whose tasks only wait."""
     leased_by_key: dict[str, int] = field(default_factory=dict)

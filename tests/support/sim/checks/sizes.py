@@ -59,10 +59,13 @@ def sizes_add_up(machine: StateMachine) -> bool:
             else:
                 unfinished[job.queue] += size
                 kinds[kind_of(job)] = job
+    keys: Counter[str] = Counter()
     for job in kinds.values() if store.level >= KEY_COSTS else ():
-        unfinished[job.queue] += key_bytes(job.partition_key, job.options)
+        keys[job.queue] += key_bytes(job.partition_key, job.options)
+    jobs = unfinished.total() + keys.total()
     return (
-        (memory.jobs, memory.finished, memory.dead) == (unfinished.total(), finished, dead)
+        (memory.jobs, memory.finished, memory.dead) == (jobs, finished, dead)
+        and Counter({name: counts.key_size for name, counts in store.queues.items()}) == keys
         and Counter(totals(machine)["queues"]) == unfinished
         and sum(usage.jobs for usage in memory.held.values()) == machine.workflows.held
     )

@@ -40,14 +40,19 @@ def test_jobs_without_a_key_or_with_the_same_one_fit_as_before(key, fewer):
 def test_each_key_counts_until_its_last_job_has_ended():
     driver, made = fill(KEY_COSTS, lambda number: f"customer-{number // 2}")
     counts = driver.machine.queues["q"]
-    assert counts.size > len(made) * (700 + PARTITION_BYTES // 2)
-    sizes = [counts.size]
-    for job in made[:2]:
+    keys = (len(made) + 1) // 2
+    assert counts.key_size == keys * PARTITION_BYTES
+    assert driver.machine.memory.jobs == counts.size + counts.key_size
+    for job, left in zip(made[:2], (keys, keys - 1), strict=True):
         driver.apply(op.CancelJobs([job]))
-        sizes.append(counts.size)
-    assert (sizes[1] - sizes[2]) - (sizes[0] - sizes[1]) == PARTITION_BYTES
+        assert counts.key_size == left * PARTITION_BYTES
     driver.apply(op.CancelJobs(made))
-    assert (counts.size, driver.machine.memory.jobs) == (0, 0)
+    assert (counts.size, counts.key_size, driver.machine.memory.jobs) == (0, 0, 0)
+
+
+def test_queue_with_a_key_for_each_job_leaves_as_much_to_the_others_as_one_without():
+    plain, keyed = (fill(KEY_COSTS, key_of)[0] for key_of in (lambda _: "", str))
+    assert keyed.machine.memory.free >= plain.machine.memory.free - 2 * PARTITION_BYTES
 
 
 def test_keys_of_earlier_jobs_count_once_the_level_is_raised():
