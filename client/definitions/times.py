@@ -74,7 +74,7 @@ def instant(value: Time, field: str) -> str | int:
                 f"the datetime {value.isoformat()} has no time zone; use datetime.now(UTC), "
                 "pass tzinfo=..., or call .astimezone() for local time",
             )
-        if value.tzname() == "LMT":
+        if _has_local_mean_time(value):
             _log_once(
                 f"{field}: the time has the local mean time of {value.tzinfo}, which is off by "
                 "minutes, as with tzinfo=pytz.timezone(...); use a ZoneInfo, or pytz's localize()"
@@ -96,6 +96,13 @@ def instant(value: Time, field: str) -> str | int:
             raise InvalidRequest.at(field, hint)
         return value if isinstance(value, int) else math.ceil(value)
     return value
+
+
+def _has_local_mean_time(value: datetime) -> bool:
+    try:
+        return value.tzname() == "LMT"
+    except NotImplementedError:  # a `tzinfo` of one's own needs no name
+        return False
 
 
 def zone_name(zone: str | tzinfo, field: str) -> str:

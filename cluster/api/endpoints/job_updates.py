@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import msgspec
+from msgspec.structs import asdict
 
 from timeball.client import messages
 from timeball.client.errors import (
@@ -256,9 +257,11 @@ async def update_job(call: ApiCall) -> HandlerResult:
 
     changed = await write.run(attempt)
     if changed.status is ChangeStatus.BEGUN and body.schedule is msgspec.UNSET:
-        raise Conflict(
+        given = (name for name, value in asdict(body).items() if value is not msgspec.UNSET)
+        raise Conflict.at(
+            next(given, "body"),
             f"job {changed.job} has already started, and keeps its definition through all its"
-            " retries: cancel it and create a new job"
+            " retries: cancel it and create a new job",
         )
     return _render_change(
         call, changed, body, more_warnings=write.context.splitlines(), reset=reset
