@@ -6,7 +6,7 @@ Each attempt runs in an isolation scope of its own. The worker captures the even
 the failure, so middleware has had its say. A handler's process builds its event and passes it to
 the worker, because Sentry may not be set up in that process.
 
-Each attempt has its own isolation scope, and a worker sends its pending events before it exits.
+A worker sends its pending events before it exits.
 
 Needs the `sentry` extra.
 """

@@ -14,7 +14,7 @@ from timeball.client.transport.scopes import current_loop
 
 
 class Share(Protocol):
-    """What one acquisition has taken; see `durable.acquisitions`."""
+    """What one acquisition has taken; see `durable.methods.acquisitions`."""
 
     def settle(self, limits: Sequence[AnyLimit], blocking: bool) -> Coroutine[Any, Any, None]: ...
     async def leave(self, has_raised: bool, blocking: bool) -> None: ...

@@ -224,7 +224,7 @@ class Node:
     async def start(self) -> None:
         """Open files and ports and join the cluster.
 
-        Raises ConfigError for an address that cannot be bound, Damaged or Misconfigured for
+        Raises ConfigError for an address that cannot be bound, Corrupted or Misconfigured for
         files that cannot be trusted, Halted for those of a newer release, Removed if the node is no
         longer a member, and OSError for files that cannot be read.
         """

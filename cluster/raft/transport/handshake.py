@@ -89,7 +89,7 @@ class Transcript:
         return Proof(self._derive(b"proof of the " + role.encode()))
 
     def check(self, role: str, proof: Proof) -> None:
-        """Raise Refused unless the proof is valid for `role`."""
+        """Raise PeerRejected unless the proof is valid for `role`."""
         if not hmac.compare_digest(self.proof(role).mac, proof.mac):
             raise PeerRejected("authentication failed: secret mismatch")
 
