@@ -134,7 +134,9 @@ def exit_on_error(*expected: type[Exception]) -> Iterator[None]:
 def format_error(error: TimeballError) -> str:
     """Format an error as one line, adding field errors that its detail does not mention."""
     fields = [f"{item.field}: {item.detail}" for item in error.errors]
+    # The detail of an API error usually repeats its field errors, which would then appear twice.
     missing = [field for field in fields if field.split(":")[0] not in error.detail]
+    # Nodes begin only the error for an unknown path with these words.
     if error.detail.startswith("no route "):
         missing.append("if the cluster runs an older release, upgrade it to use this command")
     return " ".join("; ".join([error.detail or error.title, *missing]).split())

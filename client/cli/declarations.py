@@ -46,6 +46,7 @@ class Deploy:
         periodic = periodic_tasks(self.application.tasks, self.application.modules)
         for reason in periodic.skipped:
             output.warn(reason)
+        # Otherwise a misspelled name would reset nothing, and the deploy would seem to succeed.
         if unknown := set(self.reset) - periodic.names:
             known = ", ".join(sorted(periodic.names)) or "none"
             raise click.UsageError(
@@ -70,6 +71,8 @@ class Deploy:
         # spare the schedules that it does not send again.
         first = await client.declare_schedules(replace(request, modules=()))
         results = {each.name: each for each in first}
+        # A deploy states which code is current, so it overrides what a worker would have to wait
+        # out. Schedules that are unchanged or have ended are not forced, and keep their state.
         forced = {*not_applied(first), *self.reset}
         request = replace(
             request,
@@ -125,6 +128,7 @@ class _Checker:
             request,
             "app_queues",
         )
+        # The results of those limits come last, and `declare_queues` has returned them already.
         return results[: len(results) - len(self._limits)]
 
     async def declare_queues(self, request: QueueDeclarations) -> list[DeclarationResult]:
@@ -168,6 +172,7 @@ async def changes_of(deploy: Deploy, client: Client) -> list[DeclarationResult]:
     """Return what a deploy would change, or could not apply. This changes nothing."""
     sender: Client | _Checker = _Checker(client)
     try:
+        # An empty check shows whether the cluster has the route.
         await client.check_declarations(DeclarationsCheck())
     except (MethodNotAllowed, NotFound):  # an older cluster, whose dry runs need an admin's key
         sender = client

@@ -79,6 +79,7 @@ def attempt_number(lease: AttemptView) -> int:
 
 def attempts_begun(view: ExecutionView) -> int:
     """Count the attempts against the limit, with the one that is suspended."""
+    # A suspension uses no attempt, so `attempts_used` lacks the attempt that it interrupts.
     return view.attempts_used + (bool(view.attempts) and view.attempts[-1].suspended)
 
 
@@ -94,6 +95,7 @@ def format_progress(value: Any) -> str:
     """Render a percentage, `{"done": 3, "total": 10}` or "3/10" as a bar, and the rest as JSON."""
     done = value
     total = 100
+    # Exact types are compared here and below, because a bool is an int but is no progress.
     label = f"{value:.3g}%" if type(value) in (int, float) else ""
     if isinstance(value, dict):
         done = value.get("done")

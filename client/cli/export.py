@@ -43,6 +43,7 @@ def csv_header() -> bytes:
 def csv_row(execution: FoundExecution, *, for_terminal: bool) -> bytes:
     """Render an execution and its last attempt. A terminal gets control characters escaped."""
     texts = [as_text(printable(text) if for_terminal else text) for text in _texts(execution)]
+    # Ids, states and times are generated, so they cannot hold a formula and need no apostrophe.
     return csv_line([*_generated(execution), *texts])
 
 

@@ -43,6 +43,7 @@ def _histogram(forecast: ScheduleForecast, minutes: int) -> str:
     rows = Counter[datetime]()
     for place, runs in enumerate(forecast.runs_per_minute):
         at = start + place * _MINUTE
+        # Rows begin at round times in UTC, so the first row may be shorter than the others.
         rows[max(at - (at.hour * 60 + at.minute) % minutes * _MINUTE, start)] += runs
     highest = max(rows.values())
     lines = []

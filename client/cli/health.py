@@ -30,6 +30,7 @@ def problems(view: ClusterView) -> list[str]:
     found: list[str] = []
     if view.leader is None:
         found.append(f"there is no leader that node {view.node} can reach, so it serves no jobs")
+    # A joining node does not count towards the quorum until it votes.
     voters = [node for node in view.nodes if node.votes]
     reachable = sum(node.connected for node in voters)
     needed = len(voters) // 2 + 1
@@ -52,6 +53,7 @@ def problems(view: ClusterView) -> list[str]:
             is_held = any((p.node, p.kind) == (node.name, "http_address") for p in view.problems)
             why = "its HTTP address does not work" if is_held else "it is catching up"
             found.append(f"node {node.name} is not a voter yet ({why})")
+    # The loop above has already reported a moved node, with the remedy for its address.
     moved = {(node.name, "http_address") for node in view.nodes if node.uses_old_addresses}
     found += [
         f"node {problem.node}: {problem.text}"

@@ -144,6 +144,8 @@ def warn_of_unused_queue(cli: CliContext, name: str, view: QueueDetails | None =
         with suppress(TimeballError):
             queues = [each async for each in client.queues(page_size=MAX_BATCH)]
             known = {each.name for each in queues if is_used(each) or each.declared_by}
+            # The list of queues lacks those that are idle now, so the names that
+            # the cluster knows are added.
             known.update((await client.names(limit=100)).queues)
             if name in known or name in (await client.names(name, limit=100)).queues:
                 return

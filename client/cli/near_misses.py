@@ -76,6 +76,7 @@ class _Commands:
         if group:
             return self._in_group(group, word) or self._taking_argument(group, word)
         top = self._names("")
+        # A known verb is no misspelled group: the steps below look for a command of that name.
         if groups := _habits(word) or ([] if synonyms(word) else _similar(word, top, 0.8)):
             return self._in_group(groups[0], following) or groups
         for noun in _similar(following, top, 0.8):  # as in `list jobs`

@@ -31,6 +31,7 @@ def note(text: str) -> None:
 
 def warn(text: object) -> None:
     """Print a warning on standard error."""
+    # A warning may quote names and errors that others chose, so control characters are escaped.
     note(f"Warning: {printable(str(text))}")
 
 
@@ -95,6 +96,7 @@ def _aligned(column: Column) -> list[str]:
 def _indented(note: str, width: int | None) -> list[str]:
     if width is None or len(_INDENT) + display_width(note) <= width:
         return [_INDENT + note]
+    # `textwrap` counts characters, but a wide character takes two columns.
     room = (width - len(_INDENT)) // (1 if display_width(note) <= len(note) else 2)
     return [_INDENT + line for line in textwrap.wrap(note, max(room, 1), break_on_hyphens=False)]
 
@@ -140,6 +142,7 @@ def _value(value: object) -> str:
         return ", ".join(f"{name} {_value(item)}" for name, item in value.items())
     if isinstance(value, list | tuple):
         return ", ".join(_value(item) for item in value)
+    # Values come from jobs and workers, so they must not send escape sequences to the terminal.
     return EMPTY_CELL if value is None or value == "" else printable(str(value))
 
 

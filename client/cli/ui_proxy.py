@@ -55,6 +55,7 @@ async def serving(url: str, port: int, ticket: Ticket | None = None) -> AsyncIte
         given, _, target = request.raw_path.removeprefix("/").partition("/")
         if _matches(given, secret):
             return await _forward(request, target, link)
+        # A wrong path must not use up the ticket, so it is redeemed only after these checks.
         if ticket is None or request.method != "GET" or not _matches(given, ticket.path):
             return web.Response(status=403, text="Open the link that `timeball ui` has printed.\n")
         if not ticket.redeem():
@@ -116,6 +117,7 @@ async def _forward(
     """aiohttp's client cannot use a socket that is already connected, so this speaks HTTP."""
     response = None
     try:
+        # The directory's node may not be running. `poll` starts it, and says when it is ready.
         while not link.poll(asyncio.get_running_loop().time()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
         from_node, to_node = await asyncio.open_connection(sock=link.connect())
@@ -148,6 +150,7 @@ async def _send(request: web.BaseRequest, target: str, node: asyncio.StreamWrite
     for name, value in request.raw_headers:
         if name.decode().lower() not in _OF_ONE_HOP:
             lines.append(name + b": " + value)
+    # aiohttp has removed the chunk framing, so a body of unknown length must get it again.
     is_chunked = request.body_exists and request.content_length is None
     if is_chunked:
         lines.append(b"Transfer-Encoding: chunked")

@@ -99,6 +99,8 @@ class Workbook:
 
     def _column_for(self, column: int, part: int) -> int:
         if part and (column, part) not in self._continued:
+            # Added columns go at the end, because earlier rows are already written
+            # with their positions.
             self._continued[column, part] = len(self._headings)
             self._headings.append(f"{self._headings[column]}_{part + 1}")
         return self._continued[column, part] if part else column
@@ -124,6 +126,7 @@ def _split(value: str | int) -> Sequence[str | int]:
         return [value]
     if len(value.encode("utf-16-le")) <= 2 * MAX_CELL_CHARS:
         return [value] if value else []
+    # A character beyond U+FFFF takes two code units, so half as many always fit.
     size = MAX_CELL_CHARS if max(value) <= "\uffff" else MAX_CELL_CHARS // 2
     return [value[start : start + size] for start in range(0, len(value), size)]
 

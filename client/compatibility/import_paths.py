@@ -121,6 +121,7 @@ class _OldNames:
             # It stays a package of its own, so that `from it import x` looks up the old name.
             placeholder.__path__ = module.__path__
         else:
+            # Both names must give one module object, or its classes and state would exist twice.
             sys.modules[name] = module
 
 

@@ -90,6 +90,7 @@ def lacks_route(error: TimeballError) -> bool:
 
 def is_too_old(error: TimeballError) -> bool:
     """Whether the cluster lacks a request's route, or the feature level that it needs."""
+    # Unlike the status 404, "no route" also tells an old node from a missing object.
     return error.detail.startswith("no route") or "needs feature level" in error.detail
 
 
@@ -130,6 +131,7 @@ def explain_newer_options(error: TimeballError) -> None:
 class NewerField:
     """A request field that older servers reject. After a rejection it is omitted for a while."""
 
+    # The omission expires, because the servers may be upgraded while this process runs.
     def __init__(self, name: str, omit_ms: int = 60_000) -> None:
         self._name = name
         self._omit_ms = omit_ms
@@ -196,6 +198,8 @@ class ReportFallback(Generic[Outcome]):
             except InvalidRequest as error:
                 now_ms = self._clock() * 1_000
                 rejected = {name for name in fields if fields[name].rejected_by(error, now_ms)}
+                # A failure that names no further field has another cause, and a
+                # repeat would never end.
                 if rejected <= omitted:
                     raise
                 omitted |= rejected
@@ -216,6 +220,8 @@ def without_apps(body: bytes | None, error: TimeballError) -> bytes | None:
             del call["headers"]
             if (rule := job.get("idempotency")) and rule.get("ignore_headers"):
                 del rule["ignore_headers"]
+                # An older client sends no rule that has only defaults, and the
+                # repeat must equal its request.
                 if rule == msgpack.decode(msgpack.encode(messages.Idempotency())):
                     del job["idempotency"]
     return msgpack.encode(request)
@@ -245,6 +251,7 @@ def comparing_headers(body: bytes | None, error: TimeballError) -> bytes | None:
 def runs_so_far(view: messages.TimetableView, counts: Mapping[str, int] | None) -> int | None:
     """Return how often a recurring job has run. `counts` is its executions by state, if known."""
     if view.runs is None and counts is not None:
+        # `fired` also counts the planned run that has not started yet.
         return max(0, view.fired - counts.get("scheduled", 0))
     return view.runs
 
@@ -281,6 +288,7 @@ async def apply_one_by_one(
         nonlocal written
         named = request.jobs[index]
         result = results[index]
+        # Version 0 means that the job does not exist, which `if_version` cannot express.
         job = await put(named.name, if_version=result.version or None, **asdict(named.job))
         results[index] = replace(result, job_id=job.job_id, version=job.version)
         written += 1
@@ -293,6 +301,7 @@ async def apply_one_by_one(
         writes = [index for index, result in enumerate(results) if result.is_write]
         for index, error in await _until_failure(write, writes, in_flight):
             results[index] = schedule_rules.refused(results[index], error)
+    # As on a server, nothing is pruned after a refused put.
     if (prune := request.prune) is None or any(result.problem for result in results):
         return messages.SchedulesApplied(results, written)
     tag = messages.OWNER_TAG + prune.owner
@@ -323,5 +332,6 @@ async def _until_failure(
             except TimeballError as error:
                 failures.append((item, error))
 
+    # The transport of a `SyncClient` has no event loop for `gather`, so its caller passes 1.
     await (work() if in_flight == 1 else asyncio.gather(*(work() for _ in range(in_flight))))
     return failures

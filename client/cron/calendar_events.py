@@ -23,7 +23,9 @@ _WEEKS = {f"{7 * week - 6}-{7 * week}": f"#{week}" for week in range(1, 5)}
 def calendar_event_hint(text: str) -> str:
     """Name the dialect and give the equivalent; empty if the text is no calendar event."""
     text = text.removeprefix("OnCalendar=")
+    # The added space lets each optional part of the pattern end in one, including the last.
     event = _EVENT.fullmatch(f"{_SHORTHANDS.get(text.lower(), text)} ")
+    # Every part is optional, so the pattern also matches a single word, which proves nothing.
     if event is not None and (event["hour"] or event["year"]):
         remedy = _equivalent(event)
     elif len(text.split()) <= 4 and re.search(r"[0-9*]:[0-9]", text):
@@ -52,6 +54,7 @@ def _equivalent(event: re.Match[str]) -> str:
     expression = f"{minute} {hour} {day} {month} {weekdays}"
     if second != "0":
         expression = f"{second} {expression}"
+    # A hint must not recommend an expression that is refused too.
     try:
         parse_fields(expression, second="0")
     except TimetableError:

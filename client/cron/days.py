@@ -136,6 +136,7 @@ class CronDays:
 
     def first_not_from(self, day: int) -> int | None:
         """Return the first non-matching day at or after `day`, or None if every day matches."""
+        # Without this shortcut, the loop would visit every day up to `LAST_YEAR`.
         if self.is_every_day():
             return None
         expected = day

@@ -93,6 +93,7 @@ def parse_fields(text: str, *, second: str) -> CronFields:
             "day-of-week), or six with the seconds first"
         )
     if len(fields) == 5:
+        # A schedule passes "0". An exclusion window passes "*", so that it covers whole minutes.
         fields.insert(0, second)
     return CronFields(
         seconds=_numbers(_SECOND, fields[0]),
@@ -112,6 +113,7 @@ def parse_fields(text: str, *, second: str) -> CronFields:
 def matching_days(fields: CronFields) -> CronDays:
     """Return the days that an expression matches. Raises `TimetableError` if there are none."""
     days = CronDays(fields.months, fields.days_of_month, fields.days_of_week, both=fields.both_days)
+    # This is decided at creation, because a search for the next time would run to the last year.
     if days.is_empty():
         raise expression_error(
             "day of month: never matches: none of the selected months has such a day"

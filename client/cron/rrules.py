@@ -50,6 +50,7 @@ def _spelling(parts: dict[str, str], time: tuple[str, str]) -> str:
     by = {name: value for name, value in parts.items() if name.startswith("BY")}
     bounds = f", max_runs={int(parts['COUNT'])}" if "COUNT" in parts else ""
     bounds += ", until=..." if "UNTIL" in parts else ""
+    # Cron cannot skip periods, so a rule with an INTERVAL must become an `Every`.
     if by and count == 1:
         return f"Cron({_expression(frequency, by, time)!r}, time_zone=...{bounds})"
     unit = _UNITS[frequency]
@@ -71,7 +72,9 @@ def _expression(frequency: str, by: dict[str, str], time: tuple[str, str]) -> st
     month = by.pop("BYMONTH", "*")
     day, weekday = _days(frequency, by, month)
     expression = f"{second} {minute} {hour} {day} {month} {weekday}".removeprefix("0 ")
+    # A hint must not recommend an expression that is refused too.
     parse_fields(expression, second="0")
+    # Each part that cron expresses has been removed. Ignoring the others would change the times.
     if by:
         raise ValueError(by)
     return expression
@@ -103,6 +106,7 @@ def _days(frequency: str, by: dict[str, str], month: str) -> tuple[str, str]:
     fields = []
     for item in weekdays.split(","):
         nth = int(item[:-2] or 0)
+        # In other frequencies the number counts within the year, which `#` cannot express.
         if nth and not is_monthly:
             raise ValueError(item)
         fields.append(_WEEKDAYS[item[-2:]] + {0: "", -1: "L"}.get(nth, f"#{nth}"))

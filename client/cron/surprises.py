@@ -15,6 +15,7 @@ _SHORTEST = (31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
 @lru_cache(maxsize=1024)
 def surprising_days(expression: str) -> str:
     """Return a warning with its remedy; "" if there is none, or the expression is not readable."""
+    # `cron_dialects` has not rewritten this text, and the parser takes only short weekday names.
     *others, weekdays = expression.split() or [""]
     try:
         fields = parse_fields(" ".join([*others, _short_names(weekdays)]), second="0")
@@ -46,6 +47,8 @@ def _either_day(fields: CronFields, others: list[str]) -> str:
     if not has_week or len(weekdays) in (0, 7):
         return ""
     field = "" if len(days) == 31 else nth_weekdays(days, weekdays)
+    # Such a range is the usual attempt at "the last week", which only `L` gets
+    # right in every month.
     if 22 <= min(days) <= 25 and days == {*range(min(days), 32)}:
         field = ",".join(f"{_name(day)}L" for day in sorted(weekdays))
     meant = " ".join([*others[:-2], "*", others[-1], field])
@@ -62,6 +65,7 @@ _NTH_EXAMPLES = "use * as the day of month, with a weekday such as tue, tue#1 (t
 def _short_months(fields: CronFields, items: list[str]) -> str:
     """Warn of a day that is named alone, and that some of the months lack."""
     days = fields.days_of_month
+    # With day 28 or `L`, no month is left out. With a single month, the day was chosen for it.
     if 28 in days.numbers or days.before_last or len(fields.months) == 1:
         return ""
     day = max((int(item) for item in items if item.isdigit()), default=0)

@@ -81,6 +81,7 @@ def canonical(value: Any, encode: _Encode = msgpack.encode) -> Any:
 
 def _find_layout(kind: Any) -> list[tuple[str, Any, bool]]:
     """Return each field's name, the value that omits it, and whether to compare by identity."""
+    # The nearest listed base class decides, so that a subclass is hashed in its parent's order.
     always, if_given = (
         next((table[base.__name__].split() for base in kind.__mro__ if base.__name__ in table), [])
         for table in (_ALWAYS, _IF_GIVEN)
@@ -105,6 +106,8 @@ def job_fingerprints(module: str, job: JobPut, encode: _Encode = msgpack.encode)
     They differ only in the length of the outermost map's header.
     """
     forms = list(with_each_header(bytes(canonical(job, encode))))
+    # Clusters still store the older fingerprint. Without it, an unchanged job would
+    # look like new code.
     return [digest(msgpack.encode((module, form))) for form in reversed(forms)]
 
 

@@ -77,6 +77,8 @@ class LoadedCode:
         self._function = function
         named = function.func if isinstance(function, functools.partial) else function
         self._module = str(getattr(named, "__module__", ""))
+        # The sources are taken now, because a deploy may replace the files before
+        # the digest is needed.
         self._sources = loaded_sources(self._module)
 
     @property
@@ -103,6 +105,7 @@ def _thread(_pid: int) -> ThreadPoolExecutor:
 def _places_of(function: object) -> Iterator[tuple[str, int]]:
     """Yield the module and the line of a function, and of those that it wraps."""
     is_known = type(function) in (FunctionType, MethodType, functools.partial)
+    # A callable object has its code in its class's `__call__`.
     found = [function if is_known else type(function).__call__]
     with suppress(ValueError):  # it wraps itself
         found.append(inspect.unwrap(function))  # type: ignore[arg-type]
@@ -115,9 +118,11 @@ def _places_of(function: object) -> Iterator[tuple[str, int]]:
         elif type(each) is FunctionType:
             yield str(each.__globals__.get("__name__")), each.__code__.co_firstlineno
             inner.append(vars(each).get("__wrapped__"))
+            # A decorator without `functools.wraps` keeps the user's function only in its closure.
             for cell in each.__closure__ or ():
                 with suppress(ValueError):  # the variable has no value yet
                     inner.append(cell.cell_contents)
+        # Identity is compared, because a closure may hold objects with any `__eq__`, or no hash.
         found += [x for x in inner if not any(x is other for other in found)]
 
 
@@ -126,6 +131,7 @@ def _digest(sources: Sources, owner: str, places: tuple[tuple[str, int], ...]) -
     reach = _Reach(sources, installed_packages(owner))
     for module, line in places:
         reach.add_function(module, line)
+    # The hashes are sorted, because the order of a set differs between processes.
     return _hash(sorted(reach.finish())) if reach.hashes else ""
 
 
@@ -188,6 +194,8 @@ class _Reach:
                 self._pending.append((other, (*head, *rest)[:_MAX_PATH]))
 
     def _add(self, module: _Module, statements: list[_Statement]) -> None:
+        # They are hashed together, because the order of the statements that
+        # configure a name matters.
         self.hashes.add(together := _hash(each.hash for each in statements))
         if (module.name, together) not in self._added:
             self._added.add((module.name, together))
@@ -277,6 +285,7 @@ def _makes_task(decorator: ast.expr) -> bool:
 
 def _at_top_level(statement: ast.stmt) -> Iterator[ast.AST]:
     """Yield the parts of a statement that run in the module's own scope when it is imported."""
+    # The block under `if __name__ == "__main__"` does not run when a worker imports the module.
     is_script = isinstance(statement, ast.If) and "'__main__'" in _Walk(statement.test).words
     found: list[ast.AST] = [] if is_script else [statement]
     for node in found:
@@ -321,6 +330,7 @@ class _Walk:
         self.imports: list[ast.AST] = []
         self.function_lines: list[int] = []
         self._scopes: list[tuple[Any, set[str]]] = [(None, set())]
+        # `_read` appends the inner scopes that it finds, so deep nesting needs no recursion.
         for scope, outer in self._scopes:
             self._read(scope, [root] if scope is None else self._parts_of(scope), outer)
 
@@ -353,6 +363,7 @@ class _Walk:
                 if type(node.ctx) is ast.Store:
                     stored.add(node.id)
             elif kind is ast.Constant or not hasattr(kind, "_fields"):
+                # Unlike `repr`, `ascii` does not depend on the Unicode version of this Python.
                 words.append(ascii(getattr(node, "value", node)))
             else:
                 self._describe(node, nodes)
@@ -364,6 +375,7 @@ class _Walk:
                     self.imports.append(node)
                 elif kind is ast.Global:
                     declared.update(node.names)
+        # A class's variables are not visible in its methods, so they hide no global name there.
         if scope is not None and not isinstance(scope, ast.ClassDef):
             local |= stored | _parameters_of(scope)
             local -= declared

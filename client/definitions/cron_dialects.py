@@ -37,6 +37,7 @@ def canonical_expression(text: str, field: str) -> str:
 
     Any other fault is left to the validation of the schedule.
     """
+    # Nodes call this when they parse a request, so the state machine sees only the strict syntax.
     if _is_readable(text):
         return text
     tidy = re.sub(" ?, ?", ",", " ".join(text.removeprefix("\ufeff").split())).strip("'\"")
@@ -54,6 +55,7 @@ def canonical_expression(text: str, field: str) -> str:
 
 def _without_first_week_idiom(fields: list[str]) -> list[str]:
     """Rewrite `*/100,1-7 * mon`, in which the long step only makes both day fields count."""
+    # A step of 31 or more selects only day 1, which is why "1," replaces it below.
     step = re.fullmatch(r"\*/([0-9]{2,3}),(.+)", fields[-3])
     if step is None or int(step[1]) < 31:
         return fields
@@ -221,6 +223,7 @@ def _dialect_hint(text: str) -> str:
         )
     if call := re.fullmatch(r"(cron|rate|at) ?\((.*)\)", text, re.IGNORECASE):
         return f"{call[1]}(...) is AWS EventBridge syntax; {_aws_remedy(call[1].lower(), call[2])}"
+    # With the seconds first, these positions are the hour and the month, where `?` is never valid.
     if len(fields) == 6 and "?" in (fields[2], fields[4]):
         remedy = _without_year(fields)
         return f"this looks like an AWS EventBridge expression, which ends with a year; {remedy}"
@@ -236,6 +239,7 @@ def _dialect_hint(text: str) -> str:
         )
     if f"@{text.lower()}" in NICKNAMES:
         return f"{text!r} is systemd's spelling; use '@{text.lower()}'" + (
+            # systemd's week begins on Monday, but `@weekly` runs on Sundays.
             " for Sundays, or '0 0 * * mon' for Mondays" if text.lower() == "weekly" else ""
         )
     if hint := calendar_event_hint(text):

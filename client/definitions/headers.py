@@ -59,6 +59,7 @@ def is_call(payload: Any) -> bool:
     return (
         type(payload) is dict
         and type(payload.get("task")) is str
+        # A payload of the user's own may have a key "task" too, so that key alone is not enough.
         and ("args" in payload or _CALL_KEYS.issuperset(payload))
     )
 
@@ -117,6 +118,8 @@ def ignoring_headers(job: Job) -> Job:
     if getattr(job, "idempotency_key", None) is None or not has_context(job.payload):
         return job
     rule = job.idempotency or Idempotency()
+    # A rule of another type is left for the node to refuse, and an explicit choice is kept.
     if not isinstance(rule, Idempotency) or rule.ignore_headers is not msgspec.UNSET:
         return job
+    # A repeat usually has another trace, and would otherwise be refused as a different request.
     return replace(job, idempotency=replace(rule, ignore_headers=True))

@@ -33,6 +33,7 @@ def warn_if_seconds(number: object, written: str) -> None:
             f"{written} means {number / 1_000:g} s, because a number means milliseconds; write "
             f"timedelta(seconds={number}), or timedelta(milliseconds={number}) if you mean that"
         )
+        # With a `kind`, a line that passes many different small numbers warns only once.
         warn_of_mistake(text, kind="" if is_round else "seconds", category=ScheduleWarning)
         if is_round and (context := EXECUTION.get(None)) is not None:
             context.warn(text)
@@ -46,6 +47,7 @@ def checks_delay(init: F) -> F:
     def checked(self: object, *args: Any, **kwargs: Any) -> None:
         name = type(self).__name__
         refuse_keywords(f"{name}()", kwargs.keys() - known, DELAY_KEYWORDS)
+        # Timeball's own calls pass real milliseconds, which must not cause a warning.
         if args and is_called_by_user():
             warn_if_seconds(args[0], f"{name}: {args[0]}")
         init(self, *args, **kwargs)

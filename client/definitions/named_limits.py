@@ -168,6 +168,7 @@ class Limit:
         """
         key = self._key or ""
         cost = self._cost
+        # A cost that is a sensitive argument, or a field of one, would show it in every call.
         if masker is not None and self._cost_argument in masker.names:
             raise self._would_show("cost")
         if isinstance(key, _FromCall):
@@ -175,6 +176,8 @@ class Limit:
         if isinstance(cost, _FromCall):
             cost = self._checked_cost(self._value(cost, arguments))
         if masker is not None:
+            # A sensitive limit sends only a digest of the key, which shows nothing.
+            # Costs have no digest.
             if not self.sensitive and _key_shows(key, masker):
                 raise self._would_show("key")
             if self._cost_shows(cost, arguments or {}, masker):
@@ -205,6 +208,8 @@ class Limit:
 
     def _cost_shows(self, cost: float, arguments: Mapping[str, Any], masker: Masker) -> bool:
         if isinstance(source := self._cost, _FromCall):
+            # A cost that comes only from other arguments can equal a sensitive
+            # number just by chance.
             if source.names and masker.names.isdisjoint(source.names):
                 return False
             if masker.is_returned_by(source.value, arguments, cost):
@@ -265,6 +270,7 @@ class Limit:
 
     def _key_text(self, value: object) -> str:
         if isinstance(value, tuple):
+            # The parts are escaped, so that ("a/b", "c") and ("a", "b/c") stay different keys.
             text = "/".join(as_key_part(self._part(each)) for each in value)
         else:
             text = self._part(value)
@@ -284,6 +290,7 @@ class Limit:
         if value is None:
             return ""
         if isinstance(value, str):
+            # This gives the plain text of a subclass, whatever its own `__str__` returns.
             return str.__str__(value)
         if isinstance(value, bool):  # before the integers, which include it
             return "true" if value else "false"
@@ -324,6 +331,7 @@ def as_limits(given: object) -> tuple[Limit | LimitUse, ...]:
     """Check the option `limits`. Raises TypeError or ValueError."""
     if given is None:
         return ()
+    # A string or a dict is iterable too, and would be taken apart into names of limits.
     if isinstance(given, AnyLimit | Mapping) or not isinstance(given, Iterable):
         raise TypeError(f"limits takes a list, such as [{given!r}]")
     limits = tuple(Limit(each) if isinstance(each, str) else each for each in given)
@@ -338,6 +346,7 @@ def as_limits(given: object) -> tuple[Limit | LimitUse, ...]:
 def fixed_costs(limits: object) -> set[float]:
     """Return the costs in the option `limits` that are the same for every call."""
     costs = [each._cost if isinstance(each, Limit) else each.cost for each in as_limits(limits)]
+    # A masker takes these as public: a constant in the code cannot come from an argument.
     return {cost for cost in costs if not isinstance(cost, _FromCall)}
 
 

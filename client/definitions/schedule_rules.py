@@ -18,6 +18,7 @@ _REMEDY = "remove it here, choose another name, or pass --take-over to `timeball
 
 def owner_conflict(current: str, wanted: str) -> str:
     """Return why the owner `wanted` may not change a job of `current`, or "" if it may."""
+    # A job without an owner may be adopted, as when a file replaces jobs that were put by hand.
     return "" if current in ("", wanted) else f"this job is managed by {current!r}"
 
 
@@ -28,6 +29,7 @@ def decide(
     conflict = owner_conflict(checked.owner, messages.owner_of(named.job.tags))
     if conflict and not request.take_over:
         return refused(checked, Conflict(f"{conflict}; {_REMEDY}"))
+    # A put that changes nothing passes at any version, so that a repeated request succeeds.
     if checked.is_write and request.versions.get(named.name, checked.version) != checked.version:
         return refused(checked, PreconditionFailed(CHANGED_MEANWHILE))
     return checked

@@ -39,6 +39,7 @@ def validate_schedule(schedule: Schedule) -> list[str]:
     Raises:
         InvalidRequest: A put would be refused. Its `errors` have the field and the reason.
     """
+    # This must come before `normalized`, which converts the start to UTC and loses its local day.
     hint = month_day_hint(schedule)
     hints = [f"schedule.{hint}"] if hint else []
     request = normalized(SchedulePreview(schedule=schedule))
@@ -60,6 +61,7 @@ def validate_schedule(schedule: Schedule) -> list[str]:
         if expression := getattr(part, "expression", None):
             _check_expression(expression, f"{field}.expression")
         zone = getattr(part, "time_zone", None)
+        # Without a complete list of zones here, the check is left to the node.
         if zone and (names := _zone_names()):
             canonical_zone(zone, f"{field}.time_zone", names)
     return list(dict.fromkeys(hints + warnings_for(request)))
@@ -88,6 +90,7 @@ def check_combination(every: Interval, field: str) -> None:
     if every.interval_ms and every.months:
         raise InvalidRequest.at(f"{field}.months", "give either an interval or months, not both")
     if every.after_end:
+        # "allow" is the default, and "skip" describes what happens anyway.
         if every.overlap not in ("allow", "skip"):
             detail = "not allowed with after_end, whose runs never overlap"
             raise InvalidRequest.at(f"{field}.overlap", detail)

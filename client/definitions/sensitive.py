@@ -91,6 +91,7 @@ class Masker:
         keys: set[str] = set()
         self._values = list(scalars_in(values, keys))
         self._texts = {form for value in self._values for form in _spellings(value)}
+        # Keys are only masked. `is_in` and `is_repeated_in` look for the values alone.
         keys = {key for key in keys if len(key) >= _LONG_CHARS and not _FIELD_NAME.fullmatch(key)}
         self._masked = self._texts.union(*map(_spellings, keys))
 
@@ -105,10 +106,13 @@ class Masker:
                 spans += _as_word(secret, text) if short and secret in text else ()
             elif secret[:_LONG_CHARS] in text or secret[-_LONG_CHARS:] in text:
                 spans += _starts(secret, text)
+                # Reversed, the end of a value is a start, so the same search finds
+                # a cut at either side.
                 ends = _starts(secret[::-1], text[::-1])
                 spans += [(len(text) - end, len(text) - start) for start, end in ends]
         parts = []
         done = 0
+        # Spans are collected before any is replaced, so that overlapping secrets leave no rest.
         for start, end in sorted(spans):
             if start >= done:
                 parts += [text[done:start], MASK]
@@ -139,6 +143,7 @@ class Masker:
 
         It must be the same object, or have too many significant digits for a coincidence.
         """
+        # Equal small integers are always the same object, so their identity proves nothing.
         if number in self._public or (number <= _MAX_SHARED_INT and isinstance(number, int)):
             return False
         if any(number is value for value in self._values):
@@ -174,6 +179,7 @@ class Masker:
         """Mask the strings in a value. Another object that shows a secret becomes masked text."""
         if isinstance(value, str):
             return self.mask(value)
+        # The depth ends the recursion in a value that contains itself.
         if depth and type(value) is dict:
             return {key: self.mask_data(item, depth - 1) for key, item in value.items()}
         if depth and type(value) in (list, tuple):
@@ -187,6 +193,8 @@ class Masker:
 
 def whole_strings(names: Collection[str], arguments: Mapping[str, Any]) -> Masker:
     """Return a masker of only the arguments that are strings too long to match by chance."""
+    # This serves the check of the jobs that a task enqueues. A field of an argument may be harmless
+    # there, such as the tenant in a login, so it is not looked for.
     long = {k: v for k, v in arguments.items() if isinstance(v, str) and len(v) >= _LONG_CHARS}
     return Masker(names, long)
 
@@ -230,6 +238,7 @@ def _starts(secret: str, text: str) -> Iterator[tuple[int, int]]:
         # The first dot of an ellipsis may happen to continue the secret.
         if has_enough or text.startswith(_ELLIPSES, end) or text.startswith(_ELLIPSES, end - 1):
             yield at, end
+        # Skipping most of a partial match keeps the search fast in a text that repeats itself.
         at = end if end - at == len(secret) else max(at + 1, end - _PART_CHARS)
 
 

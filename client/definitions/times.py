@@ -144,8 +144,11 @@ def normalized(message: T, prefix: str = "") -> T:
     kind: type = type(message)
     for name, convert, default in _time_fields(kind):
         value = getattr(message, name)
+        # `is` comes first, because most fields have their default and this runs for each request.
         if value is default or value is None or _is_wire_form(value, convert) or value == default:
             continue
+        # A list that is given as a schedule must reach `_schedule` whole, which
+        # explains the mistake.
         if isinstance(value, _SEQUENCES) and convert is not _schedule:
             converted = [convert(item, f"{prefix}{name}[{at}]") for at, item in enumerate(value)]
         else:
@@ -171,6 +174,7 @@ def _is_wire_form(value: Any, convert: _Convert) -> bool:
     """Recognise the most common values that need no conversion: whole milliseconds."""
     kind = type(value)
     if kind is int:
+        # An integer that is a timestamp still needs the check for epoch seconds.
         return convert is _duration
     if kind is At:
         return type(value.time) is int and value.time not in EPOCH_SECONDS
@@ -224,6 +228,7 @@ def _date(value: Any, _field: str) -> Any:
 def _error_name(value: Any, field: str) -> Any:
     if isinstance(value, type) and not issubclass(value, BaseException):
         raise InvalidRequest.at(field, f"{value.__qualname__} is not an exception class")
+    # A failure is reported with its class's `__qualname__`, which the cluster compares with this.
     return value.__qualname__ if isinstance(value, type) else value
 
 
@@ -280,6 +285,7 @@ def _holds_times(annotation: Any) -> bool:
 
 def is_bare_schedule(value: object) -> bool:
     """Whether a value that was given as a schedule belongs inside one, or is a `dateutil` rule."""
+    # The module's name is compared, so that `dateutil` need not be installed.
     is_rrule = type(value).__module__ == "dateutil.rrule"
     return is_rrule or isinstance(value, date | timedelta | str | int | float | list | tuple)
 

@@ -64,6 +64,8 @@ async def check_jobs(
     """
     code = NewCode(found, [each async for each in client.tasks(consistency="strong")])
     check = _Check(client, found, code)
+    # The deploy replaces or removes these schedules, so their stored calls will not
+    # reach the new code.
     redeclared = {*periodic_tasks(found.tasks, found.modules).names, *pruned}
     runs = [run async for run in check.scan_jobs(redeclared)]
     await check.scan_schedules(redeclared)
@@ -90,6 +92,8 @@ class _Check:
         async for job in self._client.search_executions(
             state="unfinished", page_size=MAX_BATCH, consistency="strong"
         ):
+            # A reaction may be this program's even if its job is not, so it is
+            # judged before any job is skipped.
             reaction = None if _is_replaced(job, redeclared) else job.on_end
             if reaction and (verdict := self._code.judge_reaction(reaction)):
                 verdict = verdict._replace(detail=f"as on_end of {job.task}: {verdict.detail}")
@@ -146,6 +150,8 @@ class _Check:
             job = view.job
             calls = []
             if job.step_count:
+                # A list leaves out the steps. The schedule may have been deleted
+                # since it was listed.
                 with suppress(NotFound):
                     steps = (await self._client.job(job.job_id, show_sensitive=False)).steps or {}
                     calls = [(x.get("queue", "default"), x.get("payload")) for x in steps.values()]
@@ -153,6 +159,8 @@ class _Check:
                 calls = [(job.queue, job.payload)]
             for queue, call in calls:
                 if is_call(call) and (verdict := await self._judge_call(queue, call, job.job_id)):
+                    # A paused schedule runs nothing until someone resumes it, so it
+                    # must not fail the deploy.
                     if view.state != "active" and verdict.severity == "error":
                         verdict = Verdict("warning", f"once it is resumed: {verdict.detail}")
                     self.findings.add(queue, call["task"], job.job_id, verdict)
@@ -200,6 +208,7 @@ class _Check:
         middleware = [*found.with_django([]), *handler_middleware(found.tasks)]
         replayer = Replayer(self._client, middleware)
         slow_places = set()
+        # The hooks are inside the refusal, because they are the user's code and may write too.
         with replayer.refusing_changes(), working_with(self._client, owns_process=True):
             async with between_hooks(found.startup, found.shutdown, _call_hook):
                 until_s = loop.time() + options.max_ms / 1_000
@@ -213,6 +222,8 @@ class _Check:
                         slow_places.add(place)
                     for verdict in verdicts:
                         self._add(run, verdict)
+                    # An unchecked run says nothing about the new code, so it does
+                    # not count as covered.
                     if all(each.severity != "unchecked" for each in verdicts):
                         yield run
                     if loop.time() >= until_s:
@@ -243,6 +254,7 @@ def _escapes_new_code(job: FoundExecution, redeclared: Collection[str]) -> bool:
 
 
 def _is_replaced(job: FoundExecution, redeclared: Collection[str]) -> bool:
+    # A deploy replaces only a schedule's future run. One that is due or has begun keeps its call.
     return job.job_name in redeclared and not (job.attempts or job.due)
 
 

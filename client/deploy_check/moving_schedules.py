@@ -60,6 +60,7 @@ class MovingSchedules:
     async def _find(self, of_task: OfTask, job_id: str) -> tuple[bool, str] | None:
         """Return `follows_queue` and `app_queue` of a job, if it is a schedule of the task."""
         if (key := (of_task.queue, of_task.task)) not in self._follows:
+            # None stays if the cluster cannot answer, so that it is not asked again for each job.
             self._follows[key] = None
             with suppress(Conflict):  # an older cluster
                 views = views_of(self._client, of_task)

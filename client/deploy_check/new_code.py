@@ -30,6 +30,7 @@ class NewCode:
     """The tasks that are about to be deployed, beside those that the cluster knows."""
 
     def __init__(self, found: Discovered, declared: Sequence[TaskView]) -> None:
+        # Waiting jobs may carry a task's former name, which its aliases still serve.
         self._tasks = {(x.queue, name): x for x in found.tasks for name in (x.name, *x.aliases)}
         apps = [*found.apps, *(each.app for each in found.tasks if each.app)]
         self.versions = {f"{app.name}@{app.version}" for app in apps if app.version}
@@ -88,7 +89,9 @@ class NewCode:
     def without_task(self, queue: str, name: str, enqueued_by: str = "") -> Verdict | None:
         """Judge a job whose task is missing. Returns None for that of another program."""
         app = enqueued_by if enqueued_by in self._apps else None
+        # The app that has declared the task outweighs the one that enqueued the job.
         app = self._declared_apps.get((queue, name)) or app
+        # A job without a task is served by a handler or a command, which this check cannot see.
         if not name or (app and app not in self._apps):
             return None
         if name in self._queue_of:
@@ -103,6 +106,7 @@ class NewCode:
         if queue not in self._queues:
             return None
         return Verdict(
+            # Apps may share a queue with other programs, so there the task may be another's.
             "error" if queue in self._queues_without_app else "warning",
             f"{missing}; keep it, or name its module too if other workers run it",
         )

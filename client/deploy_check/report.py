@@ -70,6 +70,7 @@ class Findings:
 
     def add(self, queue: str, task: str, example: str, verdict: Verdict) -> None:
         """Count a verdict on the execution, schedule or workflow with the id `example`."""
+        # Details quote ids and values, so without `generalized` each job would get its own finding.
         key = verdict.severity, queue, task, generalized(verdict.detail)
         found = self._found.setdefault(key, Finding(verdict.severity, queue, task, verdict.detail))
         found.count += 1

@@ -50,6 +50,7 @@ class Replayer:
     """Replays runs, one at a time. Use it inside `refusing_changes`."""
 
     def __init__(self, client: Client, middleware: Sequence[HandlerMiddleware]) -> None:
+        # As on a worker, a run must see its handler's threads to know when it can suspend.
         observe_threads()
         target = ProxyTarget(client)
         self._client = client
@@ -77,6 +78,7 @@ class Replayer:
             guards.BEFORE_WRITE.remove(self._refuse)
 
     def _refuse(self) -> NoReturn:
+        # This is remembered, because the task may catch the error and raise another for it.
         self._has_refused = True
         raise ChangeRefused("timeball deploy check enqueues and changes nothing")
 
@@ -94,9 +96,12 @@ class Replayer:
         self._has_refused = False
         replay = Replay()
         stored = {each.name for each in calls}
+        # `dry_replay` needs a task of its own, which also keeps its context variables apart.
         replaying = asyncio.Task(self._replay(task, context, replay, calls))
         if not await _ends_by_itself(replaying, replay, stored):
             made = {each.name for each in replay.calls}
+            # This decides the run's end first, so that the cancellation is not
+            # taken for the task's error.
             context.start_durable().suspend(Suspension(context.execution_id, 0, list(made)))
             replaying.cancel()
             await asyncio.wait([replaying], timeout=_POLL_S)
@@ -118,6 +123,7 @@ class Replayer:
         replay: Replay,
         calls: list[Checkpoint],
     ) -> None:
+        # The task's own requests must go to the cluster that is being checked.
         set_for_tasks(self._client)
         await dry_replay(
             handler=task.handling,
@@ -148,6 +154,8 @@ class Replayer:
         self, replay: Replay, context: ExecutionContext, calls: list[Checkpoint], snoozes: bool
     ) -> Verdict | None:
         error = replay.error and original_error(replay.error)
+        # The check's own refusal may have caused the error, so it proves nothing
+        # about the new code.
         if error and self._has_refused and not isinstance(error, CheckpointMismatch):
             return Verdict(
                 "unchecked",
@@ -162,6 +170,8 @@ class Replayer:
         if calls[-1].name in made and (stored <= made or made <= stored):
             return None  # calls may be removed or reordered, or be added beside the last one
         missed = next(each.name for each in calls if each.name not in made)
+        # A worker tolerates this difference if the code is unchanged, so the deploy
+        # does not cause it.
         if replay.is_lenient and not (error or snoozes):
             text = f"with the same code, live data leads the task past the stored {missed!r}"
             return Verdict("warning", text)

@@ -113,6 +113,8 @@ class TimeballBackend(backends.BaseTaskBackend):
         try:
             if given is None:
                 return None
+            # A `Retry` checks nothing when it is constructed. The conversion checks
+            # types and ranges.
             retry = normalized(given if isinstance(given, Retry) else Retry(**given))
             return msgspec.convert(msgspec.to_builtins(retry), Retry)
         except (TypeError, msgspec.ValidationError, InvalidRequest) as error:
@@ -157,11 +159,15 @@ class TimeballBackend(backends.BaseTaskBackend):
         stored = msgspec.to_builtins(call)
         plain = NewJob(payload=Envelope(task.module_path, {"call": stored}))
         payload = prepare([OutgoingCall(None, plain)])[0].payload  # with headers and the trace
+        # The result is read back from the stored form, so that it shows what the task will get.
         result = jobs.new_result(task, call.map_arguments(jobs.from_stored), "", task.queue_name)
         if outbox:
+            # This client writes a row in the open transaction, with the result's id as its key.
             client = Writer(adapters.borrow(outbox), (), call.result_id).sync_client()
         else:
             client = self.client
+        # These are computed before the commit, so that their errors still roll the
+        # transaction back.
         options = self._job_options(task)
         limits = limits_of(task, args, kwargs)
 
@@ -209,6 +215,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             if isinstance(found, _Unsent):
                 return found.as_result()
             execution_id = found or _execution_id(self.client, result_id)
+            # The read is strong, because a lagging node may lack a job that was only just enqueued.
             execution = self.client.execution(execution_id, consistency="strong")
             job = self.client.job(execution.job_id)
             # An edit of a schedule may have replaced the arguments that this run had.
@@ -291,6 +298,7 @@ def _client(where: Where, wait_ms: int, limit_ms: Any, _address_inputs: object) 
     )
 
 
+# A result's execution never changes, and a failed search raises, so it is not cached.
 @functools.lru_cache(maxsize=10_000)
 def _execution_id(client: SyncClient, result_id: str) -> str:
     """Search for the execution of a delayed enqueue. Raises `TaskResultDoesNotExist`."""
@@ -306,6 +314,7 @@ def imported_tasks() -> dict[str, DjangoTask]:
     """Return this process's Django tasks by module path, whatever backend they were defined for."""
     found = {
         value.module_path: value
+        # The lists are copies, because another thread may import a module meanwhile.
         for module in list(sys.modules.values())
         if issubclass(type(module), ModuleType)
         for value in list(vars(module).values())

@@ -38,6 +38,7 @@ class DeclaredDjangoTask(Task[..., Any]):
         try:
             options = backend._job_options(task)
         except ImproperlyConfigured as error:
+            # The caller, `tasks.declarations`, handles a ValueError, and must not import Django.
             raise ValueError(str(error)) from None
         parameters = parameters_of(task.func, task.takes_context)
         return {**options, "limits": declared_limits(task)}, parameters
@@ -58,6 +59,7 @@ def parameters_of(function: Any, takes_context: bool) -> Parameters:
             raise TypeError(f"parameter {each.name!r} of task {name!r} is positional-only")
 
     def parameters(named: list[inspect.Parameter]) -> Parameters:
+        # The stand-in carries the changed signature, so that the user's function stays as it is.
         stand_in: Any = functools.update_wrapper(functools.partial(function), function)
         stand_in.__signature__ = inspect.Signature(named)
         return Parameters(stand_in, name)
@@ -70,4 +72,5 @@ def parameters_of(function: Any, takes_context: bool) -> Parameters:
             return parameter.replace(annotation=parameter.empty)
         return parameter
 
+    # A call by name cannot fill `*args`, so that parameter is left out.
     return parameters([usable(each) for each in given if each.kind is not each.VAR_POSITIONAL])

@@ -37,6 +37,8 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
     """Return the task that runs the jobs of a Django task."""
 
     def call_of(given: dict[str, Any], context: ExecutionContext) -> DjangoCall:
+        # A call by name or a schedule has plain arguments, which are converted by
+        # their annotations.
         if not jobs.is_enqueued_call(given):
             given = parameters_of(task.func, task.takes_context).decode(given, ())
         return jobs.call_of(task, given, context.scheduled_at)
@@ -51,9 +53,12 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         try:
             attempt.start()
             value = task.func(*attempt.args, **attempt.kwargs)
+            # With `blocking`, the coroutine never suspends, so it needs no event loop.
             value = run_sync(_storable(value, context, blocking=True))
         except BaseException as error:
             if not _is_failure(error, context):
+                # A suspension or a stop by the worker ends no task, so Django must
+                # not see a failure.
                 raise
             raise attempt.fail(error) from None
         return attempt.succeed(value)
@@ -168,6 +173,8 @@ class _Attempt:
         self._result.errors.append(
             base.TaskError(exception_class_path=path, traceback=failure.backtrace)
         )
+        # An attempt that will be retried does not finish the result, so it sends no
+        # `task_finished`.
         if final or self._context.attempt >= self._context.max_attempts:
             self._finish(base.TaskResultStatus.FAILED)
         # The worker reports a `RemoteError` as it is, so it keeps this type and `final`.
@@ -193,10 +200,12 @@ class _Attempt:
 async def _storable(value: Any, context: ExecutionContext, blocking: bool) -> Any:
     """Return a task's return value as JSON. Raises `ResultNotStored`, or a suspension it caught."""
     if context.durable is not None:
+        # A task may have caught the error or the suspension that must end its run.
         context.durable.check()
     try:
         plain = jobs.to_stored(value)
     except (TypeError, ValueError) as error:
         raise ResultNotStored(str(error)) from error
+    # A result that is too large must fail here, before `task_finished` announces a success.
     await check_result(plain, context, blocking)
     return plain

@@ -184,6 +184,7 @@ def _class_path(attempt: AttemptView) -> str:
     if attempt.outcome == "failed" and name:
         heading = rf"^(?:  \| )?((?:[\w<>]+\.)*{re.escape(name)})(?::|$)"
         found: list[str] = re.findall(heading, attempt.backtrace, re.MULTILINE)
+        # The last heading is the error itself. Those before it are its causes.
         path = found[-1] if found else name  # a worker of release 0.4.0 reports the path itself
         if "." in path:
             return path
@@ -195,6 +196,7 @@ def _class_path(attempt: AttemptView) -> str:
 def add_execution(result: TaskResult, execution: ExecutionView) -> None:
     """Give a new result the state of its execution."""
     add_attempts(result, execution.attempts)
+    # Django has no status for a dead, cancelled or skipped job, so all of them count as failed.
     status = _STATUSES.get(execution.state, base.TaskResultStatus.FAILED)
     update(
         result,
@@ -218,8 +220,10 @@ def to_stored(value: Any) -> Any:
     try:
         text = json.dumps(normalize_json(rewrite(value, _refuse_coded) if codecs.hidden else value))
     except TypeError:
+        # If the value has no codec either, this raises Django's own TypeError again.
         return {_CODED: json.dumps(normalize_json(rewrite(value, _encode_coded)))}
     plain = json.loads(text)
+    # A user's dict that looks like a wrapper is wrapped too, or `from_stored` would unwrap it.
     is_wrapped = _is_text(plain, _TEXT) or _is_text(plain, _CODED)
     return plain if _fits(plain, _MAX_DEPTH) and not is_wrapped else {_TEXT: text}
 

@@ -22,11 +22,13 @@ def limited(*limits: AnyLimit) -> Callable[[F], F]:
     checked = as_limits(limits)
 
     def decorate(function: F) -> F:
+        # Django's `@task` returns an object that cannot be called, so this detects the wrong order.
         if not callable(function):
             raise TypeError("put @limited(...) below @task, directly on the function")
         for limit in checked:
             if isinstance(limit, Limit):
                 limit.check_arguments(inspect.signature(function), function.__qualname__)
+        # The function itself carries the limits, so that every copy that `using` makes has them.
         setattr(function, _ATTRIBUTE, (*getattr(function, _ATTRIBUTE, ()), *checked))
         return function
 

@@ -141,14 +141,18 @@ class _DryRun(DurableRun):
         self._replay.is_lenient = self.differences.is_lenient
         if not isinstance(outcome, BaseException):
             self._replay.result = outcome
+        # A suspension also ends the handler with an exception, but that is no error.
         elif self.suspension is None:
             self._replay.error = outcome
 
     async def before_change(self, blocking: bool) -> None:
         """Never return, so that the change is not made."""
         await super().before_change(blocking)
+        # Once the run has stopped or ended, a change is no step of the replay, and is not counted.
         if not (self._decision.is_made or self._decision.has_ended):
             self._replay.note_change()
+            # No message ever arrives for this receive, so the branch rests and the
+            # others can go on.
             wait = ReceiveCall(CHANGE, Any, None)
             wait.name = f"{CHANGE}{self._replay.new_changes}"
             await self._call_runner.perform(wait, blocking or current_loop() is None)
@@ -169,6 +173,7 @@ class _MemoryWriter:
             checkpoint = replace(checkpoint, acquisition=Acquisition((), item.token))
         elif item.name in self._stored:
             return CheckpointResult(item.execution_id, "duplicate", 200, self._stored[item.name])
+        # A fact is Timeball's own record, which the run must store before it can go on.
         elif not (item.kind == "value" and is_internal(item.name)):
             checkpoint = never_ending(checkpoint)
         return CheckpointResult(item.execution_id, "accepted", 200, checkpoint)

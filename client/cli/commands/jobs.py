@@ -151,6 +151,7 @@ def _put(
     idempotency: dict[str, Any],
     definition: dict[str, Any],
 ) -> None:
+    # A name already makes a repeat safe, and `put_job` takes no idempotency key.
     if idempotency:
         raise click.UsageError("--name and --key are mutually exclusive")
     if not isinstance(schedule, Timetable):
@@ -196,6 +197,7 @@ def update(
     fields = only_given(
         {"schedule": edit.whole, "priority": priority, "timeout_ms": attempt_timeout_ms}
     )
+    # The payload bypasses `only_given`, which would drop the JSON values null and false.
     if payload is not None:
         fields["payload"] = read_json(payload, "--payload")
     if no_attempt_timeout:

@@ -150,6 +150,7 @@ def remove(cli: CliContext, /, name: str, lose_history: bool, **file_options: An
     Clients need the URL of at least one node that remains.
     """
     before = cli.call(Client.members)
+    # A dead node may have to be removed from any machine, so the files are optional here.
     files = _Files(cli, required=False, **file_options)
     try:
         files.prepare(before)
@@ -295,6 +296,7 @@ class _Files:
                 f'  Its configuration needs join = true, cluster_id = "{members.cluster_id}", and '
                 "a [[nodes]] table for each member below."
             )
+        # A repeated command changes nothing, and must not ask the user to copy the file again.
         old = self._path.read_bytes()
         steps = str(self._invoke(prepare=False, membership=members, node=name))
         if self._path.read_bytes() != old:
@@ -354,6 +356,8 @@ def _follow(
                         line = f"{name} {describe(view)}"
                     except NotFound:
                         raise
+                    # The cluster may have no leader for a moment, so the wait
+                    # outlasts other errors.
                     except TimeballError as error:
                         line = f"no response: {error.detail or error.title}"
                     if line != previous:

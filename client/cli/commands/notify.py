@@ -157,6 +157,7 @@ def _table(rules: list[messages.NotificationRuleView]) -> str:
 @with_client
 def delete(cli: CliContext, name: str) -> None:
     """Delete the rule NAME, and cancel its undelivered notifications."""
+    # This comes first, because the rule's owner cannot be read after the deletion.
     cli.brief.call(lambda client: deletions.warn_of_rule(client, name))
     cli.run(lambda client: client.delete_notification_rule(name), lambda _: f"deleted {name}")
 
@@ -172,6 +173,7 @@ def send_test(cli: CliContext, name: str, wait_ms: int) -> None:
         execution_id = (await client.send_test_notification(name)).execution_id
         left_ms = wait_ms
         while True:  # a failed attempt is reported at once
+            # `wait` does not return for a retry, so short waits are needed to notice one.
             view = await client.wait(execution_id, wait_ms=min(left_ms, 1_000))
             left_ms -= 1_000
             if left_ms <= 0 or view.state in ("retry", *messages.ENDED):
@@ -183,6 +185,7 @@ def send_test(cli: CliContext, name: str, wait_ms: int) -> None:
     if view.state != "succeeded":
         errors = [f"{one.error_type}: {one.message}" for one in view.attempts if one.error_type]
         waiting = f"start a worker for queue {view.queue}" if view.state == "scheduled" else ""
+        # An error may quote the mail server or the webhook, so its control characters are escaped.
         why = printable(errors[-1] if errors else waiting or f"it is {view.state}")
         raise click.ClickException(f"{view.execution_id} has not been delivered: {why}")
 

@@ -79,6 +79,7 @@ def status(outboxes: list[Outbox], as_json: bool) -> None:
             for name, s in found
         ]
         click.echo(output.table(("database", "pending", "oldest", "refused", "relay"), rows))
+    # A relay sends rows soon after their commit, so an old one shows that none is working.
     if any(s.refused or s.oldest_pending_ms > _OVERDUE_MS for _, s in found):
         raise click.exceptions.Exit(1)
 

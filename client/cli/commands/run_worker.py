@@ -277,6 +277,7 @@ def start_worker(
             keywords = _task_keywords(given, quiet)
             run_worker(tasks, drain_ms=drain_ms, log_format=log_format, **shared, **keywords)
         return
+    # From here on the worker runs a command or a URL, in one process and without a supervisor.
     _reject_options(given, "requires a module with tasks", *flags_of(_TASK_OPTIONS))
     default = slots.pop(ALL_QUEUES, RUNNER_CONCURRENCY)
     served = {queue: slots.get(queue, default) for queue in queues or ["default"]}
@@ -346,6 +347,7 @@ def _job_command_runner(
 
 def _task_keywords(given: dict[str, Any], quiet: bool) -> dict[str, Any]:
     """Convert the options that were given to keywords of `run_worker`."""
+    # `--kill-grace` applies to both kinds of work, so it is not among `_TASK_OPTIONS`.
     of_runners = given.keys() - flags_of(_TASK_OPTIONS) - {"grace_ms"}
     _reject_options(given, "requires --exec or --http", *of_runners)
     if "grace_ms" in given:
@@ -432,6 +434,7 @@ def read_headers(given: Sequence[str], file: Path | None) -> dict[str, str]:
         name, colon, value = line.partition(":")
         if not colon:
             raise ValueError(f"{place}: expected a header in the form 'Name: value'")
+        # Header names ignore case, so the dict alone would not notice every repeat.
         if name.strip().lower() in map(str.lower, headers):
             raise ValueError(f"{place}: the header {name.strip()} is given twice")
         headers[name.strip()] = value.strip()

@@ -56,6 +56,7 @@ def apply(cli: CliContext, /, file: str, dry_run: bool, prune: bool, take_over: 
         task = "myapp.tasks.report"
     """
     owner, declarations = read_schedule_file(file, read_text(file, "FILE", MAX_FILE_BYTES))
+    # The cluster finds the jobs to prune by their owner's tag, which jobs without an owner lack.
     if prune and not owner:
         raise InvalidFile([f'{file}:1: --prune needs an owner, such as owner = "billing"'])
     pruned = messages.Prune(owner) if prune else None
@@ -144,6 +145,7 @@ def import_crontab(
     )
     if entries and not cli.as_json:
         _print_needed_workers(queue, {entry.command.user for entry in entries}, mail)
+    # The other lines are imported by now. The exit code tells a script that some are missing.
     if dropped:
         noun = "lines" if len(dropped) > 1 else "line"
         lines = f"{noun} {', '.join(map(str, dropped))}"
@@ -182,6 +184,7 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
             "sensitive arguments are masked, so the file cannot be applied as it is: "
             "pass --show-sensitive"
         )
+    # A file identifies its jobs by name, so it cannot hold these.
     if unnamed := [view.job_id for view in views if not view.name]:
         output.warn(f"recurring jobs without a name are left out: {_first_ten(unnamed)}")
     _warn_of_records(named)
@@ -252,6 +255,7 @@ async def _list(
     client: Client, queue: str | None, owner: str | None
 ) -> list[messages.ScheduleView]:
     tag = messages.OWNER_TAG + owner if owner else None
+    # The list decides what an import keeps and removes, so it must have the latest writes.
     views = client.schedules(queue=queue, tag=tag, outcomes=0, page_size=500, consistency="strong")
     return [view async for view in views]
 

@@ -49,6 +49,7 @@ def _taking_a_name(command: click.Command) -> click.Command:
 
     def callback(job_id: str | None, job_name: str | None, **options: Any) -> None:
         assert command.callback is not None
+        # A job's id has only digits. A name that has only digits needs --name.
         if job_name is None and job_id is not None and not job_id.isdigit():
             job_name = job_id
             job_id = None

@@ -34,6 +34,7 @@ def use_store(setting: str | None) -> None:
     if setting:
         # The client takes no store as an argument: `configured_store` reads this variable.
         os.environ[STORE_VARIABLE] = setting
+    # This reads the setting now, so that an invalid one is a usage error before any request.
     try:
         configured_store()
     except ValueError as error:

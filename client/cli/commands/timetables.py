@@ -192,6 +192,7 @@ def _history_table(fate: FateView) -> output.Row:
         "to": fate.last_at,
         "count": fate.count,
         "outcome": fate.fate,
+        # The API reports a suspended execution as scheduled. Only `waiting_for` tells them apart.
         "state": "suspended" if fate.waiting_for else fate.state,
         "execution": fate.execution_id,
         "reason": fate.reason or describe_waits(fate.waiting_for),

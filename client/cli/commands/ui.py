@@ -65,6 +65,7 @@ async def _serve(connection: ConnectionSettings, port: int, no_browser: bool) ->
 
     stopped = asyncio.Event()
     async with Client(connection) as client:
+        # This reports an unusable directory in the terminal, before a browser is opened.
         await client.cluster()
         # Other users can read a browser's arguments, so it gets a link that works only once.
         ticket = Ticket()

@@ -44,6 +44,7 @@ def resume(cli: CliContext, version: str) -> None:
 @with_client
 def move(cli: CliContext, source: str, to: str) -> None:
     """Move all runs of the version SOURCE, or the execution SOURCE with its children."""
+    # A version is written APP@VERSION, and an execution id never has an "@".
     selection = {"version" if "@" in source else "execution_id": source}
     response = cli.call(lambda client: client.move_runs(to=to, **selection))
     for warning in response.warnings:

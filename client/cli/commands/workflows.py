@@ -193,6 +193,7 @@ def _span(step: StepView, now_s: float) -> _Span | None:
         return None
     start_s = datetime.fromisoformat(step.started_at).timestamp()
     end_s = datetime.fromisoformat(step.finished_at).timestamp() if step.finished_at else now_s
+    # The end may be this machine's time, whose clock can be behind the cluster's.
     return start_s, max(start_s, end_s)
 
 

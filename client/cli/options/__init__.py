@@ -68,6 +68,7 @@ def option_group(
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def wrapped(*args: Any, **kwargs: Any) -> None:
+            # Options that were not given are left out, so that an update changes only the others.
             given = only_given({name: kwargs.pop(name) for name in names})
             command(*args, **kwargs, **{parameter: convert(given)})
 
@@ -78,6 +79,7 @@ def option_group(
 
 def flags_of(options: Iterable[Decorator]) -> dict[str, str]:
     """Return what each option is called on the command line, by its parameter."""
+    # An option's decorator reveals its names only when it is applied, hence this unused command.
     command = click.command()(combined(*options)(lambda: None))
     return {str(each.name): each.opts[0] for each in command.params}
 

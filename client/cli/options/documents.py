@@ -23,6 +23,8 @@ def read_text(
     """Read a text file, or standard input for `-`. A failure is a usage error of `option`."""
     try:
         if name == "-":
+            # One byte beyond the limit shows that the input is too large, without
+            # reading all of it.
             data = sys.stdin.buffer.read(max_bytes + 1)
         else:
             with Path(name).expanduser().open("rb") as file:
@@ -30,6 +32,7 @@ def read_text(
         if len(data) > max_bytes:
             raise ValueError(f"it is larger than {max_bytes} bytes")
         return decode_text(data, errors)
+    # `expanduser` raises RuntimeError for an unknown user, as in `~nobody-here/file`.
     except (OSError, ValueError, RuntimeError) as error:
         why = error.strerror if isinstance(error, OSError) else error
         raise click.BadParameter(f"cannot read {name!r}: {why}", param_hint=option) from error
@@ -70,6 +73,7 @@ def read_assignment(given: str, option: str) -> tuple[str, Any]:
     name, equals, text = given.partition("=")
     if not name or not equals:
         raise click.BadParameter(f"expected NAME=VALUE, got {given!r}", param_hint=option)
+    # Such a value is meant as JSON, so a mistake in it must not be sent silently as text.
     if text.startswith(("{", "[", '"')):
         return name, read_json(text, option)
     try:

@@ -20,6 +20,7 @@ def _parse_arguments(
         if not (name and equals):
             raise click.BadParameter(f"expected NAME=VALUE, such as order=1042, got {text!r}")
         arguments.setdefault(name, []).append(value)
+    # An empty dict would count as a given filter, since `only_given` keeps it.
     return arguments or None
 
 

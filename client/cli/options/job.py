@@ -46,6 +46,7 @@ def _parse_limit(text: str) -> LimitUse:
     found = re.fullmatch(r"([^=*]+)(?:\*([0-9]{1,9}))?(?:=(.*))?", text, re.DOTALL)
     if found is None:
         raise ValueError(f"expected a limit such as tenant=acme or tokens*500, got {text!r}")
+    # `Limit` turns a key into the same text as in Python code, so that both share one allowance.
     return Limit(found[1]).cost(int(found[2] or 1)).key(found[3]).use()
 
 

@@ -21,6 +21,7 @@ def or_none(kind: click.ParamType[int], name: str = "") -> Parsed[int]:
 
     def parse(text: str) -> int:
         if text == NONE:
+            # None would mean that the option was not given. The commands send 0 as None.
             return 0
         try:
             if converted := kind(text):
@@ -67,6 +68,7 @@ def _rate_keyword(given: dict[str, Any]) -> dict[str, RateLimit | None]:
         return {"rate_limit": replace(rate, burst=burst)}
     if burst is not None:
         raise click.UsageError("--burst requires a --rate other than 'none'")
+    # An omitted `rate_limit` leaves the limit as it is, and None removes it.
     return {"rate_limit": None} if given else {}
 
 

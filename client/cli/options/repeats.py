@@ -15,6 +15,7 @@ T = TypeVar("T")
 
 def check_repeats(command: click.Command, args: Sequence[str]) -> None:
     """Apply `last_value` to each single option of a command line, also those of subcommands."""
+    # The parse needs changed options, so it works on copies and leaves the real command alone.
     collecting = copy.copy(command)
     collecting.params = [copy.copy(each) for each in command.params]
     options = [each for each in collecting.params if isinstance(each, click.Option)]

@@ -58,12 +58,14 @@ def apply_retry_options(retry: Retry, retry_changes: dict[str, Any]) -> Retry:
         raise click.UsageError(
             f"several --retry-delay values require --backoff list, not --backoff {backoff}"
         )
+    # The cluster refuses `delays_ms` with another backoff, so a stored list must be cleared.
     if backoff != "list":
         fields["delays_ms"] = ()
     elif delays:
         fields["delays_ms"] = delays
     if delays and backoff != "list":
         fields["initial_ms"] = delays[0]
+    # The cluster refuses a policy whose delay is above its cap. The 0 gives `max` two arguments.
     fields.setdefault("max_ms", max(*delays, retry.max_ms, 0))
     return msgspec.structs.replace(retry, **fields)
 

@@ -171,6 +171,7 @@ def _set_interval_zone(
     """Turn --calendar and --time-zone into the `time_zone` of an interval's `options`."""
     if options.pop("calendar", False) or "months" in options:
         options["time_zone"] = zone or (None if "months" in options else "UTC")
+    # With exclusions, the zone may be meant only for them, so the interval then needs --calendar.
     elif zone and not {"exclude_dates", "exclude_windows"} & {*given}:
         if is_days or options:
             options["time_zone"] = zone
@@ -189,6 +190,7 @@ def _with_exclusions(common: dict[str, Any], zone: str | None) -> dict[str, Any]
 def _combine(rules: list[EveryRule | CronRule | AtRule], common: dict[str, Any]) -> Schedule:
     """Return the simplest schedule for the rules, with the options of recurring schedules."""
     match rules:
+        # A one-time job has no options of a recurring one. With any of them, it becomes a union.
         case [AtRule(times=[time])] if not common:
             return At(time)
         case [EveryRule(interval_ms=interval_ms, anchor=anchor)]:
@@ -264,6 +266,7 @@ def _edit(given: dict[str, Any]) -> ScheduleEdit:
     partial = {*Recurring.__struct_fields__, *exclusions}
     if exclusions:
         partial.add("time_zone")  # it is then the zone of the exclusions, not of a new schedule
+    # `_schedule` takes options out of its argument, and `omitted` still needs all of them.
     return ScheduleEdit(given, None if partial.issuperset(given) else _schedule(dict(given)))
 
 

@@ -88,6 +88,7 @@ def parse_duration(text: str) -> int:
         return 0
     if iso := _ISO.fullmatch(text.upper().replace(",", ".")):
         parts = zip(iso.groups(), _ISO_UNITS_MS, strict=True)
+        # `Fraction` is exact. With floats, rounding up could add a millisecond.
         return math.ceil(sum(Fraction(number) * unit_ms for number, unit_ms in parts if number))
     if re.fullmatch(_NUMBER, text):
         raise ValueError(f"{text!r} has no unit; write {text}s, {text}m or {text}ms")
@@ -95,6 +96,7 @@ def parse_duration(text: str) -> int:
         raise ValueError(f"{text!r}: {_CALENDAR}")
     found = _PART.findall(text)
     if found and not _PART.sub("", text):
+        # This must come before the units are put in lower case, which would make `M` minutes.
         if [unit for _, unit in found] == ["M"]:
             raise ValueError(f"{text!r} could be minutes or months; for minutes write m")
         if any(re.fullmatch("mo|months?|y|yrs?|years?", unit.lower()) for _, unit in found):
@@ -152,6 +154,7 @@ def _local_midnight_ms(text: str) -> int:
     today = date(*time.localtime(time.time_ns() // 10**9)[:3])
     named = {"today": today, "yesterday": today - timedelta(days=1)}
     day = named.get(text) or date.fromisoformat(text)
+    # `mktime` finds the day's own UTC offset, which may differ from today's.
     return max(int(time.mktime(day.timetuple())) * 1_000, 0)
 
 

@@ -80,6 +80,7 @@ def read_crontab(source: str, text: str, *, system: bool | None) -> Crontab:
             reader.read(number, line, is_joined)
         except ValueError as error:
             problems.append(f"{source}:{number}: {error}")
+    # The user column is judged from all lines together, so a file with invalid lines is not judged.
     if problems := problems or reader.check_user_column():
         raise InvalidFile(problems)
     return reader.crontab
@@ -88,6 +89,7 @@ def read_crontab(source: str, text: str, *, system: bool | None) -> Crontab:
 def _lines(text: str) -> list[tuple[int, str, bool]]:
     """Number the lines. One that is invalid alone continues a line that ends in a backslash."""
     lines: list[tuple[int, str, bool]] = []
+    # Cron ends a line only at "\n". `splitlines` would also split a command at other characters.
     for number, whole in enumerate(text.split("\n"), start=1):
         line = whole.lstrip(_BLANKS)
         start, previous, _ = lines[-1] if lines else (0, "", False)
@@ -111,6 +113,7 @@ def split_command(text: str) -> tuple[str, str]:
     stdin = re.sub(r"\\?%", lambda sign: "\n" if sign[0] == "%" else "%", found[2])
     trimmed = command.rstrip(_BLANKS)
     return (
+        # A blank after a backslash is escaped for the shell, so it belongs to the command.
         command if trimmed.endswith("\\") else trimmed,
         stdin if stdin.endswith("\n") or not stdin else stdin + "\n",
     )
@@ -193,8 +196,11 @@ class _Reader:
             raise ValueError("there are more than five time fields; a crontab has no seconds")
         rest = rest.removeprefix(_OPTIONS.findall(rest)[0])
         if self._system is None:
+            # A user name that is read as a command would fail in every run, so the
+            # words are judged later.
             self._first_words.append((self._line, rest.split()[0], _begins_with_user(rest)))
         text, stdin = self._read_command(rest)
+        # The variables are copied, because a later line must not change this job's.
         command = Command(text, user, dict(self._env), stdin)
         times = translate(expression, command.command)
         for warning in times.warnings:
@@ -207,12 +213,15 @@ class _Reader:
             jitter_ms=self._jitter_ms,
             command=command,
         )
+        # A line without a job is kept too: it still shows that this file is the one
+        # imported before.
         (self.crontab.entries if times.expression else self.crontab.left_out).append(entry)
         if times.is_dropped:
             self.crontab.dropped.append(self._line)
 
     def _read_command(self, text: str) -> tuple[str, str]:
         command, stdin = split_command(text)
+        # Quoted text and comments are blanked out, so a quote that remains was cut off by the %.
         code = _QUOTED_OR_COMMENT.sub("_", command)
         is_cut = re.search(r"""['"`]|\$\([^)]*\Z|\+_?\Z""", code) or _URL_END.search(command)
         if stdin and is_cut:
@@ -316,4 +325,6 @@ def _begins_with_user(text: str) -> Likelihood:
 
 def _is_program(word: str) -> bool:
     search = os.pathsep.join([_SYSTEM_PATH, *os.get_exec_path()])
+    # `which` finds programs on this machine only, so `_PROGRAMS` names those that
+    # workers often have.
     return bool(_PROGRAMS.fullmatch(word) or ("\0" not in word and shutil.which(word, path=search)))

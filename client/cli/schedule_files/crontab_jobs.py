@@ -52,6 +52,8 @@ def declare(
         by_name[_name(how, entry.command)].append(entry)
     previous: defaultdict[str, list[messages.ScheduleView]] = defaultdict(list)
     for view in existing:
+        # The pattern removes the number of a repeated command, which leaves the
+        # name that `_name` gives.
         if numbered := re.fullmatch(r"(.*-[0-9a-f]{10})(?:-[0-9]+)?", view.name or ""):
             previous[numbered[1]].append(view)
     names: dict[int, str] = {}
@@ -88,6 +90,7 @@ def _name(how: Import, command: Command) -> str:
     parts = (how.name, how.queue, command.user, command.command, command.stdin.rstrip())
     identity = "\0".join(parts)
     digest = hashlib.sha256(identity.encode()).hexdigest()[:10]
+    # The readable part names the real program, not a `cd … &&` or a variable before it.
     words = _PREAMBLE.sub("", command.command, count=1).split()
     program = slug(words[0].rpartition("/")[2]) if words else ""
     return f"{f'{how.queue}.{program}'[:_MAX_READABLE]}-{digest}"
@@ -99,6 +102,7 @@ def _number(
     """Name the lines that have the same command. Each keeps the most similar earlier job."""
     free = list(previous)
     names = {}
+    # All exact matches come first, so that an edited line cannot take the job of an unchanged one.
     for likeness in (2, 1, 0):
         for entry in entries:
             if entry.line not in names:

@@ -25,6 +25,7 @@ _ADDRESS = re.compile(messages.MAIL_ADDRESS)
 
 def addresses(value: str) -> list[str]:
     """Return the addresses in the value of `MAILTO` or `MAILFROM`; none if any is invalid."""
+    # They are sorted, so that another order of the same recipients gives the same rule name.
     found = sorted(set(re.split(r"[,\s]+", value)) - {""})
     return found if all(map(_ADDRESS.match, found)) else []
 
@@ -32,6 +33,7 @@ def addresses(value: str) -> list[str]:
 def rule_name(owner: str, queue: str, env: Mapping[str, str]) -> str:
     """Return the name of the rule, and the tag, for a job with these variables; "" for no mail."""
     args = _arguments(env)
+    # Clusters store this name. Another formula would make the next import replace every rule.
     digest = hashlib.sha256(repr((owner, queue, args)).encode()).hexdigest()
     return f"mailto-{digest[:10]}" if args["to"] else ""
 
@@ -63,6 +65,7 @@ class MailRules:
         except TimeballError as error:
             if not (lacks_route(error) or isinstance(error, PermissionDenied)):
                 raise
+            # The jobs can be imported without their mail, so this is only a warning.
             return self._give_up(error) if self.jobs else []
         # A crontab's name is unique only in its queue, so the owner alone could match another's.
         mine = (self._owner, (self._queue,))
@@ -70,6 +73,8 @@ class MailRules:
         for name, job in self.jobs.items():
             if name not in self._existing:
                 self.changes.append(UploadChange("create", name, _describe(job)))
+            # The name covers the recipients and the sender, so only the queue of
+            # the mail can differ.
             elif self._existing[name].job.queue != job.queue:
                 self.changes.append(UploadChange("change", name, _describe(job), ["queue"]))
         for name in sorted(self._existing.keys() - self.jobs.keys()):
@@ -85,6 +90,7 @@ class MailRules:
                 else:
                     await self._put(client, change.name)
             except (PermissionDenied, Conflict) as error:
+                # The command reports `changes` as done, so those that were not made are removed.
                 del self.changes[done:]
                 return self._give_up(error)
             except TimeballError as error:
@@ -96,6 +102,7 @@ class MailRules:
     async def _put(self, client: Client, name: str) -> None:
         await client.put_notification_rule(
             name,
+            # An imported job has one attempt, so each failure makes it a dead letter.
             messages.NotificationCondition("job_died", queues=(self._queue,), tags=(name,)),
             self.jobs[name],
             send_cleared=False,

@@ -69,6 +69,7 @@ def translate(expression: str, seed: str) -> Times:
     both = "*" in (given[2][0], given[4][0])
     if (both or weekday.text == "?") and _never_occurs(day.values, month.values):
         return Times(None, [f"{expression!r} never occurs, so this line is not carried over"])
+    # The field selects no day, as with day 0, so only the weekdays decide.
     if day.values == set():
         day.text = "*"
     elif both and "*" not in (day.text[0], weekday.text[0]) and weekday.text != "?":
@@ -79,6 +80,7 @@ def translate(expression: str, seed: str) -> Times:
             return Times(None, [f"{expression!r} {reason}, so this line is not carried over"], True)
         day.text = "*"
         weekday.text = nth
+        # The rewritten expression has no step in its day field, so that warning no longer applies.
         warnings[:] = [text for text in warnings if not text.startswith(f"{_DAY.name}: */")]
     return Times(" ".join(field.text for field in fields), warnings)
 

@@ -65,6 +65,7 @@ def read_schedule_file(source: str, text: str) -> ScheduleFile:
     except _InvalidKey as error:
         line = lines.line_of(error.key.split("."))
         raise InvalidFile([f"{source}:{line}: {error.key}: {error.detail}"]) from None
+    # The key is required, but may be empty: `schedule export` writes that for mixed owners.
     if "owner" not in document:
         raise InvalidFile([f"{source}:1: {_NO_OWNER}"])
 
@@ -148,6 +149,8 @@ def _job(name: str, own: Table, defaults: Table, owner: str) -> messages.JobPut:
     table = _with_defaults(own, defaults)
     document = _workflow(table, own) if "steps" in own else _work(table, own)
     document["schedule"] = _schedule(table, own)
+    # A schedule's own owner is not held to `_OWNER`: an export writes owners such
+    # as `crontab:NAME`.
     owner = table.get("owner", owner)
     if not isinstance(owner, str) or len(owner) > messages.MAX_OWNER:
         raise _InvalidKey("owner", f"expected a string of at most {messages.MAX_OWNER} characters")
@@ -196,6 +199,8 @@ def _work(table: Table, own: Table) -> Table:
             arguments = _table(table.get("args", {}), "args")
             document["payload"] = {"task": document["task"], "args": arguments}
         case "command":
+            # A `task` from the defaults is meant for other schedules, so it is
+            # dropped without an error.
             if document.pop("task", None) and "task" in own:
                 raise _InvalidKey("task", "`command` and `task` exclude each other")
             command = _command(table)
@@ -204,6 +209,7 @@ def _work(table: Table, own: Table) -> Table:
             document |= {"payload": command.payload(), "requires": [*requires, *command.requires()]}
         case "payload":
             document["payload"] = table["payload"]
+        # An export writes these two forms for payloads that TOML cannot hold: null and bytes.
         case "payload_json":
             text = str(table["payload_json"]).encode()
             try:
@@ -368,6 +374,7 @@ def _duration(value: object, key: str) -> object:
     if isinstance(value, list):
         return [_duration(item, key) for item in value]
     try:
+        # A bare number is refused, because the keys have no `_ms` that would name its unit.
         return parse_duration(str(value))
     except ValueError as error:
         raise _InvalidKey(key, str(error)) from None

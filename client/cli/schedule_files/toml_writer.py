@@ -116,9 +116,11 @@ def _payload(payload: object, task: str) -> Table:
         return {"payload_msgpack": base64.b64encode(msgspec.msgpack.encode(payload)).decode()}
     if type(None) in kinds:
         return {"payload_json": msgspec.json.encode(payload).decode()}
+    # The reader builds exactly these two keys in this order, so only then are the bytes the same.
     if isinstance(payload, dict) and list(payload) == ["task", "args"]:
         arguments = payload["args"]
         if task and payload["task"] == task and isinstance(arguments, dict):
+            # With no payload key, the reader builds a call without arguments from the job's `task`.
             return {"task": task, "args": arguments} if arguments else {}
     return {"payload": payload}
 
@@ -150,6 +152,7 @@ def _key(key: str) -> str:
 
 def _value(value: object) -> str:
     if isinstance(value, messages.Request):
+        # TOML has no null, so a field that is None is left out.
         value = {key: item for key, item in msgspec.to_builtins(value).items() if item is not None}
     if isinstance(value, dict):
         pairs = ", ".join(f"{_key(key)} = {_value(item)}" for key, item in value.items())

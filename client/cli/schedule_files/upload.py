@@ -58,6 +58,7 @@ class InvalidFile(click.ClickException):
     """A file cannot be applied. Each problem begins with the file and the line."""
 
     def __init__(self, problems: Sequence[str]) -> None:
+        # A mistake in `[defaults]` is reported by every schedule, so repeats are removed.
         lines = [printable(problem) for problem in dict.fromkeys(problems)]
         if len(lines) > _MAX_SHOWN:
             lines[_MAX_SHOWN:] = [f"and {len(lines) - _MAX_SHOWN:,} more problems"]
@@ -111,6 +112,7 @@ class Upload:
             raise InvalidFile(problems)
         with suppress(TimeballError):  # an older cluster, or a key that may not read
             await self._warn_of_misspelled_tasks()
+        # This lists the removals, and shows before any write whether the cluster refuses the prune.
         async for _ in self._prune(dry_run=True):
             pass
 
@@ -151,6 +153,7 @@ class Upload:
         failure = ""
         try:
             for batch in _batches(writes):
+                # The cluster refuses a job that is no longer at the version that the check saw.
                 versions = {each.name: self.changes[each.name].version for each in batch}
                 response = await self._send(batch, versions=versions)
                 for declared, result in zip(batch, response.results, strict=True):
@@ -162,6 +165,7 @@ class Upload:
                         self._record(declared.name, result)
                 done += len(batch)
                 progress("applied", done, total)
+            # The prune comes last, so that a refused put removes nothing.
             if removals:
                 async for count in self._prune(dry_run=False):
                     done += count

@@ -67,6 +67,7 @@ class _Live:
     async def run(self) -> None:
         clock = asyncio.get_running_loop().time
         quit_requested = asyncio.Event()
+        # The first read precedes the alternate screen, so that its error is printed as usual.
         self._overview = await read_overview(self._client)
         self._read_s = clock()
         reading = asyncio.create_task(self._read_forever())
@@ -85,6 +86,8 @@ class _Live:
         finally:
             reading.cancel()
             with suppress(asyncio.CancelledError):
+                # If the reading has failed, this raises its error, now that the
+                # terminal is restored.
                 await reading
 
     async def _read_forever(self) -> None:
@@ -93,6 +96,7 @@ class _Live:
             try:
                 self._overview = await read_overview(self._client)
             except ACCESS_ERRORS:
+                # Unlike an outage, a refused key does not pass by itself, so it ends the command.
                 raise
             except TimeballError as error:
                 self._error = f": {format_error(error)}"
@@ -142,6 +146,7 @@ class _Terminal:
         if lines != self._drawn:
             self._drawn = lines
             rows = "\n".join(f"\x1b[2K{_styled(line)}" for line in lines)
+            # On a full screen, another newline would scroll the first line away.
             below = "\n\x1b[J" if len(lines) < shutil.get_terminal_size().lines else ""
             _write(f"\x1b[H{rows}{below}")
 
@@ -158,6 +163,7 @@ class _Terminal:
         if self._modes is not None:
             import termios
 
+            # TCSAFLUSH discards unread keys, which would otherwise go to the shell.
             termios.tcsetattr(0, termios.TCSAFLUSH, self._modes)
 
     def _suspend(self) -> None:
@@ -168,12 +174,14 @@ class _Terminal:
 
     def _read_key(self) -> None:
         keys = os.read(0, 64)
+        # An empty read means that the terminal has closed, and the reader would fire for ever.
         if not keys or b"q" in keys.lower():
             self._on_quit()
 
 
 def _styled(line: Line) -> str:
     encoding = sys.stdout.encoding or "ascii"
+    # The terminal's encoding may lack the bars of the charts, or letters of a name.
     text = line.text.encode(encoding, "replace").decode(encoding)
     if os.environ.get("NO_COLOR") or not (line.colour or line.bold):
         return text

@@ -48,6 +48,7 @@ async def read_overview(client: Client) -> Overview:
     async def part(name: str, reading: Awaitable[T]) -> T | None:
         try:
             return await reading
+        # These requests name no object, so a 404 can only mean an unknown route.
         except NotFound:
             errors[name] = "a node runs an older release; upgrade all nodes"
         except TimeballError as error:

@@ -74,6 +74,8 @@ def _stack(sections: list[list[Line]], height: int | None) -> list[Line]:
 
 def _attention(overview: Overview) -> list[Line]:
     lines = [Line(f"! Cannot read {k}: {v}", "yellow") for k, v in overview.errors.items()]
+    # Without the cluster's findings, as from an older node, its view still shows
+    # the worst problems.
     if overview.attention is None:
         return [Line(f"! {text}", "red") for text in health.problems(overview.cluster)] + lines
     findings = overview.attention.findings
@@ -161,6 +163,7 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[object]], width: int
     named = [(clip(str(name), max(width // 3, 8)), *rest) for name, *rest in rows]
     heading, *lines = output.table(headings, named, width=width).split("\n")
     partial = f"Only {MAX_ROWS} {headings[0]}s were read; there may be more."
+    # The note precedes the table, because `_stack` shortens a section from its end.
     notes = [Line(partial, "yellow")] if len(rows) >= MAX_ROWS else []
     return [*notes, Line(heading, bold=True), *map(Line, lines)]
 

@@ -58,6 +58,7 @@ def uses_of(
 class AcquireCall(DurableCall):
     """`acquire`. `wrap` makes its result."""
 
+    # The cluster stores an acquisition as a sleep that ends when its limits allow it.
     kind = "sleep"
     takes_limits = True
 
@@ -99,6 +100,8 @@ class Acquisitions:
         self._table = table
         self._share = partial(_Share, context, decision, table, waits)
         stored = table.delivered
+        # A cancellation counts as a step: it shows that the run has gone on after
+        # the call before it.
         steps = (x for x in reversed(stored) if not is_internal(x) or x.startswith(CANCELLED))
         self._last = next(steps, "")
         self._cancelled = {y for x in stored if x.startswith(CANCELLED) for y in stored[x].value}
@@ -147,6 +150,8 @@ class Acquisitions:
         if stored[call.name].status != "done":  # it was given up, or its job was cancelled
             return None
         renewal = call.renewal()
+        # An acquisition records the token of the lease that has paid. A renewal is
+        # the later payment.
         paid = (stored.get(renewal.name) or stored[call.name]).acquisition
         if paid is None or paid.token == self._context.token:
             return None
@@ -171,6 +176,7 @@ class Acquisitions:
         self, name: str, until: timedelta | datetime, key: object, blocking: bool
     ) -> None:
         if self._is_replaying() or (isinstance(until, timedelta) and until <= timedelta()):
+            # A replay would otherwise extend the hold each time that the run resumes.
             return
         context = self._context
         hold = partial(context.sync_client.hold_limit, name, until, key=key)
@@ -188,6 +194,8 @@ class Acquisitions:
         """Whether an earlier run has come past this place, and so has held the limit."""
         if INSIDE.get() is not None or not self._table.unmade_calls():
             return False
+        # A call that this lease has stored shows that the run is past its replay, although some
+        # stored calls were left out.
         stored_calls = sum(not is_internal(name) for name in list(self._table.stored))
         return stored_calls <= len(self._table.delivered_calls)
 
@@ -250,6 +258,7 @@ class _Share:
             if stored is None or stored.status != "done" or (paid := stored.acquisition) is None:
                 continue
             real = [replace(x, cost=costs.get((x.name, x.key), x.cost)) for x in paid.limits]
+            # Without places to free or a cost to correct, settling would only cost a write.
             if not paid.settled and (paid.has_places or tuple(real) != paid.limits):
                 writes.append((call, {"limits": tuple(real), "settle": True}))
             costs = {}
@@ -258,6 +267,7 @@ class _Share:
     async def _store(self, writes: list[tuple[DurableCall, Fields]], blocking: bool) -> None:
         for call, fields in writes:
             self._decision.raise_if_stopped(blocking)
+            # The run must not suspend while this write is on its way.
             self._waits.add_in_flight(1)
             try:
                 await self._table.write(call, fields, blocking)

@@ -236,15 +236,19 @@ class CallRunner:
         """Return the outcome of an admitted call, or raise its error."""
         self.receives.check_stored(call)
         finish = self._finish([call], blocking)
+        # Only a transaction that may really run can leave its commit in doubt.
         if isinstance(call, TransactionCall) and self._may_run(call):
             finish = self.transactions.guard(call, finish, blocking)
         await finish
         self.agent_runs.note_outcome(call.name)
         self.receives.note_outcome(call)
+        # A request of the wrong type is rejected to its sender, and the call takes
+        # the next message.
         while isinstance(call, RequestCall) and call.queue_rejection(self._table):
             if not call.is_rejected(self._table):  # a write would hold a replay back in a race
                 await self._store_facts(call.name, blocking)
             await self._finish([call := call.next_message()], blocking)
+        # A cancelled run must not wait for a limit before it cleans up.
         if not self.cleanup.is_due and (renewal := self.acquisitions.renewal_if_last(call)):
             await self._finish([renewal], blocking, then=_go_on)
         self._table.streams.note_outcome(call)
@@ -275,6 +279,7 @@ class CallRunner:
         is_new = False
         while True:
             calls = [past_rejections(call, self._table) for call in calls]
+            # The winner is stored, because in a replay several of the waits may have ended.
             if winner := next((call for call in calls if _winner_marker(call) in stored), None):
                 break
             is_new = True
@@ -341,6 +346,8 @@ class CallRunner:
                     self.handled_errors.check()
                     self.differences.note_new(calls, self.agent_runs.is_only)
                 await self._settle_or_raise(calls, task, may_stay=then is None)
+                # A time limit or a timer may have run out during the wait, so both
+                # are checked again.
                 await self.time_limits.raise_if_late(calls, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):
                     await self._waits.until_interrupted(calls, task)
@@ -355,6 +362,7 @@ class CallRunner:
                 with self._waits.sequencer.paused():
                     await then(calls, blocking)
         except BaseException as error:
+            # A suspension or a stop is no outcome of the call, so a replay must not repeat it.
             if not (self._decision.is_made or is_cancelled):
                 for call in calls:
                     self._note_unfinished(call, error, task)
@@ -370,6 +378,7 @@ class CallRunner:
         interruptions = self._interruptions
         for call in calls:
             stored = self._table.stored.get(call.name)
+            # A stored error is a value, whatever the kind of the call that has raised it.
             if stored is not None and stored.kind != call.kind and not _is_error(stored):
                 self._decision.fail(call.mismatch(f"it is a {stored.kind!r}, not a {call.kind!r}"))
             if task is not None:
@@ -460,6 +469,8 @@ class CallRunner:
         called_s = self._writer.clock()
         may_stay = may_stay and not blocking and call.name not in table.stored
         self.raised.note_call(branch)
+        # A call in flight keeps the run from suspending while its function runs or
+        # its write is sent.
         self._waits.add_in_flight(1)
         try:
             if task is not None:
@@ -474,6 +485,8 @@ class CallRunner:
                 timers = self._interruptions.timers_around(call.name, task)
                 self._interruptions.queue_deadlines(timers)
             self._decision.raise_if_stopped(blocking)
+            # Facts about earlier calls are stored first, so that a replay never has
+            # this one without them.
             await self._waits.store_facts(call.name, blocking)
             for each in calls:
                 if each.name not in table.stored:
@@ -565,4 +578,5 @@ def _winner_marker(call: DurableCall) -> str:
 
 
 def _is_error(stored: Checkpoint) -> bool:
+    # A message may hold any value, also one that looks like a stored error.
     return stored.kind == "value" and not stored.message and is_raised(stored.value)

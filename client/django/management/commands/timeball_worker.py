@@ -101,6 +101,7 @@ def _backend(alias: str | None) -> TimeballBackend | None:
 
 def _convert(option: click.Option, value: Any, context: click.Context) -> Any:
     """Check a value from the command line, or from `call_command`."""
+    # `call_command` passes a keyword's value as it is, without argparse's list around it.
     if option.multiple and not isinstance(value, list | tuple):
         value = [value]
     elif not option.multiple and isinstance(value, list):

@@ -7,6 +7,8 @@ class Migration(migrations.Migration):
     """The first version of the tables."""
 
     initial = True
+    # Writers and relays use these tables by plain SQL, so the names must match those in
+    # `client/outbox/table.py`.
     operations = (
         migrations.CreateModel(
             name="Row",
