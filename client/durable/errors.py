@@ -19,6 +19,8 @@ from timeball.client.handlers.read_log import KEEP_IT
 from timeball.client.messages import ChildError
 
 
+# A group of errors is final if all its members are `FailsEveryRun`. For any other `NonRetryable`,
+# one member is enough.
 class CheckpointError(FailsEveryRun):
     """A durable call is misused, exceeds a limit, or has a value that cannot be stored.
 
@@ -35,6 +37,7 @@ class CheckpointTypeError(CheckpointError, TypeError):
     """A durable call has a type that cannot be stored, which no retry would change."""
 
 
+# A `RetriedAnyway` is retried even if the task's `retry_on` does not list it.
 class CheckpointMismatch(RetriedAnyway):
     """A checkpoint does not fit the code, as after a change of a type or of a loop's items.
 

@@ -127,6 +127,7 @@ def delete(cli: CliContext, /, name: str, yes: bool) -> None:
 
 
 def _state(view: LimitView) -> str:
+    # Jobs may name a limit that does not exist. They wait, so it still has a view.
     if not view.exists:
         return "undeclared"
     held = view.held_until_at and f"held until {view.held_until_at}"

@@ -34,6 +34,7 @@ def resume(cli: CliContext, execution_id: str) -> None:
 
 def _show(cli: CliContext, response: PauseChanged, changed: str, unchanged: str) -> None:
     subject = f"execution {response.execution_id}"
+    # The API reports this as a status, but a script must learn that nothing was changed.
     if response.status == "finished":
         raise click.ClickException(f"{subject} has ended, or is cancelled")
     outcome = changed if response.status == "changed" else unchanged

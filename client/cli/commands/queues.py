@@ -29,6 +29,7 @@ def queue() -> None:
 @with_reading_client
 def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
     """List queues by name."""
+    # Only the leader knows some of the counts, so a node that reaches it is preferred.
     cli.show(cli.collect_current(Client.queues, limit, **read_options), _table)
 
 
@@ -162,6 +163,7 @@ def _format_details(view: QueueDetails) -> str:
     return output.key_values(
         ("queue", view.name),
         ("state", queue_state(view)),
+        # An older node sends only the single `wait_reason`.
         *(("why jobs wait", one.advice) for one in view.wait_reasons or [view.wait_reason] if one),
         ("max concurrency", view.max_concurrency),
         ("max concurrency per key", view.max_concurrency_per_key),

@@ -39,6 +39,7 @@ def list_tasks(cli: CliContext, /, limit: int, **filters: Any) -> None:
 @with_reading_client
 def show(cli: CliContext, /, name: str, **filters: Any) -> None:
     """Show a task's options, and the JSON Schema of its arguments."""
+    # Several queues may have a task of this name, so the result is a list.
     if not (found := cli.collect(Client.tasks, 100, task=name, **filters)):
         raise click.ClickException(f"no task {name!r} is declared; see `timeball task list`")
     cli.show(found, lambda _: msgspec.json.format(msgspec.json.encode(found)).decode())
@@ -56,6 +57,7 @@ def show(cli: CliContext, /, name: str, **filters: Any) -> None:
 @with_client
 def enqueue(cli: CliContext, /, name: str, args: str, delay_ms: int | None, **given: Any) -> None:
     """Create a job of a task, with the options in the task's code."""
+    # An option that is left out keeps the value that the task's code declares.
     options = only_given({**given, "schedule": None if delay_ms is None else After(delay_ms)})
     values = read_json(args, "--args")
     cli.run(lambda client: client.enqueue_task(name, values, **options), format_created)

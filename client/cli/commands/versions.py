@@ -67,6 +67,7 @@ def _show_state(cli: CliContext, response: VersionState) -> None:
 @output.table_of(optional=("queues", "workers"))
 def _table(view: VersionView) -> output.Row:
     state = "draining" if view.draining else "active"
+    # `stuck` counts the runs in queues where the version has no current worker.
     if view.stuck:
         state += f", {sum(view.stuck.values()):,} without a worker"
     elif view.draining and not view.runs:

@@ -19,6 +19,7 @@ def workers() -> None:
     """List workers, and quiet, resume or terminate them by name."""
 
 
+# The list is only in the leader's memory, so this command has no --consistency.
 @workers.command("list")
 @option("--queue", "Only workers of this queue.")
 @limit_option(1_000, "rows")

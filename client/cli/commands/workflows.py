@@ -228,6 +228,7 @@ def _timeline(view: WorkflowView, spans: dict[str, _Span]) -> str:
 
 
 def _state(step: StepView) -> str:
+    # The API has no state for a suspended step. It says so in the `reason`.
     return step.reason if step.reason in ("suspended", "paused") else step.state
 
 

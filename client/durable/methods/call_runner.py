@@ -267,6 +267,7 @@ class CallRunner:
                 self._decision.fail(error)
             mismatch = error  # the sender's mistake, which the task may handle
         await self.errors.raise_unless_skipped(call, mismatch, blocking)
+        # An operator has asked to skip the message that does not fit.
         return await self.perform(call.next_message(), blocking)
 
     def _may_run(self, call: DurableCall) -> bool:
@@ -527,6 +528,7 @@ class CallRunner:
                 if blocking:
                     await storing
                 else:
+                    # This task is being cancelled, so the write gets a task of its own.
                     self._waits.record(storing)
             raise
         except NoRoom as refusal:
@@ -546,6 +548,7 @@ class CallRunner:
             return False
         table = self._table
         handover = self._writer.handover_of(self._context.token)
+        # With `is_short`, the cluster has asked for a suspension before the next function runs.
         is_asked = call.kind == "value" and table.stored and (table.is_short or handover)
         if not (is_asked or handover == "paused"):
             return False
