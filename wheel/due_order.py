@@ -29,6 +29,7 @@ class DueEntry:
     def __init__(self, due_ms: int, sequence: int, number: int, value: Any, owner: Any) -> None:
         self.due_ms: Final = due_ms
         self.sequence: Final = sequence
+        # Owners make this unique among live entries, so that ties keep the order of arrival.
         self.number: Final = number
         self.value = value
         self.owner = owner
@@ -83,6 +84,8 @@ class DueOrder:
             heappush(self._heap, (entry.due_ms, entry.sequence, entry.number, entry))
             return True
         in_order.append(entry)
+        # `note_stale` may have dropped the end of the list, so an appended entry may precede those
+        # in the heap.
         return self.size == 1 or self._heap is not None
 
     def first(self) -> DueEntry:
@@ -106,6 +109,7 @@ class DueOrder:
         self.size -= 1
         heap = self._heap
         stored = len(self._sorted) if heap is None else len(self._sorted) + len(heap)
+        # A rebuild then follows at least as many removals as it keeps entries, so each costs O(1).
         if stored > 2 * self.size + _STALE_ENTRIES_ALLOWED:
             self._sorted = [one for one in self._sorted[self._start :] if one.owner is not None]
             self._start = 0

@@ -244,6 +244,7 @@ class FairQueue(Generic[T]):
                 level = self._choose_round(level, views[level], views[level - 1])
                 count = 1
             if turns is not None:
+                # A run of several items would skip the turns in between, so they go one by one.
                 turn = views[level].turns.first()
                 turns.append((turn.due_ms, turn.sequence, turn.number))
                 count = 1
@@ -269,6 +270,7 @@ class FairQueue(Generic[T]):
             left -= run
             if level % 2 == 0:
                 self._keyless_taken[priority] += run
+            # A holder has no turn once its last item is gone.
             if len(holders) > 1 or holder.turn is not None:
                 rotation.move_turns(holders, self._clock.end(), self._keyless_taken[priority])
 
@@ -291,6 +293,7 @@ class FairQueue(Generic[T]):
         if key_goes:
             without_key.passes += 1
             return level
+        # While the share lasts, keyless items may go in a row, so the key earns no pass.
         if not has_share:
             with_key.passes += 1
         return level - 1
@@ -304,12 +307,14 @@ class FairQueue(Generic[T]):
             return False
         if tasks is None or "" in by_task:
             return True
+        # Either side may have a thousand tasks, so the shorter one is iterated.
         if len(by_task) <= len(tasks):
             return not tasks.isdisjoint(by_task)
         return not by_task.keys().isdisjoint(tasks)
 
     def has(self, offered: frozenset[str], tasks: Tasks = None) -> bool:
         """Whether a claim with these tags and tasks can take any item."""
+        # This builds no reader, so asking about many waiting claims evicts none of the few kept.
         if self.holds((), tasks):
             return True
         if offered and self._needs:
@@ -360,6 +365,8 @@ class FairQueue(Generic[T]):
         if needs is None:
             needs = by_task[task] = _Needs(requires, task)
             if requires or task:
+                # The leader looks for a waiting claim for each arrival. Any claim can take an item
+                # without tags and task, so that needs no search.
                 self._arrivals[requires] = None
         shelf = needs.shelves.get(level)
         if shelf is not None:
@@ -401,6 +408,7 @@ class FairQueue(Generic[T]):
         offered = self.tag_sets.relevant(offered)
         reader = self._readers.get((offered, tasks))
         if reader is None:
+            # Readers are few, because each push and take updates all that can take the item.
             if len(self._readers) == _MAX_READERS:
                 self._drop_reader(min(self._readers.values(), key=_last_used))
             reader = self._readers[offered, tasks] = self._new_reader(offered, tasks)
@@ -412,6 +420,7 @@ class FairQueue(Generic[T]):
         reader = _Reader(offered, tasks)
         by_level: dict[int, list[Shelf]] = {}
         for requires in self.tag_sets.satisfied_by(offered):
+            # The leader limits the lookups per log entry, so building a view must count too.
             self.tag_sets.lookups += len(self._needs[requires])
             for needs in self._needs[requires].values():
                 if reader.can_take(needs):

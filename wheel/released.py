@@ -30,6 +30,8 @@ _MAX_IDLE_SETS: Final = 64
 def partition_of(key: str | bytes | int, partitions: int) -> int:
     """Return the partition, 0 to `partitions` - 1, of a key: the CRC-32 of its text."""
     assert partitions >= 1
+    # Python's `hash` of a string differs between processes, and a key must keep its partition.
+    # "surrogatepass" accepts strings that are not valid Unicode.
     data = key if isinstance(key, bytes) else str(key).encode("utf-8", "surrogatepass")
     return crc32(data) % partitions
 
@@ -38,6 +40,7 @@ def partition_of_numbers(first: int, second: int, partitions: int) -> int:
     """Return the partition, 0 to `partitions` - 1, of two numbers, by multiplicative hashing."""
     assert partitions >= 1
     spread = (first & _62_BITS) * _GOLDEN_RATIO + (second & _62_BITS) * _SILVER_RATIO
+    # The low bits of a product depend only on the low bits of the input, so they are left out.
     return (spread >> 32 & _32_BITS) * partitions >> 32
 
 
@@ -127,6 +130,8 @@ def _next_lane(
         for queue in queues:
             occupied |= queue.occupied(priority)
         if occupied:
+            # The shifts clear the partitions before the cursor. If none is left, the round starts
+            # over.
             remaining = occupied >> cursors[priority] << cursors[priority] or occupied
             partition = (remaining & -remaining).bit_length() - 1  # the lowest bit
             heads = [(x.lane_head(priority, partition), number) for number, x in enumerate(queues)]
@@ -226,6 +231,8 @@ class TaskQueues(Generic[T]):
 
     def _cursors_of(self, tasks: Tasks) -> list[int]:
         if tasks not in self._cursors and len(self._cursors) >= _MAX_ROUND_ROBINS:
+            # Callers choose the sets of tasks, so their number is bounded. A lost position only
+            # restarts that round.
             del self._cursors[next(iter(self._cursors))]
         return self._cursors.setdefault(tasks, [0] * PRIORITIES)
 
@@ -264,6 +271,7 @@ class ReadySets(Generic[T]):
             self._sets[requires] = self._idle.pop(requires, TaskQueues(self._partitions))
             self._tag_sets.add(requires)
         queue = self._sets[requires].of(task)
+        # Any claim can take an item without tags and task, so a caller need not search for one.
         if not queue and (requires or task):
             self._arrivals[requires] = None
         return queue
@@ -346,6 +354,7 @@ class ReadySets(Generic[T]):
         return found
 
     def _retire_if_empty(self, requires: SortedTags) -> None:
+        # The set without tags stays. Others leave the trie, so that searches do not visit them.
         if requires and not self._sets[requires].has(None):
             self._idle[requires] = self._sets.pop(requires)
             self._arrivals.pop(requires, None)

@@ -137,6 +137,7 @@ class Rotation:
 
     def clear(self) -> None:
         """Break the reference cycles of the turns and shelves. It cannot be used afterwards."""
+        # Compiled entries are hidden from the garbage collector, so their cycles would leak.
         holders = list(self._sole.values())
         for spread in self._spread.values():
             holders += spread.values()
@@ -174,6 +175,7 @@ class Rotation:
         partition.shelf.size -= 1
         for view in partition.shelf.views:
             view.size -= 1
+        # A partition that loses its last item is dropped whole, so its count needs no update.
         if partition.items.size > 1:
             partition.items.note_stale()
             return
@@ -200,6 +202,7 @@ class Rotation:
     ) -> None:
         """Give a key that was served a new turn, in those of its `holders_in` that are left."""
         if len(holders) > 1:
+            # The holder that gave up its last item has lost its turn, and must not get a new one.
             holders = self._tie([one for one in holders if one.turn is not None])
         for holder in holders:
             _set_turn(holder, position, keyless_taken)
@@ -272,6 +275,7 @@ class Rotation:
             self._end_turn(bundle)
             del shelf.holders[bundle.key]
         if not shelf.holders:
+            # During `_index_bundle_shelves`, another shelf may be filed under the same views.
             if self._bundle_shelves.get(shelf.views) is shelf:
                 del self._bundle_shelves[shelf.views]
             detach_shelf(shelf)
@@ -296,6 +300,8 @@ class Rotation:
         for shelf in shelves:
             attach_shelf(shelf, view)
         for shelf in list(self._bundle_shelves.values()):
+            # A bundle gives the first item of any partition, so a view must have all of them or
+            # none.
             included = [one in view.shelves for one in shelf.tied]
             if all(included):
                 attach_shelf(shelf, view)
@@ -323,6 +329,7 @@ class Rotation:
 
 def attach_shelf(shelf: Shelf, view: ShelfView) -> None:
     """Add a shelf to a view."""
+    # Views are added in the same order everywhere, so equal sets of views are equal tuples.
     shelf.views = (*shelf.views, view)
     view.shelves[shelf] = None
     view.size += shelf.size

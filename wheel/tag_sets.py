@@ -41,12 +41,15 @@ class TagSets:
 
     def relevant(self, offered: frozenset[str]) -> frozenset[str]:
         """Return those of the offered tags that some set has."""
+        # Workers may offer tags of their own, such as a host name. Without the unused ones, they
+        # share one reader of the ready queue, and searches are shorter.
         if not offered or not self._tags:
             return NOTHING
         return frozenset([tag for tag in offered if tag in self._tags])
 
     def satisfied_by(self, offered: frozenset[str]) -> Iterator[SortedTags]:
         """Yield the sets whose tags are all offered."""
+        # The empty set has no prefix in the trie, and every offer satisfies it.
         if () in self._sets:
             yield ()
         tags = sorted(self.relevant(offered))
@@ -58,6 +61,8 @@ class TagSets:
                 longer = (*prefix, tags[position])
                 below = self._prefixes.get(longer, 0)
                 if longer in self._sets:
+                    # A set counts as its own prefix. The search descends only if a longer one
+                    # shares it.
                     below -= 1
                     yield longer
                 if below:
@@ -71,4 +76,5 @@ class TagSets:
                 del self._prefixes[prefix]
             self._tags[tag] = self._tags.get(tag, 0) + change
             if not self._tags[tag]:
+                # `relevant` tests membership, so a count of 0 must not stay.
                 del self._tags[tag]

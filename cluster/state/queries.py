@@ -47,6 +47,7 @@ QueuePredicate = Callable[[str], bool]
 
 def is_visible(job: Job, visible: QueuePredicate) -> bool:
     """Whether the caller may see a job's queue, and the queues of its steps."""
+    # Such a job contains its steps' definitions, and triggering it creates jobs in their queues.
     workflow = job.options.workflow
     return visible(job.queue) and (workflow is None or all(map(visible, workflow.queues)))
 
@@ -110,6 +111,7 @@ ALL_DEAD: Final = DeadFilter()
 
 def ran_with(execution: Execution, queue: str | None, task: str | None, tag: str | None) -> bool:
     """Return whether an execution's definition matches. None matches anything."""
+    # A schedule may have been edited or moved since, so its job's current values would not do.
     options = options_of(execution)
     return (
         (queue is None or queue == queue_of(execution))
@@ -257,6 +259,7 @@ class StateReader:
     @property
     def has_staged_letter(self) -> bool:
         """Whether parts of a dead letter's record wait for the operation that uses them."""
+        # The leader discards staged parts by staging an empty one, which must not count.
         return any(self._store.staged_letter)
 
     @property
@@ -318,6 +321,7 @@ class StateReader:
     def oldest_finished(self, limit: int) -> list[Execution]:
         """Return the oldest dead executions and the oldest other finished ones, `limit` of each."""
         store = self._store
+        # The archive holds on to these while it has a gap, because retention deletes them next.
         finished = [one for one in islice(store.finished, limit) if isinstance(one, Execution)]
         return [*islice(store.dead, limit), *finished]
 
@@ -401,6 +405,7 @@ class StateReader:
         """
         items: list[Execution] = []
         for job in self._store.jobs.oldest_first(after[0]):
+            # A bulk action passes its own id, so that it spares the jobs created after its start.
             if job.id >= before_job:
                 break
             executions = job.executions
@@ -451,6 +456,8 @@ class StateReader:
 
     def finished_executions(self) -> Iterator[Execution]:
         """Iterate over the finished executions, dead ones included, unaffected by later changes."""
+        # A search yields to the event loop as it reads. The iterator of `finished` is unaffected by
+        # later entries, but `dead` must be copied.
         return _executions_among(chain(list(self._store.dead), iter(self._store.finished)))
 
 
@@ -467,6 +474,7 @@ def _page(found: Iterable[tuple[R, C, bool]], limit: int) -> Page[R, C]:
     for looked_at, (record, place, wanted) in enumerate(found):
         if len(items) == limit or looked_at == MAX_SCANNED:
             return Page(items, cursor)
+        # The cursor passes records that do not match too, or a rare filter would never advance.
         cursor = place
         if wanted:
             items.append(record)

@@ -243,6 +243,7 @@ class Store:
         self.no_longer_finished: list[Execution] = []
         """Those that retention has yet to take out of `finished`; see `durable.overdue`."""
         self.ended_workflows: list[Workflow] = []
+        # The archive writes its rows after the entry, when the job has forgotten these details.
         self.deleted_runs: dict[Execution, RunDetails] = {}
         self.events = EventBatch()
         self._next_job = 0
@@ -252,6 +253,7 @@ class Store:
     def begin_entry(self, index: int, log_time_ms: int) -> None:
         """Start applying the entry at `index`. Log time never decreases here."""
         self.applied_index = index
+        # A new leader's clock may be behind that of the previous one.
         self.log_time_ms = max(self.log_time_ms, log_time_ms)
         self.touched = []
         self.reconfigured = []
@@ -263,6 +265,7 @@ class Store:
         self.limits.changed.clear()
         self.recurring.defined.clear()
         self.events = EventBatch()
+        # Numbers derive from the index, so they rise with the log and need no stored counter.
         self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
         self._next_occurrence = self._next_job
 
@@ -275,6 +278,7 @@ class Store:
         counts.jobs += 1
         if job.options is not NO_OPTIONS:
             counts.count_options(job.options, 1)
+        # All jobs of a queue then share one string, in place of a decoded copy each.
         job.queue = counts.name
         self.jobs.add(job)
         self.plan(job)
@@ -344,6 +348,8 @@ class Store:
             self.index_round(job)
             self.recurring.remove(job)
             self.touched.append(job)
+            # Retention deletes a job with its last execution, so one without any needs its own
+            # entry.
             if not job.executions:
                 self.finished.append(EndedJob(job, self.log_time_ms))
                 self.finished_bytes += kept_bytes(job)
@@ -484,6 +490,7 @@ class Store:
 
     def share_policy(self, policy: RetryPolicy) -> RetryPolicy:
         """Intern a retry policy and return the shared instance."""
+        # These tables only save memory, so they may be dropped, and may differ between nodes.
         if len(self.policies) >= _POLICIES_SHARED:
             self.policies.clear()
         return self.policies.setdefault(policy, policy)
@@ -523,6 +530,7 @@ class Store:
     def job_to_change(self, job_id: int) -> Job | None:
         """Look up a job in `scope` whose own record is about to change."""
         job = self.jobs.get(job_id)
+        # The API has checked the queue too, but the job may have moved since.
         if self.scope and job is not None and not in_scope(self.scope)(job.queue):
             return None
         if self.dump is not None and job is not None:
@@ -553,6 +561,7 @@ class Store:
 
     def held(self, job_id: int, nominal_ms: int, token: int) -> Execution | None:
         """Look up an execution for a change, if it is currently leased under `token`."""
+        # A worker sends all three values, so the token may belong to another execution.
         execution = self.leased.get(token)
         if (
             execution is not None

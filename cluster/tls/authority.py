@@ -66,6 +66,7 @@ class Authority(NamedTuple):
         own = [ca for ca in pem.read_certificates(ca_file) if ca.public_key() == key.public_key()]
         if not own:
             raise CertificateError(f"{key_file} is not the key of any certificate in {ca_file}")
+        # A CA may have been renewed with the same key, so the bundle can have several for it.
         certificate = max(own, key=lambda ca: ca.not_valid_after_utc)
         if certificate.not_valid_after_utc <= datetime.now(UTC):
             raise CertificateError(
@@ -85,8 +86,11 @@ class Authority(NamedTuple):
         names = dict.fromkeys(map(host_name, (node.http.host, node.raft.host, *hosts, *_LOOPBACK)))
         uri = x509.UniformResourceIdentifier(node_uri(cluster, node.name))
         expiry = min(datetime.now(UTC) + timedelta(days=days), self.certificate.not_valid_after_utc)
+        # Raft peers dial each other, and each shows this certificate in both roles.
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         certificate = (
+            # A common name has at most 64 characters. The URI identifies the node, so a cut is
+            # safe.
             _builder(_name(f"{_NODE_PREFIX}{node.name}"[:64]), key.public_key(), expiry)
             .issuer_name(self.certificate.subject)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -114,6 +118,7 @@ class Authority(NamedTuple):
         paths = settings.tls_files(name)
         public = pem.certificates_pem([certificate])
         private = pem.key_pem(key)
+        # The settings may name one file for both, which must then be as private as the key.
         if paths.cert_file == paths.key_file:
             return [(paths.key_file, public + private, pem.PRIVATE_MODE)]
         return [
@@ -133,6 +138,8 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
 
 def issued_at(certificate: x509.Certificate) -> datetime:
     """Return when a certificate was issued. For another CA's, that is when it became valid."""
+    # Peers refuse a certificate from before its node's removal. Without this correction, they would
+    # also refuse one that was issued up to a day after it.
     own = certificate.subject.rfc4514_string().startswith(f"CN={_NODE_PREFIX}")
     return certificate.not_valid_before_utc + (_BACKDATED if own else timedelta())
 
@@ -142,6 +149,8 @@ def current_hosts(cert_file: Path) -> list[str]:
     try:
         return [str(host.value) for host in hosts_of(pem.read_certificates(cert_file)[0])]
     except CertificateError:
+        # A renewal calls this to keep earlier extra hosts, and must be able to replace a broken
+        # file.
         return []
 
 
@@ -153,6 +162,7 @@ def default_ca_key(ca_file: Path) -> Path:
 def certificate_files(settings: Settings, hosts: Iterable[str] = ()) -> list[File]:
     """Generate a new CA and a certificate for every node. Nothing is written."""
     authority = Authority.create()
+    # Every node needs the hosts, and an iterator would serve only the first.
     extra = list(hosts)
     ca_file = settings.tls_files(settings.nodes[0].name).ca_file
     files = [

@@ -56,6 +56,7 @@ def load_credentials(settings: Settings, name: str) -> Credentials:
     node = settings.node(name)
     cas = pem.read_certificates(files.ca_file)
     chain = pem.read_certificates(files.cert_file)
+    # These checks come before OpenSSL's, because they can name the file and the remedy.
     if pem.read_key(files.key_file).public_key() != chain[0].public_key():
         raise CertificateError(
             f"{files.key_file} is not the key of the first certificate in {files.cert_file}"
@@ -63,7 +64,10 @@ def load_credentials(settings: Settings, name: str) -> Credentials:
     _check_dates(chain[0], files)
     if mismatch := identity_mismatch(chain[0], settings.name, name, [node.raft.host]):
         raise CertificateError(f"{files.cert_file} does not belong to node {name}: {mismatch}")
+    # If no CA has issued it, the handshake below explains that. `chain` keeps `max` from failing
+    # first.
     issuers = [ca for ca in cas if any(is_issued_by(one, ca) for one in chain)] or chain
+    # OpenSSL gets the certificates that were parsed here, and does not read the file again.
     trusted = b"".join(ca.public_bytes(Encoding.DER) for ca in cas)
     try:
         credentials = Credentials(
@@ -117,6 +121,7 @@ def _with_certificate(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContex
 
 def _raft_context(protocol: int, trusted: bytes, files: TlsFiles) -> ssl.SSLContext:
     context = _context(protocol, trusted)
+    # Only Timeball's nodes connect to this port, while HTTP must also serve other clients.
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # both sides check the node's identity instead
     context.verify_mode = ssl.CERT_REQUIRED
@@ -129,6 +134,7 @@ def _handshake(client: ssl.SSLContext, server: ssl.SSLContext, host: str | None)
     to_client = ssl.MemoryBIO()
     to_server = ssl.MemoryBIO()
     ends = (
+        # A certificate lists an IPv6 address without its zone, such as "%eth0".
         client.wrap_bio(to_client, to_server, server_hostname=host and host.partition("%")[0]),
         server.wrap_bio(to_server, to_client, server_side=True),
     )

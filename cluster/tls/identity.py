@@ -21,12 +21,14 @@ HostName = x509.DNSName | x509.IPAddress
 
 def node_uri(cluster: str, node: str) -> str:
     """Return the URI that identifies a node in its certificate."""
+    # Quoting keeps a colon in a name from giving two nodes the same URI.
     return f"{_URI_PREFIX}{quote(cluster, safe='')}:{quote(node, safe='')}"
 
 
 def host_name(host: str) -> HostName:
     """Return the SAN for a DNS name or an IP address, in canonical form."""
     try:
+        # A certificate cannot hold the zone of an IPv6 address, such as "%eth0".
         return x509.IPAddress(ipaddress.ip_address(host.partition("%")[0]))
     except ValueError:
         return x509.DNSName(host.lower().removesuffix("."))
@@ -51,8 +53,11 @@ def identity_mismatch(
         if isinstance(name, x509.UniformResourceIdentifier) and name.value.startswith(_URI_PREFIX)
     ]
     expected = node_uri(cluster, node)
+    # A URI decides alone. Nodes may share a host, so falling back to the hosts would let one stolen
+    # key vote for several nodes.
     if uris:
         return None if expected in uris else f"it was issued to {uris[0]!r}, not to {expected!r}"
+    # This lets a cluster use the certificates of an existing CA, which name only hosts.
     hosts = hosts_of(certificate)
     if any(host_name(host) in hosts for host in raft_hosts):
         return None

@@ -41,6 +41,7 @@ class NodeTls:
         self.dials_tls = settings.tls.dials_tls
         self.members: Callable[[], Members] = lambda: Members(())
         """Returns the stored members. The node sets it once it has built its consensus module."""
+        # The files are read before they are loaded, so the next poll notices a change in between.
         self._loaded = self._read_files()
         try:
             self._credentials = load_credentials(settings, name)
@@ -60,6 +61,7 @@ class NodeTls:
 
     def raft_context(self, *, server_side: bool) -> ssl.SSLContext:
         """Return a mutual TLS context. The caller must also call `peer_mismatch`."""
+        # The context proves only that a trusted CA has issued the certificate, to any node.
         return self._credentials.raft_server if server_side else self._credentials.raft_client
 
     def peer_mismatch(self, certificate: bytes, peer: str) -> str | None:
@@ -76,6 +78,7 @@ class NodeTls:
 
     def issued_at_s(self, certificate: bytes) -> int:
         """Return when a verified DER certificate was issued, in seconds since the epoch."""
+        # The caller refuses a certificate that is older than the removal of its node's name.
         return int(issued_at(x509.load_der_x509_certificate(certificate)).timestamp())
 
     @property
@@ -87,6 +90,7 @@ class NodeTls:
     def problems(self) -> Iterator[Found]:
         """Report files that could not be loaded."""
         if error := self.reload_error:
+            # This is critical although the node works: it refuses to start with these files.
             text = f"it keeps its previous TLS files, and could not restart: {error}"
             yield "tls_files", "critical", text
 
@@ -102,6 +106,8 @@ class NodeTls:
     async def _watch(self, pacer: IdlePacer) -> None:
         while True:
             await pacer.sleep(POLL_S)
+            # File reads and the test handshakes would block the loop. `reload` replaces all
+            # contexts in one assignment, so the loop never sees a mixture.
             await asyncio.to_thread(self.reload)
 
     def reload(self) -> None:
@@ -113,6 +119,8 @@ class NodeTls:
         try:
             credentials = load_credentials(self._settings, self._name)
         except CertificateError as error:
+            # Every poll tries again, since the key may arrive later, or the certificate become
+            # valid.
             if str(error) != self.reload_error:
                 _log.warning("node %s: keeping the previous TLS files: %s", self._name, error)
             self.reload_error = str(error)
@@ -136,4 +144,5 @@ def _content(path: Path) -> bytes | None:
     try:
         return path.read_bytes()
     except OSError:
+        # `load_credentials` reports a file that cannot be read.
         return None

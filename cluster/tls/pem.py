@@ -34,11 +34,13 @@ class CertificateError(Exception):
 def read_certificates(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a PEM file, at least one. Raises CertificateError."""
     text = _read(path)
+    # The parser ignores an unfinished last block, so a half-written bundle would lose a CA.
     if text.count(b"-----BEGIN") != text.count(b"-----END"):
         raise CertificateError(f"{path} is truncated: a PEM block has no END line")
     try:
         certificates = x509.load_pem_x509_certificates(text)
         for certificate in certificates:
+            # `cryptography` parses these lazily. Reading them now raises their errors here.
             certificate.extensions, certificate.public_key()
     except _MALFORMED as error:
         raise CertificateError(
@@ -52,6 +54,7 @@ def read_key(path: Path) -> PrivateKeyTypes:
     """Return the private key in a PEM file. Raises CertificateError."""
     try:
         return serialization.load_pem_private_key(_read(path), password=None)
+    # `cryptography` raises this if a key needs a password.
     except TypeError as error:
         raise CertificateError(
             f"{path} is protected by a password; decrypt it with `openssl pkey`"
@@ -94,12 +97,16 @@ def replace_files(files: Iterable[tuple[Path, bytes, int]]) -> None:
     staged: list[tuple[Path, Path]] = []
     try:
         for link, content, mode in files:
+            # A rename onto a symbolic link would replace the link, and leave its target as it was.
             path = link.resolve()
             path.parent.mkdir(parents=True, exist_ok=True)
+            # The file starts with mode 0600, so a key is never exposed. It is in the target's
+            # directory, because a rename is atomic only within one file system.
             descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
             staged.append((Path(temporary), path))
             with os.fdopen(descriptor, "wb") as file:
                 old = path.stat() if path.exists() else None
+                # Only root may give a file to another user.
                 if old is not None and users.user_id() == 0:
                     users.give(descriptor, old)
                 users.set_mode(descriptor, mode if old is None else stat.S_IMODE(old.st_mode))

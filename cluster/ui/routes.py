@@ -29,6 +29,8 @@ _CONTENT_TYPES = {
     ".svg": "image/svg+xml",
     ".txt": "text/plain; charset=utf-8",
 }
+# The page holds an API key and shows text that jobs supply. So it may run only its own scripts, may
+# build no HTML from strings, and may not be framed.
 _SECURITY_HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
@@ -45,6 +47,7 @@ def ui_routes(
     *, requires_key: bool, sign_on: bool = False, files: Mapping[str, bytes] | None = None
 ) -> list[Route]:
     """Return the routes of the UI. `files` replaces the package's own, by relative path."""
+    # The page reads this from `data-auth`, so it knows how to sign in before its first request.
     if sign_on:
         auth = "sso"
     elif requires_key:
@@ -75,11 +78,13 @@ def _routes(files: Mapping[str, bytes], auth: str) -> list[Route]:
     handlers: dict[str, Handler] = {
         "/": _redirect_browser,
         UI_PATH.removesuffix("/"): _redirect,
+        # The page names the current hash, so a cached one would ask for files that are gone.
         UI_PATH: _serve(_PAGE, page.encode(), "no-cache"),
     }
     for name, body in assets.items():
         handlers[f"{UI_PATH}{version}/{name}"] = _serve(name, body, "max-age=31536000, immutable")
     return [
+        # `plain` skips the API's negotiation of JSON or MessagePack, which a file does not offer.
         Route(method="GET", pattern=path, handler=handler, permission=PUBLIC, plain=True)
         for path, handler in handlers.items()
     ]
@@ -90,6 +95,7 @@ def _packaged_files() -> dict[str, bytes]:
     """Read the files once, at start: an upgrade may replace them while the node runs."""
     return {
         path.relative_to(STATIC).as_posix(): path.read_bytes()
+        # The order enters the hash, which must be the same on every node.
         for path in sorted(STATIC.rglob("*"))
         if path.suffix in _CONTENT_TYPES
     }
@@ -116,6 +122,7 @@ async def _redirect(_request: Request) -> Response:
 
 
 async def _redirect_browser(request: Request) -> Response:
+    # A program with a wrong URL should get an error, and not a page with status 200.
     if "text/html" not in request.headers.get("accept", ""):
         raise NotFound("no route /: /v1/openapi.json lists the routes, and /ui/ is the web UI")
     return await _redirect(request)

@@ -33,6 +33,8 @@ _ROW_ID: Final = (
     " does not know: get the cluster's id with `Outbox.created(id)`"
 )
 
+# The three further names are only filters. They select among the scheduled executions, so a caller
+# must also test `has_state`.
 EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
     state.name.lower(): state for state in ExecutionState
 } | dict.fromkeys(("retry", "suspended", "paused"), ExecutionState.SCHEDULED)
@@ -40,6 +42,7 @@ EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
 
 def api_names(members: Iterable[T], literal: Any) -> dict[T, Any]:
     """Map the members of an enum to their names in lower case, if the API's `literal` has them."""
+    # The other members are refusals, which the endpoints turn into errors.
     return {one: one.name.lower() for one in members if one.name.lower() in get_args(literal)}
 
 
@@ -86,6 +89,7 @@ def encode_workflow_id(workflow: int) -> str:
 
 def decode_workflow_id(text: str) -> int:
     """Parse a workflow id. A malformed one gives -1, which no workflow has."""
+    # Callers can then treat a malformed id like an unknown one, or test what kind an id is.
     return _number(text, len(_WORKFLOW), len(text)) if text.startswith(_WORKFLOW) else -1
 
 
@@ -138,6 +142,7 @@ def execution_state(execution: Execution) -> messages.ExecutionStateName:
 
 def has_state(execution: Execution, name: str) -> bool:
     """Return whether an execution matches a filter for a key of `EXECUTION_STATES`."""
+    # A paused execution may still have its lease, and is then listed as leased or running.
     if name == "paused":
         return execution.is_paused and execution.state is ExecutionState.SCHEDULED
     return execution.suspended if name == "suspended" else execution_state(execution) == name

@@ -24,6 +24,7 @@ from timeball.cluster.wire.timestamps import parse_timestamp
 
 MAX_PARAMETERS: Final = 20
 
+# The last group spares a space after a date, which separates it from a time such as 10:30.
 _LOST_PLUS: Final = re.compile(r"(?<=[0-9]) (?=[0-9]{2}:?[0-9]{2}\Z)(?<!-[0-9]{2} )")
 
 DEFAULT_LIMIT: Final = 100
@@ -98,6 +99,8 @@ class QueryString(dict[str, str]):
         bounds = get_args(parameter.kind)[1]
         if text is None:
             return parameter.default or 0
+        # `isdigit` also accepts characters such as "²", and `int` raises for those and for very
+        # long text.
         is_number = text.isascii() and text.isdigit() and len(text) <= 19
         if is_number and bounds.ge <= int(text) <= bounds.le:
             return int(text)
@@ -191,6 +194,7 @@ def parse_query(query: str, known: Collection[str]) -> QueryString:
     try:
         pairs = parse_qsl(
             query,
+            # Some filters give "" a meaning, and a dropped filter would match everything.
             keep_blank_values=True,
             strict_parsing=True,
             errors="strict",
@@ -202,6 +206,7 @@ def parse_query(query: str, known: Collection[str]) -> QueryString:
         ) from error
     found = QueryString()
     for name, value in pairs:
+        # Ignoring a misspelt filter would match more records than the caller meant.
         if name not in known:
             expected = ", ".join(sorted(known)) or "none"
             raise InvalidRequest.at(
@@ -230,6 +235,7 @@ def count_fitting(sizes: Iterable[int]) -> int:
     count = total = 0
     for size in sizes:
         total += size
+        # An empty page could not move its cursor past an item that is too large.
         if count and total > MAX_PAGE_BYTES:
             break
         count += 1
@@ -239,6 +245,7 @@ def count_fitting(sizes: Iterable[int]) -> int:
 def encode_cursor(kind: str, position: PagePosition) -> str:
     """Encode the end of a page. `kind` names the list, so that no other list accepts it."""
     packed = msgspec.msgpack.encode((kind, position))
+    # Without its padding, a cursor needs no escaping in a URL.
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
@@ -253,6 +260,7 @@ def decode_cursor(text: str | None, kind: str, length: int) -> PagePosition | No
         found_kind, position = _cursors.decode(packed)
     except (ValueError, binascii.Error, RecursionError) as error:
         raise invalid_cursor() from error
+    # A cursor is not signed, so a client can send any numbers. Callers unpack them unchecked.
     if found_kind != kind or len(position) != length or any(part < 0 for part in position):
         raise invalid_cursor()
     return tuple(position)

@@ -52,18 +52,21 @@ def _parse_text(text: str, field: str) -> int:
     date, time, fraction, offset = found.group("date", "time", "fraction", "offset")
     if offset is None:
         raise InvalidRequest.at(field, f"{text!r} has no offset: add Z or ±hh:mm")
+    # `fromisoformat` cuts a fraction off at microseconds, which could round the time down.
     whole = time if fraction is None else time[: -len(fraction) - 1]
     try:
         second = datetime.fromisoformat(f"{date}T{whole}{offset.upper()}")
     except ValueError as error:  # the 30th of February, the 54th week, 10:3000
         raise InvalidRequest.at(field, f"{_EXPECTED}, got {text!r}") from error
     fraction_ms = -(-int(fraction) * 1000 // 10 ** len(fraction)) if fraction else 0
+    # `datetime.timestamp` gives a float. Dividing a `timedelta` is exact.
     return (second - _EPOCH) // _MILLISECOND + fraction_ms
 
 
 def render_timestamp(instant_ms: int) -> str:
     """Format epoch milliseconds as RFC 3339, such as 2026-01-01T00:00:00.000Z."""
     assert 0 <= instant_ms <= MAX_INSTANT_MS
+    # Responses have several timestamps per execution, so both parts are looked up.
     return _render_second(instant_ms // 1000) + _MILLISECONDS[instant_ms % 1000]
 
 

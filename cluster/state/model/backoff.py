@@ -21,6 +21,8 @@ def backoff_ms(policy: RetryPolicy, job: int, nominal_ms: int, attempt: int) -> 
     and the attempt, so every node computes the same time, and executions that failed together are
     retried at different times. With 100 percent they spread over the whole delay.
     """
+    # These results become due times in the replicated state. A change to the arithmetic or the hash
+    # would make nodes of different releases diverge, so it needs a feature level.
     delay = min(_plain_ms(policy, max(attempt, 1)), policy.max_ms, MAX_DURATION_MS)
     span = delay * policy.jitter_pct // 100
     if span == 0:
@@ -35,6 +37,7 @@ def _plain_ms(policy: RetryPolicy, attempt: int) -> int:
     backoff = policy.backoff
     if backoff == EXPONENTIAL:
         steps = min(attempt - 1, _MAX_STEPS)
+        # Floating-point powers may round differently on each platform. Integers cannot.
         growth: int = policy.multiplier_pct**steps
         scale: int = 100**steps
         return policy.initial_ms * growth // scale
@@ -43,6 +46,7 @@ def _plain_ms(policy: RetryPolicy, attempt: int) -> int:
     if backoff == FIXED:
         return policy.initial_ms
     delays_ms = policy.delays_ms
+    # The list is never empty, because `is_valid_policy` refuses that.
     return delays_ms[min(attempt, len(delays_ms)) - 1]
 
 

@@ -27,15 +27,20 @@ def batch_size(execution: Execution) -> int:
     losses = len(lost_attempts(execution))
     if losses >= _LOSSES_UNTIL_ALONE:
         return 1
+    # Most lost workers have nothing to do with their jobs, so the first step keeps some of the
+    # throughput.
     return isqrt(batch.size) if losses else batch.size
 
 
 def lost_attempts(execution: Execution) -> list[Attempt]:
     """Return the attempts that have made its batches smaller."""
+    # No counter stores the losses. Whatever drops old attempts must keep these, or the batch would
+    # grow again and its losses would never count.
     return [one for one in execution.attempts if one.outcome in _LOST][:_LOSSES_UNTIL_ALONE]
 
 
 def refund_if_shared(execution: Execution) -> None:
     """Do not count an attempt that is about to be lost, if another job may be to blame."""
+    # Call this before the attempt is closed, so that the size is that of the call that was lost.
     if batch_size(execution) > 1:
         execution.attempts_used = max(execution.attempts_used - 1, 0)

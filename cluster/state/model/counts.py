@@ -19,6 +19,7 @@ def add_count(counts: dict[Any, int], key: object, one: int) -> None:
     if count:
         counts[key] = count
     else:
+        # Callers rely on the listed keys: `can_add_requirements` limits their number.
         del counts[key]
 
 
@@ -61,6 +62,7 @@ class QueueCounts:
     tasks: dict[str, int] = field(default_factory=dict)
     """The number of jobs of each task."""
     batch_jobs: int = 0
+    # A client that waits for room in a full queue watches this, to see whether the queue advances.
     ended_jobs: int = 0
     """How many one-time jobs have ended. Unlike the run of a schedule, each one makes room."""
 
@@ -76,10 +78,13 @@ class QueueCounts:
     @property
     def leased_to_workers(self) -> int:
         """The leases that count against `max_concurrency`."""
+        # A scheduled workflow's run holds a lease until its steps have ended, and an idle task may
+        # wait for a child. Counting them could leave no place for the work that they wait for.
         return self.leased - self.leased_to_workflows - self.idle
 
     def can_add_requirements(self, requires: tuple[str, ...], level: int) -> bool:
         """Whether a job may require these tags, at this feature level."""
+        # The leader matches claims against each distinct set, so only a new set adds to its work.
         known = not requires or requires in self.requirements
         return known or len(self.requirements) < max_requirements(level)
 
@@ -94,6 +99,8 @@ class ConfiguredQueue:
     """That of its rate limit, if it has one."""
     paused_ms: int = 0
     """When it was paused; 0 if it is not, or if that was below `PAUSE_TIMES`."""
+    # An upgrade must not delete dead letters that the setting had spared. Setting it again clears
+    # this.
     keeps_failures: bool = False
     """The queue's `archive_keep_ms` was set below `COMPACTION`, where it deleted no dead letter."""
 

@@ -35,11 +35,15 @@ def reason_for(
     policy: RetryPolicy, execution: Execution, attempt: Attempt, non_retryable: bool
 ) -> str:
     """Return why an execution must not be retried, or "" to retry it."""
+    # These two come before the count, so a last attempt that is not retryable reports that cause.
     if non_retryable:
         return NON_RETRYABLE
     error = attempt.error
     if error is not None and error.error_type in policy.non_retryable_errors:
         return NON_RETRYABLE_ERROR
+    # The claim has counted this attempt already. Attempt numbers would not do: they continue
+    # through releases and replays, which use no attempt or renew the budget.
     if execution.attempts_used >= policy.max_attempts:
+        # No other outcome gets here, because only a failed or expired attempt is retried.
         return EXHAUSTED_BY[attempt.outcome]
     return ""

@@ -39,6 +39,8 @@ from timeball.cluster.state.schema.layouts import slots
 from timeball.cluster.state.schema.named_limits import LimitKey, Uses
 from timeball.cluster.state.schema.requests import CLOSE, IS_CLOSED, AwaitedReply, reply_in
 
+# The memory budget refuses writes by these estimates, so all nodes must compute the same. A change
+# needs a feature level.
 TABLE_BYTES: Final = 1_500
 """An empty table, with its parent."""
 RECORD_BYTES: Final = 400
@@ -84,6 +86,8 @@ class ExecutionTable:
         """Increases with each restart, and each replay from a checkpoint."""
         self.checkpoints: dict[str, Checkpoint] = {}
         """By name, in the order in which they were created."""
+        # The replay of a dead letter tries these again. An earlier failure stays, because the task
+        # has handled it and gone on.
         self.recent_failures: list[str] = []
         """The checkpoints that have failed or timed out since the last one was created."""
         self.suspended = False
@@ -98,6 +102,7 @@ class ExecutionTable:
         """It holds the overdraft (see `apply.durable.overdraft`)."""
         self.debt = 0
         """The bytes that it has stored beyond the limit of its queue."""
+        # An API key's access to a relative is checked by these, once that job is gone.
         self.queues: dict[int, tuple[str, ...]] = {}
         """The queues of the parent and the children, by job id, since those may leave memory.
 
@@ -115,6 +120,7 @@ class ExecutionTable:
         self._mailbox: dict[str, list[Message]] = {}
         self._receivers: dict[str, OrderedDict[str, None]] = {}
         """The pending receives of each message name, oldest first."""
+        # A received message keeps its id here, so that a sender's repeat is not delivered twice.
         self._message_ids: set[str] = set()
         self._past_message_ids: tuple[str, ...] = ()
         """The latest messages that earlier generations received."""
@@ -194,6 +200,8 @@ class ExecutionTable:
 
     def stored_fields(self) -> tuple[object, ...]:
         """Return the fields of `stored`, without those of later feature levels while unused."""
+        # Nodes of different releases must write the same bytes for the same state, because their
+        # digests are compared. So each length below is exactly what that level's release writes.
         record = self.stored()
         if record.streams is not None and not record.streams.shared:
             record = replace(record, streams=astuple(record.streams)[:-1])
@@ -227,6 +235,7 @@ class ExecutionTable:
         table.debt = record.debt
         table.queues = dict(record.queues)
         table.scope = record.scope
+        # `warn` and `put_request` also rebuild the sizes, which are not stored.
         for warning in record.warnings:
             table.warn(warning)
         table.cleanup = record.cleanup
@@ -297,6 +306,7 @@ class ExecutionTable:
 
     def warn(self, text: str) -> None:
         """Add a warning, unless it is there."""
+        # A task runs again from the top after each wait, so it may repeat its warnings.
         text = text[:MAX_WARNING_CHARS]
         if text not in self.warnings:
             self.warnings = (*self.warnings, text)[-WARNINGS_KEPT:]
@@ -327,6 +337,7 @@ class ExecutionTable:
     def resumes_ms(self, names: Collection[str], now_ms: int) -> int:
         """Return when a wait for these pending checkpoints is due. A claim ends an `ACQUIRE`."""
         acquires = any(self.checkpoints[name].acquisition is not None for name in names)
+        # The execution is due at once, and the leader holds it back until its limits have room.
         return now_ms if acquires else self.due_ms_of(names)
 
     def awaited_acquire(self, now_ms: int) -> Checkpoint | None:
@@ -359,6 +370,7 @@ class ExecutionTable:
         if checkpoint.message_id:
             self._message_ids.add(checkpoint.message_id)
         elif checkpoint.message == CLOSE:
+            # A close that finds an unread message stores false, and leaves the mailbox open.
             self.is_closed |= checkpoint.value == IS_CLOSED
         elif checkpoint.kind is CheckpointKind.VALUE and (reply := reply_in(checkpoint.message)):
             self._replies.setdefault(reply[1], name)
@@ -545,6 +557,7 @@ def warning_bytes(text: str) -> int:
 
 
 def _text_bytes(text: str) -> int:
+    # Python stores a character in up to four bytes. This bound needs no encoding of the text.
     return len(text) if text.isascii() else 4 * len(text)
 
 
@@ -555,5 +568,6 @@ def _rewound(checkpoint: Checkpoint, now_ms: int) -> Checkpoint:
         checkpoint,
         created_ms=checkpoint.created_ms - ahead_ms,
         finished_ms=min(checkpoint.finished_ms, now_ms),
+        # A delay was added to the wrong log time, but an absolute time is the user's own.
         until_ms=until_ms - ahead_ms if until_ms and not checkpoint.at_instant else until_ms,
     )

@@ -118,6 +118,8 @@ class EventBatch:
         self._places = {"": 0}
         self._tasks: dict[int, int] = {}
         """For each job that has a task, the index of its name in the string table."""
+        # The event stream shows an event only to a key that may use these queues too. The job may
+        # be gone by the time that the event is read.
         self._step_queues: dict[int, tuple[str, ...]] = {}
         """For each recurring job that has steps, their queues. For a bulk move, its target."""
         self._queue = ""
@@ -170,6 +172,7 @@ class EventBatch:
         write_i64_le(written, token)
         write_i64_le(written, number)
         write_i64_le(written, due_ms)
+        # Consecutive events usually have the same string object, which then needs no lookup.
         if queue is not self._queue:
             self._queue_place = self._place_of(queue)
             self._queue = queue
@@ -224,6 +227,7 @@ class EventBatch:
             duration_ms = max(0, attempt.finished_ms - (attempt.started_ms or attempt.claimed_ms))
         job = execution.job
         state: int = execution.state
+        # Metrics count a missed deadline apart from a cancellation that someone has asked for.
         if execution.finished_ms and event is not _SUCCEED and execution.missed_deadline:
             state = OVERDUE
         self._durations_of(job.queue, kind, state).append(duration_ms)
@@ -248,6 +252,7 @@ class EventBatch:
         job = execution.job
         tries = execution.tries
         retried = execution.state is _SCHEDULED and execution.attempts_used
+        # A suspension is no failure, even if an earlier attempt was. `wire.ids` has the same rule.
         state: int = RETRY if retried and not execution.resumes else execution.state
         number = token = 0
         if tries is not None:
@@ -267,6 +272,7 @@ class EventBatch:
 
     def notify_worker(self, execution: Execution) -> None:
         """Have the worker that holds an execution, if any, send a heartbeat at once."""
+        # A workflow, and no worker, holds the lease of a job that has steps.
         if execution.state is not _SCHEDULED and execution.job.options.workflow is None:
             lease = (execution.latest.worker, execution.job.queue, execution.token)
             self.cancelled_leases.append(lease)
@@ -292,6 +298,7 @@ class EventBatch:
         """Return the event at an index."""
         if not 0 <= place < len(self):
             raise IndexError(place)
+        # `getvalue` copies all bytes, so it is called only after further events were written.
         if len(self._read) < len(self._written):
             self._read = self._written.getvalue()
         read = self._read

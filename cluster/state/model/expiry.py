@@ -34,6 +34,8 @@ def expires_ms(execution: Execution) -> int:
     """Return an execution's expiry in epoch milliseconds, or `NEVER_MS`."""
     options = execution.job.options
     table = execution.table
+    # This comes first because a task that has suspended has no other expiry, and its clean-up must
+    # still end.
     if table is not None and table.cleanup is not None:
         return table.cleanup.deadline_ms
     if options is NO_OPTIONS:
@@ -44,6 +46,8 @@ def expires_ms(execution: Execution) -> int:
     after_ms = options.expires_after_ms
     # A backfill is requested long after its nominal time.
     if after_ms and origin_of(execution) is not Origin.BACKFILL:
+        # The count starts later after a replay of an overdue execution, or after a wait for the job
+        # that had its key. Otherwise it could expire before it had a chance to run.
         from_ms = 0 if table is None else table.expiry_from_ms
         by_ms = (from_ms or execution.nominal_ms) + after_ms
         return min(at_ms, by_ms) if at_ms else by_ms
@@ -62,4 +66,5 @@ def may_run_on(execution: Execution, now_ms: int) -> bool:
         return False
     if execution.cleans_up:
         return now_ms < cleanup.deadline_ms
+    # The clean-up's time counts from the cancellation too, so at least half is left for it.
     return now_ms < cleanup.cancelled_ms + min(_GRACE_MS, cleanup.timeout_ms // 2)

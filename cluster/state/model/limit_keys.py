@@ -18,6 +18,7 @@ from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.named_limits import KeyRecord
 from timeball.cluster.state.schema.settings import RateLimit
 
+# The state refuses new keys by these estimates, so a change needs a feature level.
 _KEY_BYTES: Final = 700
 _SLOT_BYTES: Final = 64
 _COMPACT_KEY_BYTES: Final = 230
@@ -49,6 +50,8 @@ class KeyState:
         meter = self.meter
         if meter is None or rate is None:
             return None
+        # A changed rate rewrites no key, as a limit may have a million. Each is converted when it
+        # is used, as of its own last change, so the result does not depend on when that is.
         is_current = meter.rate is rate or meter.rate == rate
         return meter if is_current else meter.carried_over(rate, self.changed_ms)
 
@@ -64,6 +67,8 @@ class KeyState:
         meter = self.meter
         if meter is None:
             return True
+        # Each use of a packed key decodes and encodes all its slots, so a long window is not
+        # packed.
         return meter.rate.per_ms > _SHORT_PERIOD_MS and self.slots <= _MAX_PACKED_SLOTS
 
     def record(self, limit: str, key: str) -> KeyRecord:
@@ -79,6 +84,7 @@ class KeyState:
 
     def stored(self) -> KeyState | bytes:
         """Return the form in which it is kept in memory."""
+        # The index has the names of the limit and the key already.
         return _encode(self.record("", "")) if self.is_packed else self
 
 

@@ -39,6 +39,7 @@ def begin_run(recurrence: Recurrence, execution: Execution) -> None:
     """Fix the previous success of a run that gets its first lease."""
     if recurrence.succeeded_ms and not recurrence.successes:  # before feature level 18
         recall_successes(execution.job)
+    # Runs may overlap or be backfilled, so the latest success may be later than this run.
     earlier = bisect_left(recurrence.successes, execution.nominal_ms)
     if earlier:
         recurrence.set_previous(execution.nominal_ms, recurrence.successes[earlier - 1])
@@ -48,6 +49,7 @@ def add_success(recurrence: Recurrence, nominal_ms: int) -> None:
     """Record a success. The list is cut only now and then, as that reads all unfinished runs."""
     successes = recurrence.successes
     if not successes:
+        # An empty list is shared by all schedules, so it must be replaced and not changed.
         recurrence.successes = [nominal_ms]
         return
     successes.insert(bisect_left(successes, nominal_ms), nominal_ms)
@@ -64,11 +66,14 @@ def recall_successes(job: Job) -> None:
     known = [one.nominal_ms for one in executions.values() if one.state is _SUCCEEDED]
     for outcome in recurrence.history:
         if (outcome.kind, outcome.reason) == _SUCCEEDED_IN_HISTORY:
+            # An entry of the history merges consecutive runs, and keeps only the times at its two
+            # ends.
             known += [outcome.first_ms, outcome.last_ms]
     recurrence.successes = _needed(recurrence, sorted(known + recurrence.successes))
 
 
 def _needed(recurrence: Recurrence, successes: list[int]) -> list[int]:
+    # A run that has had a lease needs no entry: `begin_run` has stored its previous success.
     times = [one.nominal_ms for one in recurrence.live.values() if one.tries is None]
     times.append(recurrence.planned_ms + 1)
     if successes and successes[-1] < min(times):  # as usual

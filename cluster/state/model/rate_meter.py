@@ -61,6 +61,8 @@ class RateMeter:
         """Return the cost that still counts against the limit."""
         if self.window is not None:
             return self.window.used(self.rate, now_ms)
+        # This rounds up, so that a partly drained unit still counts and the limit is never
+        # exceeded.
         return -(-self._charge(now_ms) // self.rate.per_ms)
 
     def capacity(self, now_ms: int) -> int:
@@ -107,6 +109,8 @@ class RateMeter:
         """Return a new meter that is charged with the recent cost, so a change allows no burst."""
         used = self.used(now_ms)
         if not rate.is_window:
+            # A charge is in units of the old `per_ms`, so another rate gets whole units of cost.
+            # The cap keeps a lower limit from starting with more than a full bucket.
             same = rate == self.rate
             charged = self._charge(now_ms) if same else min(used, rate.burst) * rate.per_ms
             return RateMeter(rate, charged, now_ms)
@@ -119,6 +123,8 @@ class RateMeter:
 
     def rewind(self, now_ms: int) -> None:
         """Set the log times that are later than `now_ms` back to it."""
+        # This undoes a leader's clock that was ahead. A time in the future would stop the meter
+        # from draining until then.
         self.charged_ms = min(self.charged_ms, now_ms)
         if self.window is not None:
             starts = self.window.stored()

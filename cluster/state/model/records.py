@@ -156,6 +156,8 @@ class Attempt:
             self.number,
             self.progress,
         )
+        # Here and in every `stored`, an unused field of a later feature level is left out. Nodes of
+        # different releases then write the same bytes for the same state, and their digests agree.
         if len(self.output) > 0:
             return (*fields, self.reserved, self.output)
         return (*fields, True) if self.reserved else fields
@@ -337,6 +339,7 @@ class Execution:
     def cleans_up(self) -> bool:
         """Whether it is cancelled, and its latest lease was granted for its clean-up."""
         cleanup = None if self.table is None else self.table.cleanup
+        # Tokens only rise, and `cleanup.token` is the latest from before the cancellation.
         return cleanup is not None and self.token > cleanup.token
 
     @property
@@ -562,6 +565,7 @@ def _stored_definitions(begun: dict[int, Definition]) -> dict[int, Any]:
     stored: dict[int, Any] = {}
     previous: Definition | None = None
     for nominal_ms, definition in begun.items():
+        # A definition has a task only from feature level 22. Older releases cannot load a repeat.
         is_repeat = definition.task is not None and definition == previous
         stored[nominal_ms] = None if is_repeat else definition.stored()
         previous = definition
@@ -685,6 +689,7 @@ class Recurrence:
 
     def set_origin(self, nominal_ms: int, origin: Origin) -> None:
         """Add to `asked`."""
+        # Here and below, `or {}` replaces the empty dict that all schedules share.
         self.asked = self.asked or {}
         self.asked[nominal_ms] = origin
 
@@ -919,6 +924,7 @@ class Job:
             self.queue,
             self.payload,
             self.created_ms,
+            # An identity test suffices, because a policy that equals the default is interned as it.
             None if self.retry is DEFAULT_POLICY else self.retry,
             self.priority,
             self.partition_key,
@@ -988,6 +994,7 @@ class Job:
         recurrence = self.recurrence
         assert recurrence is not None
         due_ms = min(recurrence.planned_ms + recurrence.offset_ms, MAX_TIME_MS)
+        # Only a paused schedule has `resume_ms`, and its next step is the end of that pause.
         return recurrence.resume_ms or due_ms
 
     @property
@@ -1062,6 +1069,7 @@ def options_of(execution: Execution) -> Options:
     if recurrence is None or not recurrence.begun:
         return options
     kept = recurrence.begun.get(execution.nominal_ms)
+    # A definition has no limits if it was kept below feature level 15, and no task below 22.
     if kept is None or kept.limits is None:
         return options
     batch = None if options.batch is None else replace(options.batch, key=kept.batch_key)

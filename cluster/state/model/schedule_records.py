@@ -27,6 +27,8 @@ def has_ended(finished: Job, now_ms: int) -> bool:
     record = finished.recurrence
     assert record is not None
     timetable = record.timetable
+    # Without an `until` (0), a job finishes only when its schedule ends. With one, an edit may have
+    # left no run before it, and a put until then is still an edit.
     return (
         timetable.until_ms < now_ms
         or 0 < timetable.max_runs <= record.made
@@ -38,6 +40,7 @@ def needs_delete(finished: Job, now_ms: int) -> bool:
     """Return whether an identical put, which does nothing, may be meant as another round."""
     timetable = finished.timetable
     assert timetable is not None
+    # A definition with a start or fixed times names one round, so its repeat is only a retry.
     is_dated = timetable.start_ms or all(type(rule) is At for rule in timetable.rules)
     return not is_dated and has_ended(finished, now_ms)
 
@@ -52,11 +55,15 @@ def takes_up(new: NewJob, finished: Job, now_ms: int, own_job: int) -> bool:
     assert former is not None
     assert new.timetable is not None
     owners = {owner_tag(options), owner_tag(finished.options)} - {""}
+    # Another owner, or a put in another queue, must not inherit this record's runs and pause. A
+    # task's own job is exempt, because the task's name or queue may have changed.
     if finished.id != own_job and (len(owners) > 1 or new.queue != finished.queue):
         return False
     if not has_ended(finished, now_ms):
         return True
     start_ms = new.timetable.start_ms
+    # After the end, only a `put_schedule` with the same start is the same schedule, so that its
+    # earlier runs still count. Level 18 may have stored that start 1 ms later.
     starts = former.start_ms, migration.from_level_18(former, start_ms).start_ms
     return options.put is not None and start_ms > 0 and start_ms in starts
 
@@ -75,6 +82,7 @@ def copy_record(source: Recurrence, target: Recurrence) -> None:
     target.pause_reason = source.pause_reason
     target.resume_ms = source.resume_ms
     target.skips = source.skips
+    # No earlier run follows, so only the latest success can be a run's previous one.
     target.successes = source.successes[-1:]
 
 
@@ -88,6 +96,7 @@ def rewind_record(record: Recurrence, now_ms: int) -> None:
 
 def go_on_from(record: Recurrence, now_ms: int, *, keeps_last_end: bool) -> None:
     """Move a record that is taken up to the present: it has missed no time while it had none."""
+    # A schedule with `after_end` counts its interval from the last run's end, so it keeps that.
     if not (keeps_last_end and record.planned_ms):
         record.planned_ms = max(record.planned_ms, now_ms - record.offset_ms)
     record.passed_ms = record.planned_ms

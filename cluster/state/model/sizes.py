@@ -85,6 +85,7 @@ def kept_bytes(ended: Execution | Job) -> int:
     size = KEPT_RECORD + len(payload_of(ended)) + len(ended.result)
     if ended.table is not None:
         size += ended.table.size
+    # This shortcut for the usual success gives the same sum as the loop.
     if type(tries) is Attempt and tries.error is None:
         return size + len(tries.progress) + len(tries.output)
     for attempt in ended.attempts:
@@ -97,6 +98,7 @@ def kept_bytes(ended: Execution | Job) -> int:
 
 
 def _text_bytes(text: str) -> int:
+    # The bound is cheap, and equal on every node. `sys.getsizeof` depends on the interpreter.
     return len(text) if text.isascii() else len(text) * _CHARACTER
 
 
@@ -153,6 +155,8 @@ def profile_bytes(profile: WorkerProfile) -> int:
 def settings_bytes(retry: RetryPolicy, options: Options) -> int:
     """Return what a retry policy and options add to the size of each job that has them."""
     size = 0
+    # Equal settings usually share one object, but each job is charged in full. What is shared
+    # differs between nodes, for example after a restart, and sizes must not.
     if retry is not DEFAULT_POLICY:
         size += _STRUCT + _NUMBER * len(retry.delays_ms)
         size += _strings_bytes(retry.non_retryable_errors)
@@ -246,6 +250,7 @@ def execution_bytes(execution: Execution) -> int:
         return size + _details_bytes(tries)
     for attempt in tries:
         size += _ATTEMPT + _details_bytes(attempt)
+    # `EXECUTION_BYTES` has paid for the first attempt.
     return size - _ATTEMPT
 
 

@@ -57,6 +57,7 @@ class StartWindow:
 
     def available_at_ms(self, rate: RateLimit, wanted: int) -> int:
         """Return when `wanted` further starts fit, which must not be more than the limit."""
+        # Expired starts may still be in the total. They leave first, and give a time in the past.
         excess = self._total + wanted - rate.executions
         at_ms = 0
         for place, count in enumerate(self._counts):
@@ -68,6 +69,8 @@ class StartWindow:
 
     def add_leases(self, rate: RateLimit, now_ms: int, claimed_ms: int, count: int) -> None:
         """Count leases that may start from `claimed_ms` on, and forget the expired starts."""
+        # Starts are forgotten here and not in `used`. The leader calls that outside the log too,
+        # where it must not change the replicated state.
         if expired := self._expired(rate, now_ms):
             self._total -= sum(self._counts[:expired])
             del self._times[:expired]
@@ -80,6 +83,7 @@ class StartWindow:
         place = bisect_left(self._times, expected_ms)
         if place == len(self._times) or self._times[place] != expected_ms:
             return 0
+        # The slot may hold less than was added, after a merge or a change of the limit.
         count = min(count, self._counts[place])
         self._total -= count
         self._counts[place] -= count
@@ -100,6 +104,7 @@ class StartWindow:
 
     def merge_closest(self) -> None:
         """Free a slot: count the two closest times at the later one, which never allows more."""
+        # A key of a named limit does this when the limit has no memory for a further slot.
         times = self._times
         _, place = min([(times[at + 1] - times[at], at) for at in range(len(times) - 1)])
         self._counts[place + 1] += self._counts[place]

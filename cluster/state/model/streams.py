@@ -112,6 +112,8 @@ class Stream:
 
         Return the rest of that stream, as the count and data of each chunk.
         """
+        # `original` is a child's stream, and this one its parent's copy. The two merge items into
+        # chunks differently, so they are compared by their bytes.
         data = b"".join(chunk.data for chunk in original)
         offset = 0
         count = 0
@@ -170,6 +172,7 @@ class Streams:
 
     def written(self) -> list[tuple[str, str, int]]:
         """Return how many items each source has in each stream: (source, stream, count)."""
+        # A worker gets this with its lease, to learn what earlier runs of each step have written.
         counts: Counter[tuple[str, str]] = Counter()
         for name, stream in self.by_name.items():
             for chunk in stream.chunks:
@@ -191,6 +194,8 @@ class Streams:
 
     def keep(self) -> None:
         """Let the items so far outlast their lease."""
+        # When a lease ends, `is_full` falls back to this. The next run repeats only what came after
+        # the last checkpoint, so only items that were dropped since then get another chance.
         self.stays_full = self.is_full
         for stream in self.by_name.values():
             stream.kept = len(stream.chunks)

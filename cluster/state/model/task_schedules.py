@@ -38,6 +38,7 @@ def is_paused_by_hand(job: Job) -> bool:
     A program pauses the schedules of its users for as long as they like.
     """
     assert job.recurrence is not None
+    # This decides which pauses are reported as possibly forgotten. A timed one ends by itself.
     if job.recurrence.resume_ms or job.recurrence.pause_reason == FAILURE:
         return False
     return not any(tag.startswith(OWNER_PREFIX) for tag in job.options.tags)
@@ -49,6 +50,7 @@ def home_of(job: Job) -> str:
     put = job.options.put
     if recurrence is None or not recurrence.name or not has_task_owner(job.options):
         return ""
+    # An older client's put stores no `TaskPut`. Such a job is still in the queue of its name.
     return job.queue if put is None else put.home
 
 
@@ -72,6 +74,7 @@ def shown_name(job: Job) -> str:
 def can_follow(job: Job) -> bool:
     """Return whether a job is a task's schedule that has runs to come or to finish."""
     recurrence = job.recurrence
+    # The last runs of an ended schedule follow too, as the old queue may have no worker left.
     has_runs = recurrence is not None and (not recurrence.ended or bool(recurrence.live))
     return has_runs and job.state is JobState.ACTIVE and bool(home_of(job))
 
@@ -135,6 +138,7 @@ def only_describes_put(before: Options, after: Options) -> bool:
     """Return whether a repeated put only adds what an older client has not said, such as a name."""
     if after.put is None or (before.put is not None and before.put.given != after.put.given):
         return False
+    # The caller then stores the details, but keeps the job's version and reports no change.
     return replace(before, put=after.put) == after
 
 

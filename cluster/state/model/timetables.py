@@ -56,6 +56,7 @@ def _has_run_ahead(recurrence: Recurrence | None, execution: Execution, level: i
 
 def shares_line(recurrence: Recurrence, level: int) -> bool:
     """Return whether the runs of another job of its name may be in its line."""
+    # The index is filled at every level, but older nodes keep a separate line for each job.
     return len(recurrence.rounds) > 1 and level >= ROUNDS
 
 
@@ -108,6 +109,7 @@ def is_ahead(one: Execution, other: Execution, level: int) -> bool:
 
 def place_in_line(execution: Execution, level: int) -> tuple[int, int, int, int]:
     """Return an execution's sort key in the line. It is unique within a job."""
+    # A run that has begun keeps its turn while it waits, or a later run would overlap with it.
     if execution.resumes:
         began = 1
     elif execution.token:  # it has had a lease
@@ -124,6 +126,7 @@ def place_in_line(execution: Execution, level: int) -> tuple[int, int, int, int]
 def was_ahead(ended: Execution, waiting: Execution) -> bool:
     """Return whether an execution that has just ended was ahead of another in their line."""
     is_earlier = (ended.due_ms, ended.sequence) < (waiting.due_ms, waiting.sequence)
+    # Its place can no longer be computed, as it has ended. One that had a lease led the line.
     return ended.token > 0 or (is_earlier and not waiting.token)
 
 
@@ -131,12 +134,14 @@ def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bo
     """Append an outcome or merge it into the last one; keep at most `limits.HISTORY_KEPT`."""
     history = recurrence.history
     if not history:
+        # An empty list is shared by all schedules, so it must be replaced and not changed.
         recurrence.history = [outcome]
         return
     latest = history[-1]
     if (
         merge
         and (latest.kind, latest.reason) == (outcome.kind, outcome.reason)
+        # Outcomes may arrive out of order, as retention deletes runs by the time of their end.
         and latest.last_ms < outcome.first_ms
     ):
         count = latest.count + outcome.count
@@ -158,6 +163,7 @@ def outcome_of(execution: Execution) -> OccurrenceOutcome:
             kind = OutcomeKind.SKIPPED
             reason = EXPIRED
         else:
+            # Any other skip stores its reason as "KIND:WHY", with the name of an `OutcomeKind`.
             name, _, reason = execution.reason.partition(":")
             kind = OutcomeKind[name.upper()]
     return OccurrenceOutcome(execution.nominal_ms, execution.nominal_ms, 1, kind, reason)
@@ -170,5 +176,6 @@ def owed_immediate_ms(job: Job, recurrence: Recurrence) -> int:
     """
     if recurrence.made or not recurrence.timetable.immediately:
         return 0
+    # A record from below feature level 19 has 0 here, so the time is derived.
     immediate_ms = recurrence.immediate_ms or immediate_ms_of(job, recurrence)
     return immediate_ms if recurrence.planned_ms < immediate_ms else 0

@@ -66,6 +66,7 @@ _ENDS_OF_LEASE: Final[list[tuple[TransitionEvent, ExecutionState, str]]] = [
     (TransitionEvent.RELEASE, _SCHEDULED, "attempt not counted"),
     (TransitionEvent.RELEASE, _SKIPPED, _EXPIRED),
     (TransitionEvent.RELEASE, _CANCELLED, _CANCEL_ASKED),
+    # No suspension leads to SKIPPED, because an execution that has suspended does not expire.
     (TransitionEvent.SUSPEND, _SCHEDULED, "attempt not counted"),
     (TransitionEvent.SUSPEND, _CANCELLED, _CANCEL_ASKED),
     (TransitionEvent.EXPIRE, _SCHEDULED, _RETRY),
@@ -79,6 +80,7 @@ TRANSITIONS: tuple[Transition, ...] = (
     Transition(
         _SCHEDULED, TransitionEvent.CLAIM, _LEASED, "due by log-time, or nearly, and not expired"
     ),
+    # A late report is accepted until the next claim, so that finished work is not done again.
     Transition(_SCHEDULED, TransitionEvent.SUCCEED, _SUCCEEDED, _LATE),
     Transition(_SCHEDULED, TransitionEvent.FAIL, _SCHEDULED, f"{_LATE}, {_RETRY}"),
     Transition(_SCHEDULED, TransitionEvent.FAIL, _DEAD, f"{_LATE}, {_EXHAUSTED}"),
@@ -104,6 +106,7 @@ TRANSITIONS: tuple[Transition, ...] = (
         for event, to, guard in _ENDS_OF_LEASE
     ],
     Transition(_DEAD, TransitionEvent.REPLAY, _SCHEDULED, "new attempt budget"),
+    # An overdue child or step first becomes a dead letter, so the ordinary replay can resume it.
     Transition(_CANCELLED, TransitionEvent.REPLAY, _DEAD, _RESUMES),
     Transition(_SKIPPED, TransitionEvent.REPLAY, _DEAD, _RESUMES),
 )
@@ -125,6 +128,8 @@ def _place(source: int, event: int, target: int) -> int:
 
 def _legal() -> list[bool]:
     """Flatten the table into the list that `move` indexes."""
+    # `move` runs several times per execution, and a compiled list index is cheaper than hashing
+    # enums. Guards are only documentation: the callers check them.
     legal = [False] * (_STATES * _EVENTS * _STATES)
     for row in TRANSITIONS:
         legal[_place(row.source, row.event, row.target)] = True

@@ -122,6 +122,8 @@ class Graph:
         self.size += KEPT_RECORD + len(job.payload) + _EDGE_BYTES * len(after)
         job_size = new_job_bytes(job)
         self.job_sizes.append(job_size)
+        # The job counts twice: as the definition, and as room for the job. The first step also
+        # carries the fixed cost of a subgraph, because all usage is charged to some queue.
         size = _STEP_BYTES + string_bytes(step.name) + _LINK_BYTES * len(after) + 2 * job_size
         add_usage(self.usage, job.queue, 1, size if place else size + _SUBGRAPH_BYTES)
 
@@ -174,6 +176,7 @@ class Subgraph:
 
     def copy(self) -> Subgraph:
         """Return a copy that later changes of the steps do not affect."""
+        # The graph is shared: it no longer changes once a subgraph uses it.
         twin = Subgraph(self.workflow, self.number, self.graph, self.owner, self.owner_place)
         twin.states = bytearray(self.states)
         twin.open = bytearray(self.open)
@@ -209,6 +212,7 @@ class Workflow:
         """If a run of a schedule started it, the schedule's zone or ""; otherwise None."""
         self.previous_success_ms: int | None = None
         """That of the run, which may leave memory before the steps do."""
+        # A large workflow is removed over several entries, so that none of them stalls the node.
         self.dropping = False
         """Retention is removing it, so it no longer exists for requests."""
         self.subgraphs: dict[int, Subgraph] = {}
@@ -236,6 +240,7 @@ class Workflow:
         """Before steps are added, name the recurring job's queue; "" if there is no such job."""
         self.schedule_queue = queue
         if queue:
+            # An API key needs all of `queues`, so it cannot reach the runs of a job it may not see.
             self.queues[queue] = 1
 
     def find(self, name: str) -> tuple[Subgraph, int] | None:
@@ -264,6 +269,8 @@ class Workflow:
 
     def copy(self) -> Workflow:
         """Return a copy that shares only the subgraphs with this record."""
+        # A snapshot in progress reads this copy. It copies each subgraph separately, before that
+        # one changes, and does not store `usage`.
         twin = Workflow(self.id, self.name, self.created_ms)
         twin.finished_ms = self.finished_ms
         twin.state = self.state
@@ -289,5 +296,6 @@ def workflow_id_of(execution: Execution) -> int:
     """Return the id of the workflow that an occurrence started; 0 if it has started none."""
     if execution.job.options.workflow is None or not execution.token:
         return 0
+    # The workflow holds the occurrence's lease, under its own id as the worker's name.
     number = execution.latest.worker.removeprefix(ID_PREFIX)
     return int(number) if number.isdecimal() else 0

@@ -12,6 +12,7 @@ _MAX_USE_STEP_MS = 6 * 3_600_000
 
 Scope = tuple[str, ...]
 """Queue names, and prefixes that end in `*`. Empty means all queues."""
+# Grants share the list of queues, so that whatever stores a scope carries them too.
 LIMIT_GRANT = "limit:"
 """In the scope of an API key or a bulk action, it precedes a pattern of the limits that may be
 used. No queue's name contains a colon."""
@@ -28,6 +29,7 @@ def in_scope(scope: Scope) -> Callable[[str], bool]:
     """Return the test of whether a queue is in a scope. No limited scope has the queue ""."""
     names = frozenset(one for one in scope if not one.endswith("*"))
     prefixes = tuple(one[:-1] for one in scope if one.endswith("*"))
+    # What concerns the whole cluster has the queue "". Even the pattern `*` must not match it.
     return lambda queue: not scope or queue in names or (queue != "" and queue.startswith(prefixes))
 
 
@@ -35,6 +37,7 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One API key. Times are epoch milliseconds; 0 means never. Add fields only at the end."""
 
     name: str
+    # A key is a long random secret and no password, so a fast hash without a salt suffices.
     digest: bytes
     """The SHA-256 hash of the key's text."""
     roles: tuple[str, ...]
@@ -56,6 +59,8 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def use_step_ms(self) -> int:
         """The least time between two recorded uses of a key that expires."""
+        # Each recorded use is a log entry. They serve only to warn when a key in use is about to
+        # expire.
         return min(max(self.lifetime_ms // 16, _MIN_USE_STEP_MS), _MAX_USE_STEP_MS)
 
 
@@ -64,4 +69,5 @@ class KeyUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     digest: bytes
     last_ms: int
+    # A key counts as in use until it is silent for twice this long, so a weekly job's key counts.
     longest_pause_ms: int

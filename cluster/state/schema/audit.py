@@ -21,6 +21,8 @@ _ROUTINE_WITHOUT_JOBS: Final = (
 )
 
 
+# The limits travel in the log because nodes may be configured differently, and must all drop the
+# same entries.
 class AuditRetention(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     """The limits of the audit log. The leader sends its own with each entry."""
 
@@ -63,16 +65,20 @@ class AuditEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     action: str
     target: str
     detail: str
+    # An action may span queues, and a key that is limited to some sees only its own parts.
     affected: tuple[Affected, ...]
     admins_only: bool
 
     @property
     def is_routine(self) -> bool:
         """Whether it is about particular jobs or workflows. A change needs a new feature level."""
+        # A full log drops routine entries first, so that a flood of them cannot push out important
+        # ones. A reveal names jobs, but is important: it records access to sensitive arguments.
         has_jobs = any(part.jobs for part in self.affected)
         return self.action in _ROUTINE_WITHOUT_JOBS or (has_jobs and self.action != REVEAL)
 
 
+# A search uses this summary to say whether entries that it would have matched are missing.
 class DroppedEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The entries of one action that a full log has dropped."""
 

@@ -24,6 +24,7 @@ held until the due time (see `dispatch.claims.lease_ahead`).
 """
 
 MAX_QUEUE_CHARS: Final = 200
+# Tests lower the limits that are not `Final`. mypyc would compile a `Final` into its readers.
 MAX_QUEUES = 100_000
 """Queues that hold at least one job."""
 MAX_CONFIGURED_QUEUES = 100_000
@@ -93,6 +94,8 @@ MAX_SKIPS: Final = 100
 ATTEMPTS_KEPT: Final = 25
 """The latest attempts kept per execution. Attempt numbers show how many were dropped."""
 
+# The bound keeps one entry from stalling a node. The part per touched record lets retention keep up
+# with any load.
 TRIM_STEP: Final = 256
 """Old records of each kind that one entry removes, plus one per record that it touched."""
 
@@ -121,4 +124,6 @@ def max_requirements(level: int) -> int:
 
 
 def _at_level(level: int, limit: int, at_first_level: int) -> int:
+    # The old limit also holds when a new release applies an old journal, which must give the same
+    # state. `min` respects a limit that a test has lowered.
     return limit if level >= feature_levels.HIGHER_LIMITS else min(limit, at_first_level)

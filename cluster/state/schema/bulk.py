@@ -34,6 +34,7 @@ class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What to do, to which executions, and for whom."""
 
     kind: str
+    # The leader logs the executions that match, so nodes never have to agree on a filter's meaning.
     filter: str
     """JSON, which only the leader interprets."""
     queue: str = ""
@@ -42,6 +43,7 @@ class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stops_running: bool = False
     """Whether a cancel also applies to leased executions."""
     key_name: str = ""
+    # The action outlasts its request and its leader, so it keeps the caller's rights itself.
     scope: tuple[str, ...] = ()
     """The queue patterns of the API key; empty if it may use every queue."""
     expected: int = -1
@@ -49,9 +51,12 @@ class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def masked(self) -> BulkRequest:
         """Return it without the values in its filter."""
+        # The result goes into the node's log and into events, and replaces the request of an ended
+        # action after an erase. It is only shown, never evaluated.
         try:
             conditions = msgspec.json.decode(self.filter, type=dict[str, str])
         except msgspec.DecodeError:
+            # The state stores any text, and calls this from a rule, which must not raise.
             return self
         conditions |= {name: "***" for name in _WITH_VALUES if name in conditions}
         return msgspec.structs.replace(self, filter=msgspec.json.encode(conditions).decode())
@@ -75,6 +80,7 @@ class BulkAction(msgspec.Struct, frozen=True, array_like=True, gc=False):
     started_ms: int
     state: str = RUNNING
     finished_ms: int = 0
+    # Each `StepBulk` names its number, so a step that is proposed twice is applied once.
     steps: int = 0
     position: tuple[int, ...] = ()
     """Where the leader's scan continues; empty at its start."""

@@ -10,6 +10,7 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 
+# Snapshots store these numbers with remembered requests, so none may be changed.
 class CreateStatus(enum.IntEnum):
     """The outcome for one job of a `CreateJobs`."""
 
@@ -41,6 +42,7 @@ class CreateStatus(enum.IntEnum):
     """The submit was merged into the job that waits with its debounce key, which is returned."""
 
 
+# `acyclic` keeps these from the garbage collector, which is safe as they refer to no record.
 @mypyc_attr(acyclic=True)
 class Created:
     """The result for one job: status, job id and first nominal time (0 if none)."""
@@ -68,4 +70,5 @@ class Created:
         return f"Created{self._fields()!r}"
 
     def _fields(self) -> tuple[CreateStatus, int, int]:
+        # A remembered request keeps only these three, and its repeat must equal the first result.
         return self.status, self.job, self.nominal_ms

@@ -42,8 +42,11 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     queue: str
     module: str
     fingerprint: str
+    # Old and new workers both declare during a deploy. These show that a worker has older code, so
+    # that it does not undo the change.
     superseded: tuple[str, ...] = ()
     """The fingerprints that were in effect before, newest first."""
+    # A job that is declared again, as after a rollback, gets its pause back from this.
     pause: str | None = None
     """The reason for its job's pause, if that job was removed while it was paused."""
     resume_ms: int = 0
@@ -51,6 +54,8 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots store them: without the trailing defaults."""
+        # Here and below, the same state must give the same bytes as in a release without these
+        # fields.
         fields = msgspec.structs.astuple(self)
         return fields if self.resume_ms else fields[: -2 if self.pause is None else -1]
 
@@ -148,6 +153,8 @@ class Variant(msgspec.Struct, frozen=True, array_like=True, gc=False):
             self.subject[0] in KINDS
             and max(map(len, self.subject)) <= MAX_MODULE_CHARS
             and len(self.fingerprint) <= MAX_FINGERPRINT_CHARS
+            # A variant that is stored already may arrive without content. Its rule checks that
+            # case.
             and bool(self.fingerprint) == bool(self.content)
         )
 

@@ -46,6 +46,7 @@ class Every(Rule, frozen=True, tag=1):
     anchor_ms: int
 
 
+# The leader logs the resulting times, so nodes need not agree on time zone data.
 class Cron(Rule, frozen=True, tag=2):
     """A cron expression on the wall clock of an IANA time zone."""
 
@@ -151,12 +152,15 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def begins_ms(self) -> int:
         """The lower bound of the rules' times, which is usually `start_ms`."""
         rule = self.rules[0]
+        # Only `rules[0]` matters here and above, because an `Interval` is its timetable's only
+        # rule.
         return rule.begins_ms if type(rule) is BegunInterval else self.start_ms
 
     def beginning_at(self, begins_ms: int) -> Timetable:
         """Return the timetable of an `Interval` with another `begins_ms`."""
         fields = msgspec.structs.astuple(self.rules[0])[: len(Interval.__struct_fields__)]
         begun = msgspec.structs.replace(BegunInterval(*fields), begins_ms=begins_ms)
+        # The plain form is used whenever it suffices, because the other needs feature level 19.
         rule = Interval(*fields) if begins_ms == self.start_ms else begun
         return msgspec.structs.replace(self, rules=(rule,))
 
@@ -170,6 +174,7 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def required_level(self) -> int:
         """Return the feature level that its rules need."""
+        # The checks go from the highest level down, so the first that applies is the maximum.
         if self.overlap == BUFFER_ALL:
             return feature_levels.BUFFER_ALL
         if BegunInterval in map(type, self.rules):
@@ -309,6 +314,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the feature level of the newest field that is set."""
         if self.put is not None and self.put.put_in:
             return feature_levels.SCHEDULE_RECORDS
+        # Fields are appended in the order of their levels, so the last one that is set decides.
         newest = self.__struct_fields__[len(self.stored()) - 1]
         return OPTION_LEVELS.get(newest, feature_levels.FIRST_LEVEL)
 
@@ -373,6 +379,7 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """Return it without the fields that the nodes of a feature level may not know."""
         if level >= feature_levels.RUN_DEFINITIONS:
             return self
+        # All nodes must store the same, so a newer one keeps no more than an older one can.
         older = msgspec.structs.replace(self, task=None, tags=(), queue="")
         if level >= feature_levels.KEPT_LIMITS:
             return older

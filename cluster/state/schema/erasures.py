@@ -8,6 +8,7 @@ import msgspec
 
 WHOLE: Final = 0
 """In place of a nominal time: a workflow, or the definition of a schedule that has ended."""
+# Every node keeps these lists in memory, where packed numbers are far smaller than tuples.
 RECORD: Final = struct.Struct("<qq")
 """The id of a job or a workflow, and a nominal time or `WHOLE`."""
 CALL: Final = struct.Struct("<qqq")
@@ -16,6 +17,7 @@ MESSAGE: Final = struct.Struct("<qqq")
 """A `message_digest`, and the job and the nominal time of its recipient."""
 
 
+# The state machine cannot read the archive, so the operation carries all that its rule needs.
 class ErasedItem(NamedTuple):
     """A record to erase, and what the leader has read of it. It may be only in the archive."""
 
@@ -30,6 +32,7 @@ class ErasedItem(NamedTuple):
     """The `message_digest` of each message that an application may send again."""
 
 
+# Archives learn from these what to delete, also from a snapshot after their node was down.
 class Erasure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What one log entry has erased. Each of the other fields is a packed list."""
 
@@ -41,5 +44,7 @@ class Erasure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def message_digest(queue: str, key: str, message_id: str) -> int:
     """Identify a message to the job of an idempotency key, without the key or the id."""
+    # The digest outlives the erased job, so that a repeated message starts no second run. The key
+    # and the id may be personal data, and so are not kept.
     address = msgspec.msgpack.encode((queue, key, message_id))
     return int.from_bytes(blake2b(address, digest_size=8).digest(), signed=True)

@@ -28,6 +28,8 @@ from typing import Final
 FIRST_LEVEL: Final = 1  # the level of an empty state
 SUPPORTED_LEVEL: Final = 22
 
+# A released number never changes, and the code for lower levels stays: a node applies old journals,
+# and must reach the same state. So even a fix to a rule needs a level.
 RECEIPTS: Final = 2  # of administrative writes
 RESERVED_LEASES: Final = 2
 TIME_REPAIR: Final = 2

@@ -13,11 +13,13 @@ def layout(module: str, name: str, *fields: Any) -> Any:
 
     A field is `(name, type)` or `(name, type, default)`. A type may be given as a string.
     """
+    # msgspec resolves the types that are strings in `module`, which must import those names.
     return msgspec.defstruct(name, fields, module=module, array_like=True, frozen=True, gc=False)
 
 
 def slots(struct: Any, *extra: str, without: tuple[str, ...] = ()) -> tuple[str, ...]:
     """Return the `__slots__` of a record: the fields of its layout, and the `extra` attributes."""
+    # Deriving the slots from the layout keeps a record and its stored form from drifting apart.
     return (*[name for name in struct.__struct_fields__ if name not in without], *extra)
 
 
@@ -35,6 +37,7 @@ class NamedFields:
         self._read = attrgetter(*self._names)
         self._places = [fields.index(name) for name in computed]
         self._defaults = struct.__struct_defaults__[::-1]
+        # `stored` builds a plain list, so it must add the tag that msgspec would write first.
         self._head = [] if tag is None else [tag]
 
     def stored(self, source: object, *computed: object) -> list[Any]:
@@ -42,6 +45,8 @@ class NamedFields:
         fields = list(self._read(source))
         for place, value in zip(self._places, computed, strict=True):
             fields.insert(place, value)
+        # A new field must not change the bytes of a state that does not use it, because nodes of
+        # different releases compare their digests.
         for default in self._defaults:
             if fields[-1] != default:
                 break

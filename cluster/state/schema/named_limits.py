@@ -46,6 +46,7 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def max_cost(self) -> int:
         """The highest cost that can ever fit."""
         rate = self.rate_limit
+        # A burst of 0 means a window, which never holds more than one period's executions.
         return MAX_COST if rate is None else rate.burst or rate.executions
 
 
@@ -83,8 +84,10 @@ class LimitDefinition(LimitRecord, frozen=True, tag=1):
     app: str = ""
     declared: Allowance | None = None
     """What the code of `app` says; None if an operator created the limit."""
+    # These identify a worker with older code, whose declaration must not undo a newer one.
     superseded: tuple[Allowance, ...] = ()
     """What was declared before, newest first."""
+    # It is kept apart from `declared`, so that a deploy does not undo what an operator has set.
     override: Override = NO_OVERRIDE
     held_until_ms: int = 0
 
@@ -110,12 +113,14 @@ class KeyRecord(LimitRecord, frozen=True, tag=3):
     check_ms: int
     held_until_ms: int
     changed_ms: int = 0
+    # A key keeps the rate that it was last charged under, and is converted at its next use.
     rate: RateLimit | None = None
     charged: int = 0
     charged_ms: int = 0
     starts: list[tuple[int, int]] | None = None
 
 
+# The end of a lease must give back what it took, and not what its job or the limit says by then.
 class LeaseShare(LimitRecord, frozen=True, tag=4):
     """What one lease has of named limits. Its job may be changed meanwhile."""
 
@@ -127,6 +132,7 @@ class LeaseShare(LimitRecord, frozen=True, tag=4):
     """The `ACQUIRE` checkpoint that was granted together with the lease."""
 
 
+# This is no field of `Override`, whose bytes must stay as older releases write them.
 class PauseRecord(LimitRecord, frozen=True, tag=5):
     """When a key, or a whole limit (None), was paused. It needs feature level 16."""
 

@@ -24,6 +24,7 @@ COUNTED: Final = (JOB_DIED, WORKFLOW_FAILED)
 OBSERVED: Final = (SCHEDULE_OVERDUE, QUEUE_STUCK, CLUSTER_NEAR_LIMIT)
 """Conditions that the leader observes."""
 
+# Without the tag and the header, a broken receiver's own deaths would notify it without end.
 NOTIFICATION_TAG: Final = "timeball:notification"
 """Marks the job of every notification. No rule counts such a job."""
 NOTIFICATION_HEADER: Final = "from-notification"
@@ -87,6 +88,8 @@ class RuleDefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Whether a key with these queue patterns may see the rule and change it."""
         if not scope:
             return True
+        # A rule that has no queues, or that watches the cluster's limits, reports on other queues
+        # than this key's. The key also needs the queue in which the rule creates jobs.
         watched = self.scope or self.condition.queues
         is_confined = bool(watched) and self.condition.kind != CLUSTER_NEAR_LIMIT
         return is_confined and all(matches(scope, (one,)) for one in (self.job.queue, *watched))
@@ -142,6 +145,7 @@ class NotificationRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     definition: RuleDefinition
+    # A `Notify` names the revision that the leader has read, so a repeated or outdated one is void.
     revision: int
     count: int = 0
     examples: tuple[Example, ...] = ()
@@ -156,5 +160,7 @@ class NotificationRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         job = self.definition.job
         if job.options is None:
             return self
+        # The release of level 6 writes eight options, defaults included. All releases must write
+        # the same bytes for the same state, so this cannot be `Options.stored` alone.
         fields = astuple(job.options)[: max(len(job.options.stored()), _LEVEL_6_OPTIONS)]
         return replace(self, definition=replace(self.definition, job=replace(job, options=fields)))

@@ -129,6 +129,7 @@ class CancelJobs(AdminOperation, frozen=True, tag=2):
 
     def required_level(self) -> int:
         """Return the level of the options that are set."""
+        # Here and below, the options are tested from the highest level down, so the first decides.
         if self.spared_job or self.whole_name:
             return feature_levels.ROUNDS
         if self.spared_ms is not None:
@@ -285,6 +286,8 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     job: int
     version: int
+    # The leader plans from a state that may change before this is applied. An edit or a repeated
+    # proposal then makes the step stale, so no time fires twice.
     after_ms: int
     nominals: Sequence[int]
     planned_ms: int
@@ -352,6 +355,7 @@ class Lead(Operation, frozen=True, tag=11):
     """
 
     leader: str
+    # Rules read these from the log, because each node's own configuration may differ.
     settings: ClusterSettings
 
 
@@ -643,6 +647,7 @@ class CreateApiKey(AdminOperation, frozen=True, tag=27):
 
     def required_level(self) -> int:
         """Return a higher level for a role that older releases would reject."""
+        # The API checks the level of the role `operate` before it proposes the key.
         return feature_levels.BACKUP_ROLE if "backup" in self.key.roles else self.LEVEL
 
 
@@ -684,6 +689,8 @@ class Audited(AdminOperation, frozen=True, tag=29):
         return self.operation is not None and self.operation.is_new_work()
 
 
+# The state machine cannot read the archive, which differs between nodes. So the leader reads the
+# records, and `moved` lets the rule refuse them if they may be out of date.
 class ReplayArchived(AdminOperation, frozen=True, tag=30):
     """Like `Replay`, also for dead executions that have left memory. Result: `LettersMoved`.
 
@@ -823,6 +830,7 @@ class StartWorkflowRuns(Operation, frozen=True, tag=38):
 
     def item_count(self) -> int:
         """Count the ids of a graph and a workflow for each."""
+        # Both come from the entry's job ids, of which there are only `NUMBERED_PER_ENTRY`.
         return 2 * len(self.executions)
 
 
@@ -833,6 +841,7 @@ class DeclareJob(Operation, frozen=True, tag=39):
 
     declaration: Declaration
     job: NewJob | None
+    # Workers declare concurrently. The rule refuses a change that was decided on an older state.
     expected: str | None  # the fingerprint in effect, and the job, that the leader saw
     expected_job: int
     moved_job: int = 0
@@ -1084,6 +1093,7 @@ class Annotate(Operation, frozen=True, tag=66):
     items: Sequence[Annotation]
 
 
+# The API has checked the scope too, but a job may move before the operation is applied.
 class Scoped(Operation, frozen=True, tag=70):
     """Apply `operation` for an API key that is limited to queues. Result: the operation's.
 
@@ -1415,6 +1425,8 @@ class RaiseBarrier(Operation, frozen=True, tag=191):
 
     LEVEL = feature_levels.ERASURES
 
+    # An erase sends one through each of the leader's queues. Once both are applied, so is every
+    # reference to a stored value that was proposed before.
     follows_new_work: bool = False
 
     def is_new_work(self) -> bool:
@@ -1475,6 +1487,8 @@ class ActOnExecution(AdminOperation, frozen=True, tag=230):
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
     """Yield the operations that derive from `base`."""
+    # The unions below are built once, so every operation must be declared above them. A base class
+    # has its name as its tag, and is left out.
     for kind in base.__subclasses__():
         if isinstance(kind.__struct_config__.tag, int):
             yield kind

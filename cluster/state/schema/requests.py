@@ -16,6 +16,7 @@ import enum
 import re
 from typing import Final, NamedTuple
 
+# The check and the close are one write, so no message can arrive between them and be lost.
 CLOSE: Final = "$close"
 IS_CLOSED: Final = b"\xc3"
 IS_OPEN: Final = b"\xc2"
@@ -25,10 +26,13 @@ PREDECESSOR: Final = "$predecessor"
 """The name of a new job's wait for the end of the one that had its key."""
 KEPT_PREFIX: Final = "$kept-"
 """Starts the name of a reply that an earlier generation has made."""
+# An asker may fetch its reply after the restart. The bounds keep an endless task's table small.
 KEPT_REPLIES: Final = 1_000
 KEPT_REPLY_BYTES: Final = 4 * 1024 * 1024
 """A restart keeps this many of the latest replies, and this much of their values."""
 
+# The id is the sender's own text, so it may contain slashes and line breaks. The numbers have at
+# most 16 digits, like those in an execution's id.
 _awaited: Final = re.compile(r"\$reply/([0-9]{1,16})/([0-9]{1,16})/(.*)", re.DOTALL).fullmatch
 
 

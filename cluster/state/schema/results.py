@@ -15,6 +15,7 @@ from timeball.cluster.state.schema.durable import Activity, Checkpoint, WriteSta
 from timeball.cluster.state.schema.settings import QueueSettings
 
 
+# Receipts store the numbers of these enums too, so add a member only at the end.
 class ItemResult(enum.IntEnum):
     """The result for one item of a worker's report, an expiry, a replay or a purge."""
 
@@ -238,7 +239,9 @@ class Continued(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Result of `Idempotent`: the outcome of the first request with its id."""
 
+    # The API compares this with the request's, to tell a repeat from a reused request id.
     fingerprint: bytes
     verdict: bytes
     """The result of the wrapped operation, in MessagePack."""
+    # A repeat is answered from this, because what the first request named may have changed since.
     context: str

@@ -11,6 +11,8 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_SETTING
 
 
+# Each leader logs its own at the start of its term (`Lead`). The defaults apply until then, and to
+# fields that an old entry lacks, so changing one would change how a journal is applied.
 class ClusterSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The settings that every node must share, because `apply` depends on them."""
 
@@ -56,6 +58,7 @@ class RateLimit(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def is_window(self) -> bool:
         """Whether it is a limit without a burst."""
+        # A limit with zero executions only asks for a removal, which needs no feature level.
         return self.executions > 0 and self.burst == 0
 
 
@@ -80,6 +83,7 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def stored(self) -> tuple[object, ...]:
         """Return the fields as the state stores them: without those of later levels, if unset."""
         fields = msgspec.structs.astuple(self)
+        # The same state must give the same bytes in every release, because digests are compared.
         if self.max_pending or self.max_bytes:
             return fields
         return fields[:-2] if self.archive_keep_ms or self.archive_max_bytes else fields[:-4]
@@ -108,6 +112,7 @@ class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def required_level(self) -> int:
         """Return the level of the newest setting that the change has."""
+        # An older release would ignore or refuse these, and so reach another state.
         if self.rate_limit is not None and self.rate_limit.is_window:
             return feature_levels.RATE_WINDOWS
         if not self.max_pending == self.max_bytes == -1:
@@ -117,6 +122,7 @@ class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return feature_levels.FIRST_LEVEL
 
 
+# The budget is replicated because rules refuse work by it, and all nodes must refuse the same.
 class Budget(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How large the state may be, and how much of the room for new work one queue may take."""
 

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+# Streams are in every node's memory, as a part of their execution's table.
 MAX_STREAMS: Final = 100
 MAX_ITEMS: Final = 100_000
 MAX_BYTES: Final = 8 * 1024 * 1024
@@ -26,6 +27,7 @@ class Items(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stream: str
     source: str
     count: int
+    # The state never decodes the items, so it needs their `count` beside them.
     data: bytes
 
 
@@ -37,6 +39,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     sequence: int
     items: tuple[Items, ...] = ()
+    # A step that runs again discards its earlier items, so that readers do not get them twice.
     discard: tuple[str, ...] = ()
 
 
@@ -46,6 +49,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     source: str
     count: int
     data: bytes
+    # Ids are never reused, so after a cut they no longer equal positions. Readers need both.
     last_id: int
     end: int
 

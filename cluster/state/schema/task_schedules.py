@@ -15,8 +15,10 @@ MAX_FORMER_QUEUES: Final = 32
 class TaskPut(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a put has said about a task's schedule. A client before this record says none of it."""
 
+    # The job keeps its name when it follows its task, so a later put needs this to find it.
     home: str
     """The queue with which the job's name begins. The job may have left it."""
+    # Comparing values would not tell: a put may give the value that the code happens to have.
     given: tuple[str, ...] = ()
     """The options that do not follow the task, by their names in the API, sorted."""
     declared_in: str = ""
@@ -31,6 +33,7 @@ class TaskPut(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def stored(self) -> tuple[object, ...]:
         """Return the fields as a snapshot contains them."""
         fields = msgspec.structs.astuple(self)
+        # The same state must give the same bytes as in a release of level 18, which lacks it.
         return fields if self.put_in else fields[:-1]
 
     def is_valid(self) -> bool:
@@ -46,12 +49,15 @@ class TaskPut(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a task's declaration knows of its origin, and of the declarations before it."""
 
+    # The leader moves schedules later and by itself, so it needs the rights of the declaring key.
     scope: tuple[str, ...] = ()
     """Of the API key that has declared it. No schedule is changed beyond it."""
     is_copy: bool = False
     """Whether its queue is not that of the task's decorator. No schedule follows a copy."""
     former_queues: tuple[str, ...] = ()
     """The queues that the task has left, latest first."""
+    # An older client does not say which options it has given. Those that differ from this count as
+    # given.
     baseline: tuple[str, bytes] | None = None
     """The queue and the definition with which schedules without a `TaskPut` were put."""
     takes_over: str = ""

@@ -1,4 +1,4 @@
-"""Checks of definitions against `limits`. `apply` runs them whatever the API has checked."""
+"""Checks of definitions against `bounds`. `apply` runs them whatever the API has checked."""
 
 # Compiled with mypyc.
 
@@ -31,6 +31,8 @@ from timeball.cluster.state.schema.settings import QUEUE_STATES, QueueSettings, 
 from timeball.wheel import PRIORITIES
 
 
+# These checks are replicated rules, and loading a snapshot repeats several of them. A stricter one
+# needs a feature level, or nodes would diverge and stored states would no longer load.
 def is_valid_policy(retry: RetryPolicy) -> bool:
     """Check a retry policy."""
     return (
@@ -78,6 +80,7 @@ def is_valid_options(options: Options) -> bool:
         and len(options.pin) <= bounds.MAX_TAG_CHARS
         and _are_tags(options.requires)
         and _are_tags(options.tags)
+        # Limits apply to claims, and a job with a workflow is never claimed.
         and (not options.limits or (are_valid_uses(options.limits) and workflow is None))
         and 0 <= options.expires_ms <= bounds.MAX_TIME_MS
         and 0 <= options.expires_after_ms <= bounds.MAX_DURATION_MS
@@ -119,6 +122,7 @@ def _is_valid_debounce(debounce: Debounce, options: Options) -> bool:
 
 def is_valid_key_rule(rule: KeyRule, max_window_ms: int) -> bool:
     """Check the settings of an idempotency key."""
+    # A key that is held until its job ends has no window.
     return 0 <= rule.window_ms <= max_window_ms and not (rule.window_ms and rule.until_ended)
 
 
@@ -126,6 +130,8 @@ def _are_tags(tags: tuple[str, ...]) -> bool:
     return not tags or (
         len(tags) <= bounds.MAX_TAGS
         and all(0 < len(tag) <= bounds.MAX_TAG_CHARS for tag in tags)
+        # Equal sets must be equal tuples: they are keys of indexes, and the ready queue's search
+        # relies on their order.
         and all(one < other for one, other in itertools.pairwise(tags))
     )
 
@@ -188,6 +194,8 @@ def is_valid_api_key(key: ApiKey) -> bool:
 
 def is_valid_timetable(timetable: Timetable) -> bool:
     """Check a timetable's sizes and ranges. Its rules are not evaluated here."""
+    # Nodes may have different time zone data, so only the leader evaluates rules. It parks a
+    # timetable that it cannot evaluate.
     numbers = (
         (timetable.start_ms, bounds.MAX_TIME_MS),
         (timetable.until_ms, bounds.MAX_TIME_MS),
@@ -207,6 +215,7 @@ def is_valid_timetable(timetable: Timetable) -> bool:
 
 
 def _is_small(part: Every | Cron | At | Dates | Window) -> bool:
+    # An `Interval` is an `Every` too, so it must come first. Its `interval_ms` is 0 with months.
     match part:
         case Interval(interval_ms, anchor_ms, months, time_zone):
             return (

@@ -1,7 +1,7 @@
 """The parts of a workflow as the log and snapshots store them, and their limits.
 
 All structs are positional. Add a field only at the end, with a default. The limits are part of the
-replicated rules, like those in `limits`.
+replicated rules, like those in `bounds`.
 """
 
 from __future__ import annotations
@@ -24,8 +24,11 @@ MAX_WORKFLOW_QUEUES = 256
 MAX_DEPTH = 100
 """How often added steps may in turn add steps."""
 MAX_NAME_CHARS = 128
+# An upload that was interrupted, as by a change of leader, would otherwise stay in memory.
 DRAFT_KEPT_MS = 60_000
 """How long a partly uploaded graph waits for its next part."""
+# The rest waits for later entries, so a large workflow stalls no node. Work is counted and not
+# timed, because all nodes must stop at the same point.
 WORK_PER_ENTRY = 5_000
 """Workflow bookkeeping that any entry may do. An edge costs 1, and creating a job 10."""
 WORK_PER_TOUCHED = 20
@@ -37,6 +40,7 @@ ON_SUCCESS, ON_FAILURE, ALWAYS = WHENS
 _EDGES_PER_ITEM = 50
 
 
+# Parents come first, so a graph cannot have a cycle, and each part can be checked as it arrives.
 class StepDefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One step. `after` holds the positions of its parents, which come before it in the graph."""
 
@@ -54,6 +58,7 @@ class StepDefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
         options = self.job.options
         job = _without_trailing_defaults(self.job)
         if options is not None:
+            # The options are not the default here, so the shortened list still has their place.
             job[_OPTIONS] = options.stored()
         fields = _without_trailing_defaults(self)
         fields[_JOB] = job
@@ -95,6 +100,7 @@ class GraphPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def item_count(self) -> int:
         """Return its weight in an entry, which covers the ids of a graph and a workflow."""
+        # Group commit limits an entry by this weight, so that the entry does not run out of ids.
         edges = sum(len(step.after) for step in self.steps)
         return 2 + len(self.steps) + edges // _EDGES_PER_ITEM
 

@@ -74,6 +74,7 @@ _decode = msgspec.msgpack.Decoder(_Record).decode
 def decode_family(encoded: bytes) -> Family:
     """Decode a family. Anything else is taken for the record of a letter that needs nothing."""
     if encoded.startswith(_FAMILY_START):
+        # This runs in a rule, which must not raise. `decode_letter` then refuses the bytes.
         with suppress(ValueError):
             return msgspec.msgpack.decode(encoded, type=Family)
     return Family(encoded, [])
@@ -90,6 +91,7 @@ def encode_letter(record: JobRecord, execution: Execution, ended: Job | None) ->
     definition = Definition(ran.version, ran.payload, ran.retry, ran.priority, ran.timeout_ms)
     definition = definition.with_options(options_of(execution))
     if ended is None:
+        # The replay uses the job that is in memory, so its payload and history need not be logged.
         recurrence = replace(record.recurrence, history=[], asked={}, begun={}, previous={})
         record = replace(record, state=JobState.ACTIVE, payload=b"", recurrence=recurrence)
     else:
@@ -99,6 +101,7 @@ def encode_letter(record: JobRecord, execution: Execution, ended: Job | None) ->
 
 
 def _as_ended(record: JobRecord, job: Job) -> JobRecord:
+    # The run's own row has the job as it was at that time, and it may have been edited since.
     fields = {name: getattr(job.recurrence, name) for name in RecurrenceRecord.__struct_fields__}
     return replace(
         record,
@@ -117,6 +120,7 @@ def decode_letter(
     encoded: bytes, job_id: int, nominal_ms: int, index: int, *, or_stopped: bool = False
 ) -> DeadLetter | None:
     """Decode the letter with this identity; None if a snapshot with it would not load."""
+    # A child or step that ran out of time is cancelled or skipped, and resumes with its parent.
     states = (ExecutionState.DEAD, *(STOPPED if or_stopped else ()))
     try:
         record = _decode(encoded)
@@ -129,6 +133,8 @@ def decode_letter(
             or (job.recurrence is None) is not (record.definition is None)
         ):
             return None
+        # The record becomes a part of the state. If it failed the loader's checks, no later
+        # snapshot could be loaded.
         execution, key = JobLoader().load_alone(job, index)
     except ValueError:
         return None

@@ -22,6 +22,7 @@ from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.workflow_format import AnyWorkflowRecord
 
 MAGIC = "timeball-state"
+# The loader refuses any other version, so new content gets a feature level instead.
 VERSION = 7
 ENDED_JOB = -1
 """Replaces the nominal time in a retention record that refers to a job, not an execution."""
@@ -48,6 +49,8 @@ class Header(msgspec.Struct, array_like=True, frozen=True):
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields that are written."""
+        # Nodes of different releases must write the same bytes for the same state, because their
+        # digests are compared. So a later field is left out while it is unused.
         fields = msgspec.structs.astuple(self)[:-2]
         if self.key_forgotten_ms:
             return (*fields, self.budget.stored(), self.key_forgotten_ms)
@@ -102,6 +105,7 @@ class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     merged_into: int = 0  # feature level 6
 
 
+# Unlike the others, it is stored as a map. Making it an array would break existing snapshots.
 class CreatedRecord(msgspec.Struct, frozen=True, gc=False):
     """The fields of `Created`."""
 
@@ -146,6 +150,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.CONFIGURED, list[ConfiguredRecord]),
         (sections.JOBS, list[JobRecord]),
         (sections.EXECUTIONS, list[ExecutionRecord]),
+        # These two list records that came earlier, in the order in which retention deletes them.
         (sections.FINISHED, list[tuple[int, int, int]]),
         (sections.DEAD, list[tuple[int, int]]),
         (sections.KEYS, list[KeyRecord]),

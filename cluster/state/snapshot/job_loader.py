@@ -72,6 +72,7 @@ class JobLoader:
         `record.execution` is set for a recurring job too, and `index` is the current log position.
         The job holds no execution, so the two form no reference cycle.
         """
+        # Ids and tokens derive from log indexes. A higher one could be given out again later.
         self._highest_number = (index + 1) * NUMBERED_PER_ENTRY - 1
         self._store.queues[record.queue] = QueueCounts(record.queue)
         finished = record.execution
@@ -97,6 +98,8 @@ class JobLoader:
             refuse(f"job {job.id} has an invalid retry policy")
         self._last_job = job.id
         job.retry = policy
+        # Decoding gives each record its own copies. Without sharing, a loaded state would take more
+        # memory than the one that was saved.
         job.partition_key = self._share(job.partition_key)
         job.size = job_bytes(job)
         job.options = self._store.share_options(job.options)
@@ -115,6 +118,7 @@ class JobLoader:
                 self._store.debounced.add(occurrence)
             self._acquire_key(job)
         else:
+            # Its executions come in later chunks, so `_check_whole` checks it at the end.
             self._recurring.append(job)
 
     def _check_job(self, job: Job) -> None:
@@ -213,6 +217,7 @@ class JobLoader:
             self._dead += 1
             counts.dead += 1
         else:
+            # `SnapshotLoader` compares these counts with the retention lists, which come later.
             self._finished += 1
             if state is ExecutionState.SUCCEEDED:
                 counts.succeeded += 1
@@ -251,6 +256,7 @@ class JobLoader:
         """Let a job that has not ended hold its key."""
         keys = self._store.keys
         record = keys.kept(job.id) if job.idempotency_key else None
+        # A cancelled job keeps its key until its last execution has stopped.
         if record is not None and (job.state is _ACTIVE or not is_idle(job)):
             known = keys.find(record.name, self._store.log_time_ms)
             if known is not None and known.window_ms == UNTIL_ENDED:
@@ -259,6 +265,7 @@ class JobLoader:
 
     def _share(self, text: str) -> str:
         if len(self._texts) >= _TEXTS_SHARED:
+            # Texts may all differ, and the table must not grow with the snapshot.
             self._texts.clear()
         return self._texts.setdefault(text, text)
 
@@ -289,6 +296,7 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         return False
     if not record.suspended:
         return not record.waiting_for
+    # A new job may be suspended before its first lease, to wait for the job that had its key.
     is_successor = execution.tries is None and bool(record.waiting_for)  # see `send_or_start`
     if execution.state is not ExecutionState.SCHEDULED or not (execution.resumes or is_successor):
         return False

@@ -95,6 +95,8 @@ class SnapshotLoader(JobLoader):
                 refuse("a piece of a chunk is out of place")
             self._pieces.append(chunk[start:])
             return
+        # The last part has the chunk's real head, and the pieces hold the first of its records'
+        # bytes.
         if self._pieces:
             chunk = b"".join([chunk[:start], *self._pieces, chunk[start:]])
             self._pieces = []
@@ -175,6 +177,7 @@ class SnapshotLoader(JobLoader):
             refuse("the end marker is missing")
         if self._finished != len(store.finished) or self._dead != len(store.dead):
             refuse("finished executions do not match the retention list")
+        # The state deletes a queue with its last job.
         if not all(counts.jobs for counts in store.queues.values()):
             refuse("a queue has no jobs")
         for job in self._recurring:
@@ -185,6 +188,8 @@ class SnapshotLoader(JobLoader):
         if self._ended_jobs:
             refuse("ended jobs do not match the retention list")
         self._workflows.finish()
+        # Records came in job order. Callers expect the order of the grants, which is that of
+        # tokens.
         store.leased = dict(sorted(store.leased.items()))
         store.count_other_bytes()
         return dismantle(self._replace_store(store))
@@ -192,6 +197,8 @@ class SnapshotLoader(JobLoader):
     def _header(self, header: Header) -> None:
         if header.magic != MAGIC:
             refuse("not a Timeball snapshot")
+        # This comes before the other checks, so that a newer release's snapshot is not called
+        # corrupt.
         if header.level > self._supported_level:
             raise LevelTooHigh(
                 f"the state is at feature level {header.level}; this release supports level"
@@ -212,6 +219,7 @@ class SnapshotLoader(JobLoader):
         store.settings = header.settings
         if len(header.counters) > len(fields(Counters)):
             refuse("the header has counters that this release does not know")
+        # An older release wrote fewer counters. The missing ones start at 0.
         store.counters = Counters(*header.counters)
         store.catch_up_us = header.catch_up_us
         if not header.budget.is_valid():
@@ -289,6 +297,7 @@ class SnapshotLoader(JobLoader):
         store.dead_bytes += kept_bytes(execution)
 
     def _key(self, record: KeyRecord) -> None:
+        # Keys expire from the front of one list per class of windows, so their order is state too.
         place = window_class(record.window_ms), record.job
         if not 0 < record.window_ms <= bounds.MAX_SETTING or place <= self._last_key:
             refuse("an idempotency key is out of order")
@@ -307,6 +316,7 @@ class SnapshotLoader(JobLoader):
         self._store.keys.add(MergedKey(key, merged_into) if merged_into else key)
 
     def _past(self, since_ms: int) -> None:
+        # Log time never falls below the time of a record: a time repair sets those back too.
         if since_ms > self._store.log_time_ms:
             refuse("a key or request id is dated after the snapshot's log time")
 

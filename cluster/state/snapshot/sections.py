@@ -13,6 +13,8 @@ from msgspec.msgpack import Decoder
 from timeball.cluster.state.hooks import Section
 from timeball.cluster.state.schema import feature_levels
 
+# The numbers are also the order in the stream, and a record may refer only to earlier ones. `END`
+# is the exception: it keeps the number that the first release gave it.
 HEADER = 0
 QUEUES = 1
 CONFIGURED = 2
@@ -28,6 +30,8 @@ RECEIPTS = 12
 WORKFLOWS = 14
 STAGED_LETTER = 19
 
+# This is the highest number that MessagePack stores in one byte, which is all that a chunk's head
+# has for the kind.
 PIECE = 127
 """No kind of record: leading bytes of the records of the next other chunk (see `writer`)."""
 
@@ -59,4 +63,6 @@ class SectionTable:
 
     def at_level(self, level: int) -> list[int]:
         """Return the kinds of record in a snapshot at this feature level, in stream order."""
+        # The end chunk has one count for each of these. A kind above the level must have none, or
+        # an older release would refuse the snapshot.
         return sorted(kind for kind, needed in self._levels.items() if needed <= level)

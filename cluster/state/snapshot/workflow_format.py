@@ -11,6 +11,7 @@ from timeball.cluster.state.schema.layouts import NamedFields
 from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
 
 
+# Records are stored by position and tag. Add a field only at the end, with a default.
 class _Tagged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=True):
     pass
 
@@ -21,6 +22,7 @@ class TotalsRecord(_Tagged, frozen=True, tag=0):
     totals: list[int]
 
 
+# Graphs are stored once, before the workflows, because several subgraphs may share one.
 class GraphRecord(_Tagged, frozen=True, tag=1):
     """Begins a graph."""
 
@@ -87,6 +89,8 @@ class TaskRecord(_Tagged, frozen=True, tag=7):
     task: tuple[int, int, int, int]
 
 
+# The members of these two lists could be derived, but not their order. It decides which workflow
+# works or is deleted next, and must be the same on every node.
 class BusyRecord(_Tagged, frozen=True, tag=8):
     """The next item of `Workflows.busy`."""
 
@@ -99,6 +103,7 @@ class EndedRecord(_Tagged, frozen=True, tag=9):
     workflow: int
 
 
+# This leaves out trailing defaults, so that older releases write the same bytes for the same state.
 WORKFLOW_FIELDS = NamedFields(WorkflowRecord)
 
 AnyWorkflowRecord = (

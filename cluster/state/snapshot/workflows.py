@@ -48,7 +48,10 @@ def workflow_records(view: WorkflowsView) -> Iterator[object]:
     draft_lengths = {graph_id: length for graph_id, _, length in view.drafts}
     for graph in view.graphs:
         yield GraphRecord(graph.id)
+        # A draft may have grown since the snapshot began. Every other graph is immutable.
         for step in graph.steps[: draft_lengths.get(graph.id)]:
+            # A `DefinitionRecord` would encode all defaults, so a new field would change the
+            # digest.
             yield (_DEFINITION, step.stored())
     for graph_id, since_ms, _ in view.drafts:
         yield DraftRecord(graph_id, since_ms)
@@ -168,6 +171,7 @@ class WorkflowLoader:
         WORKFLOW_FIELDS.load(record, workflow)
         workflow.set_schedule_queue(record.schedule_queue)
         self._index.add(workflow)
+        # A workflow that is being dropped has left its retention list already.
         if not (running or record.dropping):
             self._unlisted += 1
 
@@ -195,12 +199,15 @@ class WorkflowLoader:
         state = record.state
         if subgraph is None:
             refuse("a step belongs to no workflow")
+        # Jobs precede this section. That of an ended step may be gone, as retention is separate.
         job = self._store.jobs.get(record.job)
         unfinished = job is not None and (job.state is JobState.ACTIVE or not is_idle(job))
         if (
             not 0 <= state < STEP_STATES
+            # Only views have this state. A stored step with an unfinished job is `ACTIVE`.
             or state == RUNNING
             or record.open not in (0, 1)
+            # A cause is 1 + the position of a parent, with a sign, and parents come first.
             or abs(record.cause) > place
             or (record.end is None) is not (state in (WAITING, ACTIVE))
             or unfinished is not (state == ACTIVE)
@@ -259,6 +266,7 @@ def dismantle_workflows(index: Workflows) -> Iterator[None]:
         workflow = index.by_id.popitem()[1]
         while workflow.subgraphs:
             subgraph = workflow.subgraphs.popitem()[1]
+            # A subgraph and its owner refer to each other, so neither would be freed here.
             subgraph.added.clear()
             for job_id in subgraph.jobs:
                 index.steps_by_job.pop(job_id, None)

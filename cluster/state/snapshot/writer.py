@@ -83,6 +83,7 @@ def job_fields(job: Job, keys: IdempotencyKeys, schedule: object = None) -> tupl
     """Return the fields of a `JobRecord`, with the key that the job holds until it ends."""
     if not job.idempotency_key:
         return job.stored(None, schedule)
+    # The archive encodes a job after the entry that may have deleted it, and its key with it.
     return job.stored(_held_key(keys.kept(job.id) or keys.of_deleted.get(job.id)), schedule)
 
 
@@ -117,6 +118,8 @@ def _claim_fields(claim: RememberedClaim) -> tuple[Any, ...]:
 
 def _configured_fields(name: str, queue: ConfiguredQueue) -> tuple[Any, ...]:
     charged, charged_ms, starts = (0, 0, None) if queue.meter is None else queue.meter.stored()
+    # Here and in the other records, unused fields of later feature levels are left out, so that
+    # nodes of different releases write the same bytes.
     fields = (name, queue.settings.stored(), queue.version, charged, charged_ms)
     if queue.keeps_failures:
         return (*fields, starts, queue.paused_ms, True)
@@ -256,6 +259,7 @@ class SnapshotWriter(ChangeListener):
 
     def read_ahead(self) -> None:
         """Encode the rest now, in older snapshots too, before a change to every record."""
+        # A time repair needs this: it changes records without notifying the listeners.
         self._chunks = _each(list(self._chunks))
         if self.older is not None:
             self.older.read_ahead()
@@ -288,8 +292,11 @@ class SnapshotWriter(ChangeListener):
             self.older.keep_execution(execution)
         job = execution.job
         self.keep_job(job)
+        # An overdue job may resume and get another `finished_ms`. The retention list is written
+        # last, and the loader refuses a time there that differs from the record's.
         if execution.state in STOPPED and job.recurrence is None:
             self._stopped_ms.setdefault(job.id, execution.finished_ms)
+        # A job counts as read before its executions are, and entries may be applied in between.
         to_come = job.id > self._reading or job.id == self._open
         if to_come and job.recurrence is not None and execution.sequence < self._end:
             kept = self._executions.setdefault(job.id, {})
@@ -300,6 +307,7 @@ class SnapshotWriter(ChangeListener):
         """Save the name of a key."""
         if self.older is not None:
             self.older.keep_key(key)
+        # An erase replaces a key's name in place, which the captured iterator would show.
         self._key_names.setdefault(key.job, key.name)
 
     def leave_out(self, job_id: int) -> None:
@@ -309,6 +317,7 @@ class SnapshotWriter(ChangeListener):
         if self._reading < job_id < self._end:
             kept = self._jobs.setdefault(self._store.jobs.entry_of(job_id), {})
             if job_id not in kept:
+                # A dead letter that returns from the archive has its old id, which is below `_end`.
                 kept[job_id] = _ABSENT
 
     # Reading.
@@ -330,6 +339,7 @@ class SnapshotWriter(ChangeListener):
 
     def _records(self) -> Generator[bytes, None, None]:
         """Every record, uncut. The parts of a staged letter are one record."""
+        # The caller searches the bytes of each record, and would miss a value that is cut in two.
         staged = []
         for kind, record in self._sections():
             if kind == sections.STAGED_LETTER:
@@ -350,6 +360,7 @@ class SnapshotWriter(ChangeListener):
         """The jobs that one entry created, each followed by the executions of its timetable."""
         jobs = self._store.jobs
         kept = self._jobs.setdefault(entry, {})
+        # Jobs that were deleted since the snapshot began are only in `kept`.
         ids = _merged([job.id for job in jobs.jobs_of(entry)], kept)
         del ids[bisect_left(ids, self._end) :]
         for job_id in ids:
