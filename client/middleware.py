@@ -32,6 +32,7 @@ from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.error_frames import free_later
 from timeball.client.handlers.outcomes import Prepared
 
+# This module is public, so it must keep exporting the names that `api.create_middleware` defines.
 __all__ = [
     "Create",
     "CreateMany",
@@ -59,6 +60,7 @@ async def call_through(
 
     async def innermost(context: ExecutionContext) -> object:
         nonlocal prepared
+        # Middleware may pass on another context, which `current_execution()` must then return.
         CURRENT.set(context)
         earlier = context.follow_ups and context.follow_ups.copy()
         if context.durable is not None:
@@ -70,6 +72,8 @@ async def call_through(
             # Middleware may swallow the error, whose frames would keep the job's values alive.
             free_later(context, error, call_through)
             context.follow_ups = earlier  # middleware may call the handler again
+            # The handler may have caught the error that decides a durable attempt, and raised
+            # another. Middleware must see the one that is reported.
             if context.durable and (hidden := context.durable.error_to_report(error)) is not error:
                 raise hidden from None
             raise
@@ -77,4 +81,5 @@ async def call_through(
         return result if prepared is None else prepared.original
 
     result = await chain(middleware, innermost)(context)
+    # A task's result is stored in another form, which is made again from what middleware returns.
     return result if prepared is None else prepared.prepare(result)

@@ -61,6 +61,7 @@ async def trace_handler(context: ExecutionContext, call_next: Handle) -> object:
     try:
         envelope = envelope_of(context.payload)
     except InvalidArguments:
+        # A plain handler's payload need not be a task's call, and tracing must not fail its job.
         envelope = Envelope("")
     attributes: _Attributes = {
         "messaging.message.id": context.execution_id,
@@ -92,6 +93,7 @@ def _inject(headers: dict[str, str]) -> None:
     current: dict[str, str] = {}
     propagate.inject(current)
     if current:
+        # Otherwise inherited baggage would stay beside a trace that has none.
         for name in propagate.get_global_textmap().fields:
             headers.pop(name, None)
         headers.update(current)
@@ -102,6 +104,7 @@ PROPAGATORS.append(_inject)
 
 def _with_context(job: NewJob) -> NewJob:
     envelope = job.payload
+    # A recurring job stores one payload for all runs, which would all join the trace of its submit.
     if not isinstance(envelope, Envelope) or isinstance(job.schedule, Recurring):
         return job
     headers = dict(envelope.headers)

@@ -42,6 +42,7 @@ class ChildCalls:
 
     def perform(self, request: Request) -> Any:
         """Return what the call returned in the worker, or raise what it raised."""
+        # `process_main.serve` closes the pipe in a forked child, so no reply would ever come.
         if os.getpid() != self._pid:
             raise RuntimeError("context.sync_client does not work after a fork: use SyncClient()")
         if facts.of(str(request.target)).takes == "message":  # it may need a codec
@@ -64,6 +65,7 @@ class ProxiedCalls:
     """The worker's side, for one attempt: starts calls without blocking, and sends the replies."""
 
     def __init__(self, target: ProxyTarget, send: Callable[[ClientReply], None]) -> None:
+        # The process is reused, and iterators that a handler leaves open must end with its attempt.
         self._target = target.scoped()
         self._send = send
         self._in_flight: set[Future[Any]] = set()

@@ -188,6 +188,7 @@ def _outcome(
             return durable.suspension
     if isinstance(ended, bytes):
         return ended
+    # For None, the pool raises the interrupt's own error, so the worker sees no handler's failure.
     obeyed = context.must_stop and is_only(ended, ExecutionCancelled, LeaseLost)
     return None if obeyed else failed(ended, context)
 
@@ -209,6 +210,7 @@ class _Relay(DefaultHandler):
         except Exception:  # noqa: BLE001 (as any handler does)
             self.handleError(record)
             return False
+        # Other attributes, such as the traceback, may be impossible to pickle.
         plain = {k: v for k, v in vars(record).items() if type(v) in (str, int, float, bool)}
         unformatted = b""
         with contextlib.suppress(Exception):
@@ -239,6 +241,7 @@ class _Child:
             ended: bytes | BaseException
             try:
                 function = _HandlerUnpickler(run).load()
+                # This follows the load, which is what imports the task's SQLAlchemy here.
                 observe_sqlalchemy()
                 if run.reports_import:
                     self._send(Imported())
@@ -265,6 +268,7 @@ class _Child:
             if notes := {k: v for k, v in context.notes.copy().items() if k != ERRORS_NOTE}:
                 self._send(Update(context.token, _add_notes, (notes,)))
             follow_ups = context.follow_ups.encoded if context.follow_ups else None
+            # Progress is sent only at intervals, so the latest may still be unsent.
             last = (context.packed_progress, context.warnings)
             # The pool kills a process that has children left, which ends those too.
             self._send(Finished(outcome, process_tree.has_children(), follow_ups, *last))
@@ -290,6 +294,7 @@ class _Child:
             except (EOFError, OSError):
                 self._end_as_orphan()
             if isinstance(message, Run):
+                # This thread creates the context, so that an `Interrupt` behind the `Run` finds it.
                 context = self._context = ExecutionContext(_decode_delivery(message.delivery))
                 context.output = ForwardedOutput(partial(self._send_logged, context.token))
                 context.tell_progress = self._progress_changed.set

@@ -132,6 +132,8 @@ class ProcessDied(Exception):
 
 def is_handler_process() -> bool:
     """Return whether a pool has started this process, which may still be importing `__main__`."""
+    # Importing the user's script here must not start a second worker, so the code that starts one
+    # asks this. `multiprocessing` sets the name before that import.
     return multiprocessing.current_process().name.startswith(_NAME_PREFIX)
 
 
@@ -281,6 +283,7 @@ class _Process:
                 importing.enter_context(self._importing(job.token))
         try:
             self._pipe.send(run)
+            # This follows the send, because a process ignores an interrupt that precedes its `Run`.
             with context.on_interrupt(partial(self._interrupt, context, loop)):
                 while not isinstance(message := self._receive(), Finished):
                     if isinstance(message, ClientCall):
@@ -306,6 +309,7 @@ class _Process:
             if not self._killed:
                 self._killed = True
                 process_tree.kill(self._pid)
+                # A process that is still starting leads no group yet, so the tree's kill misses it.
                 self._process.kill()
 
     def close(self) -> None:

@@ -58,6 +58,8 @@ def has_children() -> bool:
     if not hasattr(os, "WNOHANG"):
         return False
     try:
+        # This may take a child's exit code. That is harmless: the handler has ended, and after a
+        # True the pool kills this process.
         os.waitpid(-1, os.WNOHANG)
     except ChildProcessError:
         return False
@@ -123,6 +125,7 @@ def descendants(root: int, spared: Collection[int] = ()) -> set[int]:
             children[int(parent)].append(int(path.name))
             if int(session) == root:
                 pending.append(int(path.name))
+    # A supervisor kills what its own handlers have started, and spares the workers that it runs.
     left_out = _trees(list(spared), children)
     return _trees(pending, children) - left_out - {root}
 
@@ -137,6 +140,7 @@ def _trees(pending: list[int], children: dict[int, list[int]]) -> set[int]:
 
 def reap_orphans() -> None:
     """Continue in a child if this process adopts orphans and has no other threads."""
+    # A fork copies only the calling thread, so the worker would lose any others.
     if sys.platform != "linux" or threading.active_count() > 1 or not _adopts_orphans():
         return
     names = ("CHLD", "TERM", "INT", "HUP", "QUIT", "USR1", "USR2")

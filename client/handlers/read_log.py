@@ -177,11 +177,13 @@ class ReadLog:
     def _number_of(self, read: Read) -> int | None:
         """A replay skips checkpoints, and a call that is part of another needs no own answer."""
         is_full = len(self._asked) >= _MAX_COUNTED and read.key not in self._asked
+        # `INSIDE` is set while a checkpoint's function runs.
         if _is_part(read) or is_full or INSIDE.get():
             return None
         if not read.is_constant:
             self.note_use(read.id)
         elif read.kind is bool:
+            # This read is a lookup: `facts.is_own` asks whether an id belongs to a task.
             self._lookups[job_id_of(read.id)] += 1
         return self._count(read.key)
 
@@ -315,6 +317,8 @@ class ReadLog:
         """Whether an earlier run has read, created, changed or awaited this job or workflow."""
         if not (given and given.isascii()) or given + _ELSEWHERE in self._earlier:
             return False
+        # A search of the encoded bytes finds an id at any depth of the stored responses and
+        # handles.
         return any(encode(each) in self._known_ids for each in (given, job_id_of(given)))
 
     @cached_property
@@ -343,6 +347,7 @@ class ReadLog:
             changed = {}
             for key, each in self._latest.items():
                 if key.startswith(_REFUSED) and each.value:
+                    # An empty answer replaces the stored refusal, and `refusal_of` ignores it.
                     changed[key] = StoredAnswer(0, False, b"")
                 elif is_snooze and each.asked and not each.is_final:
                     changed[key] = each._replace(asked=0)
@@ -384,6 +389,7 @@ class ReadLog:
 
 
 def _is_part(read: Read) -> bool:
+    # `LOGGED` is set while an outer call, which the log has already seen, makes further requests.
     return LOGGED.get() is calling_execution() and not read.is_constant
 
 

@@ -9,6 +9,7 @@ from typing import Any, Generic, TypeVar, overload
 from timeball.client.handlers.durable_state import HasDurableState
 from timeball.client.messages import JobCreated
 
+# A replay finds the stored checkpoint by this name, so it must not change.
 CLOSE = "close inbox"
 """The name of the checkpoint of `close_inbox`."""
 
@@ -42,6 +43,7 @@ class TaskRequest(_Received[T]):
 
     def reject(self, error: BaseException | str) -> Coroutine[Any, Any, None]:
         """Reply with an error. The asker gets its class name and text in a `RequestFailed`."""
+        # The error is never None, which would store a reply.
         call: Coroutine[Any, Any, None] = self._respond(None, None, error or "")
         return call
 
@@ -61,6 +63,7 @@ class SyncTaskRequest(_Received[T]):
 class RequestMethods(HasDurableState):
     """A base of `ExecutionContext`."""
 
+    # `ExecutionContext` has slots, and a base without them would give every context a dict.
     __slots__ = ()
 
     @overload

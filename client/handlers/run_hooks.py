@@ -133,6 +133,8 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
         return handler(context)
     run = TaskRun(hooks.task, context)
     pid = os.getpid()
+    # This judges the errors of the first hooks. The task's policy replaces it at the function's
+    # start.
     context.retry_on = hooks.retry_on
     try:
         for hook in hooks.of_run.get("before_run", ()):
@@ -245,6 +247,8 @@ def logging_errors(kind: HookKind, hook: Hook, run: TaskRun) -> Iterator[None]:
 
 
 async def _succeeded(run: TaskRun, result: object, blocking: bool) -> object:
+    # Each step here can still fail the attempt. So they all come before `around_run` commits, and
+    # before the closing hooks are chosen.
     if not blocking and run.context.follow_ups is not None:
         await run.context.follow_ups.finish()
     if run.context.durable is not None:
@@ -262,7 +266,9 @@ def closing_hooks(
     if run.error is not None and context.durable is not None:
         run.error = context.durable.error_to_report(run.error)
     if _ends_overdue_cleanup(run):
+        # False tells `deadline_error` that no further clean-up follows, so `on_failure` is due now.
         context.notes[OVERDUE_NOTE] = False
+    # A batch clears `may_fail` for a job that its call has left without an outcome.
     has_stopped = may_fail and (run.error is not None or context.suspending)
     if has_stopped and (overdue := deadline_error(context)):
         run.result = None

@@ -81,6 +81,7 @@ def is_turned_away(error: BaseException) -> bool:
 
 def _comes_from(error: BaseException, statuses: Container[int], kinds: tuple[type, ...]) -> bool:
     if isinstance(error, BaseExceptionGroup):
+        # A member with another cause may be the fault of one item, so the group proves no outage.
         return all(_comes_from(member, statuses, kinds) for member in error.exceptions)
     if (status := _http_response_of(error)[0]) is not None:
         return status in statuses
@@ -94,6 +95,7 @@ def _comes_from(error: BaseException, statuses: Container[int], kinds: tuple[typ
 def rejects_content(error: BaseException) -> bool:
     """Return whether an error has a response that objects to what the request contains."""
     status, headers = _http_response_of(error)
+    # A batch takes such an error for the fault of one of its items, and not for an outage.
     return status is not None and is_permanent(status, headers) and status not in _ABOUT_CALLER
 
 
@@ -157,6 +159,7 @@ def _own_response_of(error: BaseException) -> tuple[object, Mapping[str, str]]:
 
 def is_permanent(status: int, headers: Mapping[str, str]) -> bool:
     """Whether the same request would be rejected again. The headers' names are in lower case."""
+    # The clients of OpenAI and Anthropic let this header override the status too.
     if headers.get("x-should-retry") == "true":
         return False
     return 400 <= status < 500 and status not in _TRANSIENT_STATUSES

@@ -34,11 +34,14 @@ def observe_sqlalchemy() -> bool:
 
     Call it before jobs run: a thread fails if an event gets a listener while it handles that event.
     """
+    # Another thread may be in the middle of importing it, so the module alone proves nothing.
     if is_used := hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):
         _listen()
     return is_used
 
 
+# The block is a checkpoint's function. A wait rolls its uncommitted writes back, and the replay
+# skips the function, so `durable/record/uncommitted.py` warns that they are lost.
 class SqlAlchemyWrites:
     """The writes of one block, which begins with the constructor and ends with `close`.
 
@@ -100,6 +103,7 @@ def _transaction_of(connection: Any) -> Any:
 
 
 def _note_transaction(session: Any, transaction: Any) -> None:
+    # Savepoints and flushes fire this event too, but only the outermost transaction commits.
     if transaction.parent is None:
         _remember(session)
         if (block := _block.get()) is not None:

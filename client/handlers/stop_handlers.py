@@ -20,6 +20,7 @@ from timeball._system import signals
 STOP_SIGNALS = tuple(signals.stop_signals())
 
 _handlers: dict[int, Callable[..., None]] = {}
+# A signal mask belongs to one thread, and several threads may fork at once.
 _forking = threading.local()
 
 

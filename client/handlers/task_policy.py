@@ -21,6 +21,7 @@ RetryOn = type[BaseException] | Collection[type[BaseException]]
 
 CLEANUP_MS = 30_000
 """A task with only a soft timeout gets a hard one this much later."""
+# The worker reports these error types for a hard timeout, and for a process that has died.
 _ENDED_FROM_OUTSIDE = ("AttemptTimedOut", "ProcessDied")
 
 
@@ -73,6 +74,7 @@ class TaskPolicy:
         final = [name for name in _ENDED_FROM_OUTSIDE if name not in listed and name not in known]
         return replace(retry, non_retryable_errors=(*known, *final))
 
+    # The parameters are positional, because a task's own may be named `function` or `context`.
     def call(
         self, function: Callable[..., Any], context: ExecutionContext, /, **kwargs: Any
     ) -> Any:

@@ -117,6 +117,7 @@ def observe_threads() -> None:
     @functools.wraps(submit)
     def submitting(pool: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         context = calling_execution()
+        # A replay skips a checkpoint's function, so what that function starts needs no record.
         if context is None or INSIDE.get() is not None or _is_of_interpreters(pool):
             return submit(pool, function, *args, **kwargs)
         work = PoolWork(context)
@@ -156,6 +157,8 @@ def _is_own(thread: Thread) -> bool:
 def _note_change(log_of: ref[Enqueues]) -> None:
     """A replay cannot skip the change, because a thread may also serve other executions."""
     if (log := log_of()) is not None:
+        # The client calls this through `ON_CHANGE` when a thread without an execution enqueues or
+        # changes a job. A durable run then warns that each replay repeats the change.
         log.has_unlogged_thread = True
 
 
@@ -181,6 +184,8 @@ def unfinished_work(context: ExecutionContext) -> list[PoolWork]:
 
 def has_busy_threads(context: ExecutionContext) -> bool:
     """Whether a handler has unfinished work in a pool, or a live thread outside one."""
+    # A pool's threads are not in `ON_CHANGE`. They stay alive while idle, so only their work
+    # counts.
     own = (thread for thread in threads_of(context) if thread in ON_CHANGE)
     return bool(unfinished_work(context)) or any(thread.is_alive() for thread in own)
 

@@ -55,9 +55,11 @@ def stack_of(context: ExecutionContext, task: asyncio.Task[None] | None = None) 
     while frames and _module(frames[0]).startswith("timeball.client."):
         del frames[0]
     if not frames or _module(frames[0]).startswith("multiprocessing."):  # it waits for a process
+        # A handler's process sends its own stack when it is interrupted; see `process_main`.
         return ""
     lines = traceback.StackSummary.extract((one, one.f_lineno) for one in frames[-_MAX_FRAMES:])
     text = "Traceback (most recent call last):\n" + "".join(lines.format())
+    # A file name may contain a lone surrogate, which the report could not encode.
     return text.encode("utf-8", "replace").decode()
 
 

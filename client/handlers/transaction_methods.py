@@ -24,6 +24,7 @@ def call_with_key_prefix(prefix: str, handler: Callable[[Any], T], context: Any)
 class TransactionMethods(HasDurableState):
     """The method of `ExecutionContext` for database transactions."""
 
+    # `ExecutionContext` has slots, and a base without them would give every context a dict.
     __slots__ = ()
 
     @overload

@@ -29,6 +29,7 @@ def user_line(context: ExecutionContext, handler_task: asyncio.Task[Any] | None)
     for frame in _frames(context, handler_task):
         if _package_of(frame) not in _NEVER_THE_USERS:
             line = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            # This matches both `site-packages` and Debian's `dist-packages`.
             if "-packages" not in frame.f_code.co_filename:
                 break
     return line
@@ -39,12 +40,15 @@ def _frames(
 ) -> Iterator[FrameType]:
     """A library may call from a task or thread of its own, for which the handler then waits."""
     stack = (frame for frame, _ in walk_stack(sys._getframe()))
+    # The frames beyond asyncio's belong to the program that runs the loop, and not to the handler.
     yield from takewhile(lambda frame: _package_of(frame) != "asyncio", stack)
     task = asyncio.current_task() if current_loop() else handler_task
     if task is not None and current_loop() is None:
         yield from _running(task.get_coro())
     while task is not None:
         yield from reversed(list(_awaiting(task.get_coro())))
+        # A library's task has no frame of the user's, so the search goes on in the task that made
+        # it.
         origin = ORIGINS.get(task)
         task = origin.parent() if origin else None
     thread = HANDLER_THREADS.get(context) or (IN_POOL.work and threading.current_thread())

@@ -102,6 +102,7 @@ class _Block:
 def _process_loop() -> asyncio.AbstractEventLoop:
     """One loop for all jobs of a task's process, so that its hooks can pool connections."""
     loop = asyncio.new_event_loop()
+    # By the prefix "timeball-", `handlers.threads` tells the threads of this file from a handler's.
     threading.Thread(target=loop.run_forever, name="timeball-hook-loop", daemon=True).start()
     return loop
 
@@ -120,6 +121,8 @@ class _InEventLoop:
         self._closed: Future[None] = Future()
 
     def __enter__(self) -> None:
+        # `call_blocking` returns only when the hook has ended, so another thread makes that call. A
+        # loop that runs in this thread is about to be blocked, so the hook cannot use it.
         wait = partial(copy_context().run, self._wait, current_loop() is None)
         threading.Thread(target=wait, name="timeball-around-run", daemon=True).start()
         self._tokens = adopt(self._opened.result())
@@ -136,6 +139,7 @@ class _InEventLoop:
                 keeping_open = self._keep_open(self._block)
                 asyncio.run_coroutine_threadsafe(keeping_open, _process_loop()).result()
             else:
+                # With Django, the hook's queries run in this thread, which ends with the hook.
                 with closing_connections():
                     call_blocking(self._keep_open, self._block, in_worker_loop)
         except BaseException as error:  # noqa: BLE001 (the task's thread raises it)

@@ -88,6 +88,7 @@ def needs_preparing(*tasks: Any) -> bool:
     if running is None:
         return bool(PROPAGATORS)
     has_headers = type(payload := running.delivery.payload) is dict and "headers" in payload
+    # A running job has a masker if it has sensitive arguments, which its new jobs may repeat.
     return bool(PROPAGATORS) or has_headers or running.masker() is not None
 
 
@@ -130,9 +131,11 @@ class _Batch:
     def __init__(self, calls: Iterable[OutgoingCall]) -> None:
         running = EXECUTION.get(None)
         inherited = {} if running is None else headers_in(running.payload)
+        # Of Timeball's reserved headers only the trace is passed on. The others describe one call.
         self._context = {name: value for name, value in inherited.items() if is_passed_on(name)}
         for propagate in PROPAGATORS:
             propagate(self._context)
+        # Hooks see only the application's headers, and `_job` adds the reserved ones afterwards.
         self._inherited = _of_application(self._context)
         self._reserved = {k: v for k, v in self._context.items() if k not in self._inherited}
         self._calls = [(call, self._outgoing(call)) for call in inherit_sensitive(calls)]

@@ -93,6 +93,7 @@ def is_generator(hook: Callable[..., object]) -> bool:
 
 
 def _check(kind: HookKind, hook: Hook) -> None:
+    # A `Task` is callable too, but as a hook it would run in place and create no job.
     if not callable(hook) or isinstance(getattr(hook, "_hooks", None), Hooks):
         raise TypeError(
             f"{kind} takes a plain or async function, got {clip(repr(hook), 80)}; to run a task, "
@@ -189,6 +190,7 @@ class AsyncCaller:
 
 def _worker_loop() -> asyncio.AbstractEventLoop | None:
     access = getattr(EXECUTION.get(None), "worker_access", None)
+    # A handler's process has no `target`, because the worker's loop runs in another process.
     return None if access is None or access.target is None else access.target.loop
 
 

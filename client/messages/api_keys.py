@@ -12,6 +12,8 @@ QUEUE_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\*?\Z"
 """A queue name, or a prefix followed by `*`."""
 SHA256_HEX = r"\A[0-9a-fA-F]{64}\Z"
 MAX_QUEUE_PATTERNS = 32
+# The node checks the pattern itself. It also applies this maximum to `queues` and `limits`
+# together.
 NamePatterns = Annotated[
     tuple[Annotated[str, Meta(extra_json_schema={"pattern": QUEUE_PATTERN})], ...],
     Meta(max_length=MAX_QUEUE_PATTERNS),
@@ -47,6 +49,7 @@ class ApiKeyView(Answer, frozen=True, kw_only=True):
     """
 
     name: str
+    # Unlike `ApiKeyRole`, plain strings let a client decode a role that a later release adds.
     roles: tuple[str, ...]
     queues: tuple[str, ...]
     state: ApiKeyState

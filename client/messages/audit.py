@@ -51,6 +51,8 @@ class AuditPage(Answer, frozen=True):
 class NodeAction(Request, frozen=True):
     """What a follower has done for the caller, and asks the leader to record."""
 
+    # A follower cannot write to the log, and sends this with its caller's key. So any such caller
+    # can send it too, and must not be able to forge the entries of other actions.
     action: Literal["takeBackup", "takeSnapshot"]
     node: ApiKeyName
 

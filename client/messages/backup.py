@@ -23,6 +23,7 @@ import msgspec
 
 from timeball.client.messages.base import Answer
 
+# `messages` imports this module with `*`, which would make the rest of the format public.
 __all__ = ["BackupConfirmed", "BackupInfo"]
 
 BACKUP_MEDIA_TYPE = "application/octet-stream"
@@ -31,6 +32,7 @@ FORMAT_VERSION = 1
 MAX_FRAME_BYTES = 32 * 1024 * 1024
 HEADER = b"H"
 STATE = b"S"
+# This kind is in lower case, so a reader that knows no archive still restores the state.
 ARCHIVE = b"a"
 END = b"E"
 
@@ -118,6 +120,7 @@ class BackupDecoder:
         chunks: list[bytes] = []
         while len(self._buffer) >= _FRAME.size and not self._ended:
             kind, jobs, length = _FRAME.unpack_from(self._buffer)
+            # The checksum comes last, and until then a damaged length must not fill the memory.
             if length > MAX_FRAME_BYTES or not kind.isalpha():
                 raise ValueError(f"it is damaged at byte {self._offset}")
             if len(self._buffer) < _FRAME.size + length:
@@ -169,6 +172,7 @@ class BackupDecoder:
         return True
 
     def _read_end(self, length: int) -> None:
+        # `_take` hashes what it takes, and the checksum does not cover itself.
         expected = self._hash.digest()
         if self._take(length) != expected:
             raise ValueError("it is damaged: its SHA-256 checksum does not match")

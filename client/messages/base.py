@@ -28,6 +28,7 @@ MAX_ATTEMPT_OUTPUT = 8_192
 MAX_DELAY_MS = 100 * 366 * 86_400_000
 MAX_INSTANT_MS = 253_402_300_799_999
 """The end of the year 9999: the latest time that `at` and `after` can name."""
+# Many JSON parsers read numbers as doubles, which are exact only up to this. It bounds `Token` too.
 MAX_INDEX = 2**53 - 1
 """The highest log index that a read can request."""
 
@@ -36,6 +37,7 @@ NAME_RULE = "a name of 1 to 64 letters, digits, '_', '.' or '-' that starts with
 """`QUEUE_NAME` in words."""
 Severity = Literal["critical", "warning", "info"]
 QueueName = Annotated[str, Meta(pattern=QUEUE_NAME)]
+# msgspec does not enforce `extra_json_schema`, which only appears in the OpenAPI document.
 NamedQueue = Annotated[str, Meta(max_length=64, extra_json_schema={"pattern": QUEUE_NAME})]
 """A `QueueName` whose pattern a node checks once per distinct name, not once per job."""
 Key = Annotated[str, Meta(min_length=1, max_length=255)]
@@ -95,6 +97,8 @@ DeclaringVersions = Annotated[tuple[str, ...], Meta(max_length=100)]
 """`APP@VERSION` for each app with a version, in the program that sends declarations."""
 
 
+# An older node rejects a field that it does not know, even with its default value. So a new field
+# needs `omit_defaults` or the default `UNSET`, with which it is sent only when it is used.
 class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
     """Base class of all request bodies.
 
@@ -103,6 +107,8 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False)
     """
 
 
+# A client may talk to an older node, so a new field needs a default. An older client cannot decode
+# a new value of a `Literal`, so a new case needs a field of its own.
 class Answer(msgspec.Struct, frozen=True, gc=False):
     """Base class of all response bodies."""
 
@@ -137,6 +143,7 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     """The id of the execution that runs in place of one that was withdrawn."""
     reason: str = ""
     """Tells apart some errors of one `type`, such as "inbox_full"."""
+    # From these three, a caller decides whether to keep waiting for room (`tasks/full_queues.py`).
     ended_jobs: int = 0
     """For a job of a batch that found no room: a count that changes whenever a one-time job of the
     full queue ends. While it does, waiting can help."""

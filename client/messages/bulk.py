@@ -7,6 +7,8 @@ from msgspec import Meta
 from timeball.client.messages.base import MAX_INDEX, Answer, Instant, QueueName, Request
 from timeball.client.messages.executions import UnfinishedFilterState
 
+# Released clients could not list an action of a further kind. That is one reason why an erase has
+# its own messages (decision 0054).
 BulkKind = Literal["cancel", "empty", "run_now", "retry", "move"]
 """What a bulk action does. `empty` cancels all waiting executions of one queue."""
 BulkFilterState = Literal[UnfinishedFilterState, "dead"]
@@ -103,6 +105,7 @@ class BulkAction(BulkCounts, frozen=True, kw_only=True):
 
     bulk_id: str
     action: BulkKind
+    # As a `BulkFilter`, it would make an older client reject a condition that a later release adds.
     filter: dict[str, Any]
     to_queue: str | None
     state: BulkState

@@ -152,6 +152,8 @@ class ArchiveView(Answer, frozen=True, kw_only=True):
     """Some executions that finished before this time are missing for good."""
 
 
+# A node that is cut off reports this although the others may have a leader. Clients compare the
+# text.
 NO_LEADER_TITLE = "The cluster has no leader"
 """The title of that finding in every release. A client then asks its other nodes."""
 LONG_WAIT_MS = 30_000
@@ -201,6 +203,7 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     commit_index: int
     applied_index: int
     log_time_ms: int
+    # Nodes differ during an upgrade, so a field that older ones do not send needs a default.
     feature_level: int = 1
     """Determines which features are enabled. It rises once every node supports a higher level."""
     state_digest: str | UnsetType = UNSET

@@ -109,6 +109,8 @@ class DeadMoved(Answer, frozen=True, omit_defaults=True):
     """Input that was accepted but probably does not mean what was intended."""
     history: HistoryStatus | None = None
     """Set if some dead letters have left memory. Unless it is complete, they were left alone."""
+    # Pages go from the newest to the oldest, but the newest payload of a debounce key must run
+    # last. So the client replays these after the last page, in reverse.
     deferred: list[str] = msgspec.field(default_factory=list)
     """With `Prefer: debounced=deferred`: the debounced matches, newest first. They stay dead."""
 

@@ -41,6 +41,8 @@ INTERRUPTED = "$cancelled"
 """The error type of the checkpoints that were pending when their execution was cancelled."""
 
 CheckpointName = Annotated[str, Meta(min_length=1, max_length=MAX_CHECKPOINT_NAME)]
+# An older client cannot decode a further kind. So an acquisition is a sleep with `limits`, a time
+# limit uses these kinds too, and only `CheckpointView.shown_kind` names them.
 CheckpointKind = Literal["value", "sleep", "receive", "call"]
 """A stored value, or a wait for a time, a message or a child job."""
 CheckpointStatus = Literal["pending", "done", "timed_out", "failed"]
@@ -103,6 +105,7 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     message: CheckpointName | None = None
     timeout_ms: _DelayMs | None = None
     job: NewJob | None = None
+    # A node before 0.11.0 rejects `call_hash` and `drop`, so it matters that defaults are omitted.
     call_hash: Annotated[int, Meta(ge=0, le=2**53 - 1)] = 0
     drop: _Names | None = None
     inherit: bool = False
@@ -390,4 +393,6 @@ def digest_of(name: str) -> str:
 
 def time_limit_key(name: str) -> str:
     """Return what stands for a `run.timeout` in the names of its checkpoints."""
+    # Running jobs have stored this form, so it must not change. The digest keeps long names apart,
+    # and `internal_records.in_words` shows the part before it.
     return f"{name[:60]}:{digest_of(name)}"

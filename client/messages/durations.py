@@ -27,6 +27,8 @@ def either(name: str, plain: timedelta | None, other: T, other_name: str = "") -
         return other
     if other is not None:
         raise TypeError(f"pass either {name} or {other_name or name + '_ms'}, not both")
+    # A number would have no unit: Timeball's other names take milliseconds, and most libraries
+    # seconds.
     if not isinstance(plain, timedelta):
         example = plain if isinstance(plain, int | float) else 30
         raise TypeError(
@@ -73,6 +75,7 @@ class PlainDurations(msgspec.StructMeta):
             ]
             return inspect.Signature([*fields.values(), *durations])
 
+        # msgspec decodes without calling this, so the plain names exist only in Python.
         def __call__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
             try:
                 return super().__call__(*args, **with_ms_names(keywords, cls.__struct_fields__))

@@ -37,10 +37,12 @@ class NotErased(Answer, frozen=True, kw_only=True):
 class ErasePage(Answer, frozen=True, kw_only=True):
     """One part of what an erase applies to. An id may appear again in a later part."""
 
+    # With this order, a new preview still finds the rest after an interrupted erase.
     ids: list[str]
     """Of executions, workflows and ended schedules. Erase them in this order."""
     unfinished: list[NotErased]
     uncertain: list[NotErased]
+    # Nodes make no outgoing calls, so the client deletes these from the object store.
     stored_values: list[str]
     """The SHA-256 of each value in an object store that they refer to."""
     incomplete: str | None
@@ -48,6 +50,7 @@ class ErasePage(Answer, frozen=True, kw_only=True):
     cursor: str | None
 
 
+# It has ids and no filter, because a filter is personal data and must not reach the log.
 class EraseRecords(Request, frozen=True):
     """Body of `POST /v1/erasures`: ids from a preview."""
 

@@ -25,6 +25,8 @@ that have `paused`.
 """
 ExecutionFilterState = Literal[ExecutionStateName, "suspended", "paused"]
 """A state to list executions by."""
+# An older client cannot decode a further outcome or state. So a suspension is "released" with a
+# flag, and "suspended" and "paused" are only filters.
 OutcomeName = Literal[
     "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
 ]
@@ -83,6 +85,7 @@ class ResultTypes(Answer, frozen=True, omit_defaults=True):
 def split_result(reported: Any) -> tuple[Any, ResultTypes | None]:
     """Return the value and the types of a result as its worker reported it."""
     if type(reported) is dict and len(reported) == 2 and list(reported) == [TYPES_KEY, "value"]:
+        # Any worker may report a value of this shape, and one with invalid types is a plain result.
         with suppress(msgspec.ValidationError):
             return reported["value"], msgspec.convert(reported[TYPES_KEY], ResultTypes)
     return reported, None
@@ -162,6 +165,7 @@ class ExecutionView(Answer, frozen=True):
     @property
     def shown_state(self) -> ExecutionFilterState:
         """The `state`, or more precisely "paused" or "suspended"."""
+        # A pause does not stop an attempt that has begun, so that one keeps its state.
         if self.paused and (self.waiting_for or self.state in ("scheduled", "retry")):
             return "paused"
         return "suspended" if self.waiting_for else self.state

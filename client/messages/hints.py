@@ -213,6 +213,7 @@ def refuse_keywords(caller: str, unknown: Iterable[str], hints: Mapping[str, str
     """Raise TypeError for the first of these keywords that has a hint."""
     for name in unknown:
         if name in hints:
+            # A constructor calls this while it handles msgspec's own error, which has no hint.
             raise TypeError(f"{caller}: unknown option {name!r}; {hints[name]}") from None
 
 

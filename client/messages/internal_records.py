@@ -87,6 +87,7 @@ def has_progress(names: Iterable[str]) -> bool:
 
 def is_reserved_message(name: str) -> bool:
     """Whether one of Timeball's own receives could take a message of this name."""
+    # The node refuses to send these, so that no sender can end a time limit or forge a reply.
     return name in (DEADLINE_MESSAGE, CLOSE_MESSAGE) or name.startswith(REPLY_MESSAGE)
 
 
@@ -118,6 +119,7 @@ def wait_in_words(name: str, kind: str, message: str) -> str:
     if is_internal(name) and (words := in_words(name, kind, message)):
         return words[1]
     if message.startswith(REPLY_MESSAGE):
+        # `ask` names its receive by adding " wait" to the name that the task gave.
         return f"the reply to {name.replace(' wait', '', 1)!r}"
     if name.startswith(RENEWAL):
         return "the limits of a step that runs again"

@@ -55,6 +55,8 @@ class JobUpdate(Request, frozen=True, kw_only=True):
     expires_after_ms: ExpiresAfter | UnsetType | None = UNSET
     deadline_ms: ExpiresAfter | UnsetType | None = UNSET
 
+    # The fields have their wire types. The client also takes Python's time types, and converts
+    # them.
     if TYPE_CHECKING:
 
         def __init__(
@@ -85,6 +87,8 @@ class JobPut(JobOptions, frozen=True, kw_only=True, omit_defaults=True):
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
     steps: NewSteps | None = None
     """The workflow that each occurrence starts, instead of going to a worker."""
+    # It repeats the fields of `LaterJobOptions`, because inheriting them would move the others, and
+    # the positions of fields are public.
     on_end: Reaction | None = None
     of_task: OfTask | None = None
     """Makes it a schedule that follows this task's declaration."""
@@ -169,6 +173,7 @@ class ExecutionDue(Answer, frozen=True):
     status: Literal["changed", "unchanged"]
 
 
+# With this empty type, the node rejects a field that it would otherwise silently ignore.
 class TriggerRequest(Request, frozen=True):
     """The optional body of a trigger request. It has no fields."""
 
@@ -188,6 +193,7 @@ class RerunRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
     """An object with the arguments to add or replace."""
     remove: Annotated[tuple[str, ...], Meta(max_length=1_000)] = ()
     """The names of the arguments to leave out."""
+    # Null is a valid payload, so only `UNSET` can mean that none is given.
     payload: Any = UNSET
     """A whole new payload, in place of `args` and `remove`."""
 
@@ -272,6 +278,8 @@ class JobExplained(Answer, frozen=True):
     """The schedule in English. The wording may change between releases."""
     health: ScheduleHealth | None = None
     """None once the job has ended, or if the node does not report it."""
+    # Older clients cannot decode an `Interval` or "buffer_all" in `schedule`, but ignore these
+    # fields.
     exact_schedule: Interval | UnsetType = UNSET
     """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
     exact_overlap: str | UnsetType = UNSET

@@ -44,6 +44,7 @@ from timeball.client.messages.schedules import (
 
 RESULT_TAG = "django:"
 """With a result id after it, the tag of a job that was created after its `enqueue` had returned."""
+# Such an id is random, so the node lets a key that may only submit search for exactly this tag.
 RESULT_ID = "[0-9a-f]{32}"
 
 CancelStatusName = Literal["cancelled", "requested", "finished"]
@@ -64,6 +65,7 @@ class Idempotency(Request, frozen=True, metaclass=PlainDurations):
     scope: KeyScope = "cluster"
     until: KeyUntil = "window_ends"
     on_duplicate: OnDuplicate = "return"
+    # `UNSET` is not sent, whereas a node before 0.7.0 would reject even False.
     ignore_headers: bool | msgspec.UnsetType = msgspec.UNSET
 
     if TYPE_CHECKING:
@@ -200,6 +202,8 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     differs from the missing one only by leading packages."""
 
     def __hash__(self) -> int:
+        # msgspec's own hash would fail on the lists. A task's handle is a subclass, and uses this
+        # too.
         return hash(self.execution_id or self.job_id)
 
 
@@ -306,6 +310,8 @@ class JobView(Answer, frozen=True):
     pin: str = ""
     batch: Batch | None = None
     on_end: Reaction | None = None
+    # Older clients cannot decode an `Interval` or "buffer_all" in `schedule`, but ignore further
+    # fields.
     exact_schedule: Interval | UnsetType = UNSET
     """Set if `schedule` is only the nearest `every`. In Python, `schedule` is always exact."""
     app: str | UnsetType = UNSET

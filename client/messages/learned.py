@@ -40,6 +40,7 @@ def unpacked(text: str) -> dict[str, StoredAnswer]:
 
 def copied_ids(keys: Iterable[str]) -> set[str]:
     """Return the ids of the jobs and workflows whose values these answers may hold."""
+    # A job's id starts with a digit. The other keys are refusals, marks and the ids of outbox rows.
     words = (key.split(" ", 2) for key in keys if key[:1].isdecimal() or key.startswith("wf-"))
     return {each[0] for each in words if len(each) > 1 and each[1] not in _WITHOUT_VALUES}
 

@@ -25,6 +25,7 @@ NameFilter = Annotated[
 NOTIFICATION_QUEUE = "notifications"
 MAIL_TASK = "timeball.notify.mail"
 SLACK_TASK = "timeball.notify.slack"
+# It allows no space, comma or line break, because the addresses are joined into a mail header.
 MAIL_ADDRESS = r"\A[A-Za-z0-9_!#%&'*+/=^{|}~.-]{1,64}(@[A-Za-z0-9_.-]{1,255})?\Z"
 """An address, or the name of a user of the mail server's machine."""
 NotificationStatus = Literal["firing", "cleared", "test"]
@@ -60,6 +61,7 @@ class NotificationCondition(Request, frozen=True, omit_defaults=True):
         ) -> None: ...
 
 
+# A worker delivers notifications, so that nodes hold no credentials and make no outgoing calls.
 class NotificationJob(Request, frozen=True):
     """The job that delivers a rule's notifications.
 
@@ -73,6 +75,8 @@ class NotificationJob(Request, frozen=True):
     queue: QueueName = NOTIFICATION_QUEUE
     priority: Annotated[int, Meta(ge=0, le=9)] = 9
     retry: Retry = Retry(max_attempts=20, initial_ms=5_000, max_ms=600_000)
+    # The default exceeds the ten minutes for which `notifications/mail.py` awaits a server's reply.
+    # An attempt that ended earlier could send the mail twice.
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = 900_000
     requires: Tags = ()
 

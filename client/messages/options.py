@@ -37,6 +37,8 @@ class Batch(Request, frozen=True, omit_defaults=True):
     key: Annotated[str, Meta(max_length=255)] = ""
 
 
+# The state machine creates this job with no client at hand, perhaps before any worker has declared
+# its task. So it must carry that task's own queue and options.
 class Reaction(Request, frozen=True, omit_defaults=True):
     """The job that the cluster creates when an execution ends, however it ends.
 
@@ -107,6 +109,8 @@ class LaterJobOptions(JobOptions, frozen=True, kw_only=True):
     on_end: Reaction | None = None
 
 
+# The structs above are the wire form. This types the keywords of the client's methods, which also
+# take timedeltas and tasks, so a new option belongs in both.
 class JobOptionKeywords(TypedDict, total=False):
     """The optional settings as keyword arguments, with the types that the client accepts."""
 

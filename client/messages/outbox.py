@@ -53,7 +53,10 @@ class OutboxRow(Request, frozen=True, omit_defaults=True):
 class OutboxRows(Request, frozen=True, omit_defaults=True):
     """Rows to send. `seen_index` is an `applied_index` that was received before they were read."""
 
+    # It may be empty: a relay then only asks for the log index, or about `watched`.
     rows: Annotated[list[OutboxRow], Meta(max_length=MAX_BATCH)]
+    # The cluster answers "stale" if it may have forgotten a receipt that was released after this
+    # index. So a relay that froze with rows in hand creates no second job.
     seen_index: Annotated[int, Meta(ge=0, le=MAX_INDEX)]
     watched: Annotated[tuple[Key, ...], Meta(max_length=MAX_BATCH)] = ()
     """The jobs and workflows of earlier rows, to be listed in `unfinished` unless they ended."""
@@ -77,11 +80,15 @@ class RowsSent(Answer, frozen=True):
 
     results: list[RowResult]
     applied_index: int
+    # An older node leaves this out, and would refuse such a row only after its transaction's
+    # commit.
     takes_schedules: bool = False
     """Whether a row may have `schedule`."""
     unfinished: list[str] = field(default_factory=list)
 
 
+# The cluster keeps each row's receipt until it gets this. Sending it sooner could let a relay that
+# still reads the row as pending create its job again.
 class RowKeys(Request, frozen=True):
     """The keys of rows that the database has durably marked as sent."""
 

@@ -103,6 +103,7 @@ class QueueDeclarations(Request, frozen=True):
     force: bool = False
     prune: bool = False
     dry_run: bool = False
+    # `UNSET` is not sent. A node before 0.15.0 rejects `limits`, and one before 0.17.0 `versions`.
     limits: Annotated[tuple[DeclaredLimit, ...], Meta(max_length=MAX_BATCH)] | UnsetType = UNSET
     versions: DeclaringVersions | UnsetType = UNSET
 
@@ -122,6 +123,7 @@ class QueueUpdate(Request, frozen=True, kw_only=True):
     """First clear the overrides. Quotas and archive limits that no code declares stay."""
 
 
+# With this empty type, the node rejects a field that it would otherwise silently ignore.
 class QueueStateRequest(Request, frozen=True):
     """The optional body of a queue's pause, drain or resume request. It has no fields."""
 

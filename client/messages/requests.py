@@ -18,6 +18,7 @@ RequestStatusName = Literal["pending", "replied", "rejected", "unanswered", "exp
 class ReplyError(Request, frozen=True):
     """The error with which a task rejects a request, or the last error of one that has died."""
 
+    # Responses use this type too, so a node must cut a dead task's error to fit these bounds.
     error_type: Annotated[str, Meta(max_length=MAX_REPLY_ERROR_CHARS)] = ""
     message: Annotated[str, Meta(max_length=MAX_REPLY_ERROR_CHARS)] = ""
 

@@ -15,6 +15,7 @@ _WITHOUT_OWN_FORM = "there are `timeball execution cancel {}`, `execution pause`
 
 def refusal_for_run(action: str, run_id: str) -> str:
     """Return the error of an action that does not go beyond the id that it was given."""
+    # The id of a run is its job's id, a hyphen and a suffix.
     job_id = run_id.partition("-")[0]
     verb = "hurry" if action == "run_now" else action
     return (

@@ -64,6 +64,7 @@ class ScheduleView(Answer, frozen=True):
     @property
     def shown_name(self) -> str | None:
         """The job's name, or `given_name` if that had to be rewritten to make one."""
+        # The node has the same rule in `cluster/state/model/task_schedules.py`, for its own texts.
         is_kept = (self.name or "").endswith(f".{self.given_name}")
         return self.name if is_kept else self.given_name or self.name
 
@@ -186,6 +187,7 @@ class ScheduleDeclaration(Request, frozen=True):
     prune: bool = False
     dry_run: bool = False
     submit: bool = False
+    # `UNSET` is not sent. A node before 0.5.0 rejects `queues`, and one before 0.17.0 `versions`.
     queues: Annotated[tuple[QueueName, ...], Meta(max_length=10 * MAX_BATCH)] | UnsetType = UNSET
     versions: DeclaringVersions | UnsetType = UNSET
     app_queues: dict[ModuleName, QueueName] | UnsetType = UNSET
@@ -242,6 +244,7 @@ class Prune(Request, frozen=True):
 
     owner: Annotated[str, Meta(min_length=1, max_length=MAX_OWNER)]
     queue: QueueName | None = None
+    # A client with more names sends them in sorted parts, so a full list covers only its own range.
     keep: Annotated[tuple[JobName, ...], Meta(max_length=MAX_KEPT_NAMES)] = ()
     cursor: Annotated[str, Meta(max_length=64)] = ""
 

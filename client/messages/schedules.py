@@ -190,11 +190,14 @@ class _EveryOrInterval(PlainDurations):
 
         def __call__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
             given = {name: keywords.pop(name, None) for name in INTERVAL_OPTIONS}
+            # Without such an option it stays an `Every`, the only one of the two that older nodes
+            # know.
             options = {k: v for k, v in given.items() if v is not None and v is not False}
             if "months" in options and "time_zone" not in options:
                 anchor = args[1] if len(args) > 1 else None
                 first = anchor or keywords.get("anchor") or keywords.get("start")
                 zone = first.tzinfo if isinstance(first, datetime) else None
+                # `ZoneInfo` has its name in `key`, and pytz in `zone`. A fixed offset has no name.
                 options["time_zone"] = getattr(zone, "key", getattr(zone, "zone", None))
             return PlainDurations.__call__(
                 Interval if options else cls, *args, **keywords, **options

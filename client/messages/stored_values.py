@@ -35,6 +35,8 @@ STORED_PREFIX_BYTES: Final = 8
 """This much of a hash is compared to find unused values. A collision only keeps one for longer."""
 MAX_STORED_PREFIXES: Final = 50_000
 
+# The lookahead consumes nothing, so a stray mark in a user's bytes cannot hide a reference behind
+# it.
 _PREFIX: Final = re.compile(
     re.escape(STORED_MARK) + b"(?=(.{%d}))" % STORED_PREFIX_BYTES, re.DOTALL
 )
@@ -42,6 +44,8 @@ _PREFIX: Final = re.compile(
 
 def find_stored_prefixes(data: bytes) -> list[bytes]:
     """Find at least every reference in any bytes that contain encoded values."""
+    # A sweep deletes what no node finds. A false match only keeps a value, but a miss would lose
+    # one.
     return _PREFIX.findall(data)
 
 

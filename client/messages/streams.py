@@ -26,6 +26,8 @@ class StreamItem(Request, frozen=True):
 
     stream: StreamName
     value: Any = None
+    # A replay treats sources differently. It discards a checkpoint's items if that function runs
+    # again, and skips the task's own repeats.
     source: _Source = "$"
 
 

@@ -24,7 +24,10 @@ class OfTask(Request, frozen=True, omit_defaults=True):
     app: Annotated[str, Meta(max_length=MAX_TAG)] = ""
     aliases: Annotated[tuple[str, ...], Meta(max_length=MAX_BATCH)] = ()
     task_queue: NamedQueue | None = None
+    # The values cannot tell this, because a put may state the very value that the code has today.
     given: Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=32)] = ()
+    # An app of the same name with another default queue is another deployment, such as staging, and
+    # must not take this one's schedules.
     app_queue: NamedQueue = "default"
     caller: Annotated[str, Meta(max_length=64)] = ""
 
@@ -90,6 +93,7 @@ class TaskSchedules(Answer, frozen=True):
     applied_index: int
     place: SchedulePlace = SchedulePlace("")
     """Of the name, if one was given. If it has no job, `schedules` are its namesakes."""
+    # An older node leaves these two out, and would reject a request with the fields that they name.
     follows_tasks: bool = False
     """Whether a put may have `of_task`."""
     has_rounds: bool = False

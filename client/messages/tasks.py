@@ -84,6 +84,8 @@ class TaskDeclarations(Request, frozen=True):
     force: bool = False
     prune: bool = False
     dry_run: bool = False
+    # `UNSET` is not sent. A node before 0.17.0 rejects `versions`, and one before 0.20.0
+    # `own_queues`.
     versions: DeclaringVersions | UnsetType = UNSET
     own_queues: dict[TaskName, QueueName] | UnsetType = UNSET
     former_queues: Annotated[tuple[QueueName, ...], Meta(max_length=MAX_BATCH)] | UnsetType = UNSET
@@ -151,5 +153,6 @@ def batch_key(values: list[Any], is_sensitive: bool) -> str:
     # A text that starts with "[" is encoded too, or it could equal the key of other values.
     if type(key) is not str or key.startswith("[") or not key.isprintable():
         key = json.encode(values, order="deterministic").decode()
+    # A job's view shows its batch key without a mask, and `Batch.key` has a maximum length.
     is_hashed = is_sensitive or len(key) > _MAX_PLAIN_BATCH_KEY
     return hashlib.sha256(key.encode()).hexdigest() if is_hashed else key

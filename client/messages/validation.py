@@ -27,6 +27,7 @@ _MAX_SHOWN = 60
 _MAX_DEPTH = 70
 _TOO_DEEP = "the value contains itself, or is nested too deep"
 
+# A `ValidationError` has only its text, so these patterns depend on msgspec's wording.
 _PLACE = re.compile(r" - at (?P<key>`key` in )?`\$(?P<path>.*)`\Z", re.DOTALL)
 _STEP = re.compile(r"\.(?P<name>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
 _NAMED = re.compile(
@@ -64,11 +65,13 @@ M = TypeVar("M", bound=msgspec.Struct)
 
 def validated(message: M, subject: str) -> M:
     """Check a message as a node would. Raises ValueError, naming `subject`."""
+    # msgspec checks types and bounds only when it decodes or converts, and never in a constructor.
     document = msgspec.to_builtins(message, enc_hook=repr)
     try:
         return msgspec.convert(document, type(message))
     except msgspec.ValidationError as error:
         field, detail = explain(error, type(message), document)
+        # A `DeclaredQueue` nests under `limits` what the user has written as plain keywords.
         raise ValueError(f"{subject}: {field.removeprefix('limits.')}: {detail}") from None
 
 
@@ -107,6 +110,8 @@ def explain_json(data: bytes) -> str:
     """Say where and why a text is not JSON."""
     try:
         text = data.decode()
+        # msgspec has already refused the text. The standard parser can name the line and the
+        # column.
         json.loads(text, parse_constant=_refuse_constant)
     except UnicodeDecodeError as error:
         return f"not valid UTF-8 at byte {error.start}; encode it as UTF-8"
@@ -120,6 +125,7 @@ def explain_json(data: bytes) -> str:
         return f"{error} is not a number; use null or a string"
     except (ValueError, RecursionError):
         return "not valid JSON: a number is too long, or it is nested too deep"
+    # The standard parser accepts these two, and msgspec does not.
     return "not valid JSON: it has an unpaired surrogate escape, or a number that is out of range"
 
 
@@ -180,6 +186,8 @@ def _encodes(value: Any, encode: Callable[[Any], bytes]) -> bool:
 
 
 def _refuse_constant(name: str) -> None:
+    # The standard parser accepts NaN and Infinity. `explain_json` takes a ValueError for another
+    # fault.
     raise ArithmeticError(name)
 
 

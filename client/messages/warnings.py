@@ -70,6 +70,7 @@ def counted_from(every: Every) -> datetime | None:
         elif isinstance(first, int):
             first = datetime.fromtimestamp(first / 1000, UTC)
         if isinstance(first, datetime) and first.tzinfo is not None:
+            # This overflows at the ends of the calendar, and the callers convert without a guard.
             first.astimezone(UTC)
             return first
     return None

@@ -38,6 +38,8 @@ class Claim(Request, frozen=True, kw_only=True):
     lease_ms: Annotated[int, Meta(ge=500, le=3_600_000)] = 10_000
     request_id: RequestId | None = None
     tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_OFFERED)] = ()
+    # `UNSET` is not sent. A node before 0.4.0 rejects the field, so a worker then filters by
+    # itself.
     tasks: TaskNames | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -48,6 +50,8 @@ class Withdrawals(Request, frozen=True, omit_defaults=True):
     """
 
     request_ids: Annotated[list[RequestId], Meta(min_length=1, max_length=MAX_BATCH)]
+    # The worker may have repeated its claim through another node, so a follower must withdraw only
+    # the request that it has forwarded.
     forward_ids: Annotated[tuple[RequestId, ...], Meta(max_length=MAX_BATCH)] = ()
 
 
@@ -176,6 +180,7 @@ class Beat(Request, frozen=True, omit_defaults=True):
     token: Token
     progress: Any = None
     buffered: bool = False
+    # A node before 0.5.0 rejects this field, so it matters that defaults are omitted.
     reports_timeout: bool = False
     stopping: bool = False
 
@@ -204,6 +209,8 @@ class Success(Request, frozen=True, omit_defaults=True):
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
     jobs: list[NewJob] | None = None
     steps: dict[str, NewStep] | None = None
+    # A node before 0.4.0 rejects `output`, and one before 0.11.0 `progress` and `warnings`. The
+    # worker then repeats the report without them.
     output: str = ""
     progress: Any = None
     warnings: tuple[str, ...] | None = None
@@ -372,6 +379,7 @@ class Cancellations(Answer, frozen=True):
     """The `after` of the next request."""
 
 
+# With this empty type, the node rejects a field that it would otherwise silently ignore.
 class InstructionRequest(Request, frozen=True):
     """The optional body of a worker's quiet, terminate or resume request. It has no fields."""
 

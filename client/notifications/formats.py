@@ -75,6 +75,7 @@ def slack_text(notification: Notification) -> str:
 
 def _slack_message(notification: Notification, shown: int, width: int) -> str:
     examples = notification.examples[:shown]
+    # After the colon, the node's title lists the examples' names, which get their own lines here.
     title = notification.title.partition(": ")[0] if notification.examples else notification.title
     lines = [f"*{_slack(title, width)}*"]
     for example in examples:
@@ -91,6 +92,7 @@ def _slack(text: str, width: int) -> str:
     """Keep text on one line, within its code span, and free of mentions and links."""
     line = printable(" ".join(text.split())).replace("`", "'")
     line = clip(line, width)
+    # A zero-width space breaks the mention or link, and the text looks the same.
     return escape(_SLACK_ACTIVE.sub("\u200b", line), quote=False)
 
 
@@ -100,6 +102,8 @@ def _slack_link(url: str, label: str) -> str:
 
 
 def _link(url: str) -> str:
+    # A rule's author chooses the URL. Quoting also removes "|" and ">", which would end a Slack
+    # link.
     return quote(url, safe=":/?#[]&=%+") if url.startswith(("http://", "https://")) else ""
 
 

@@ -68,6 +68,7 @@ class Mailer:
             )
         self._user = environ.get(SMTP_USER, "")
         self._password = environ.get(SMTP_PASSWORD, "")
+        # smtplib encodes a login as ASCII, so any other would fail only when a mail is sent.
         if bool(self._user) != bool(self._password) or not (self._user + self._password).isascii():
             raise ValueError(f"set both {SMTP_USER} and {SMTP_PASSWORD}, in ASCII, or neither")
         if self._user and url.scheme == "smtp+insecure":
@@ -109,6 +110,7 @@ class Mailer:
     def _send_some(self, message: EmailMessage, to: list[str]) -> list[str]:
         """Send the mail once, and return the refused recipients. Raises if that is none or all."""
         try:
+            # SMTP's own `with` may raise at QUIT, and the retry would repeat an accepted mail.
             with contextlib.closing(self._connect()) as server:
                 assert server.sock is not None
                 server.local_hostname = _client_name(self._hostname, server.sock.getsockname()[0])
@@ -136,6 +138,7 @@ class Mailer:
         return list(refused)
 
     def _connect(self) -> smtplib.SMTP:
+        # Without a local name, smtplib would look one up in DNS, to which no timeout applies.
         address = (self._host, self._port, self._hostname)
         if self._scheme == "smtps":
             return smtplib.SMTP_SSL(*address, timeout=TIMEOUT_S, context=self._trust)
@@ -180,6 +183,8 @@ def _message(notification: Notification, to: list[str], sender: str) -> EmailMes
     message["Date"] = formatdate(usegmt=True)
     message["Message-ID"] = f"<{digest[:32]}@timeball>"
     message["Auto-Submitted"] = "auto-generated"
+    # Quoted-printable is ASCII with short lines, which every server accepts whatever a job has
+    # written.
     message.set_content(formats.plain_text(notification), cte="quoted-printable")
     message.add_alternative(formats.html(notification), subtype="html", cte="quoted-printable")
     return message

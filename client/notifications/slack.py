@@ -70,6 +70,7 @@ class SlackPoster:
             reply if _ERROR_CODE.fullmatch(reply) else b"",
             cut=False,
             retry_after_ms=retry_after(header, wall_ms(), _RETRY_AFTER_MS),
+            # The real address may contain the webhook's secret.
             location="another address",
             fatal=FATAL_STATUSES,
         )

@@ -57,6 +57,7 @@ def _in_memory() -> Link:
         with lock:
             return connection.execute(sql, parameters).fetchall()
 
+    # Callers close each link that they get, but the rows must last until the stand-in is dropped.
     link = Link("sqlite", execute, lambda: None)
     finalize(link, connection.close)
     table.OutboxTable(link).create()

@@ -22,6 +22,7 @@ from timeball.client.outbox.table import OutboxTable, State, StoredRow
 from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
 
 KEEP_SENT_MS = 86_400_000
+# A discarded row keeps this result, so its handle raises `RowRefused`.
 _DISCARDED = RowResult("refused", problem=Conflict("an operator discarded the row").problem())
 
 
@@ -128,6 +129,7 @@ class Outbox:
             holder, seen_ms = rows.relay() or ("", 0)
             return OutboxStatus(
                 rows.count("pending"),
+                # The writer's clock has set that time, and may be ahead of this one.
                 max(time_ms - oldest[0].changed_ms, 0) if oldest else 0,
                 rows.count("refused"),
                 holder if time_ms - seen_ms < 3 * table.LEASE_MS else "",
@@ -187,6 +189,7 @@ def django_outboxes(urls: Sequence[str] = ()) -> list[Outbox]:
     from timeball.client.outbox.adapters import django
 
     aliases = django.aliases()  # first, because it works without settings
+    # A row names no cluster, so this worker would create its job in the wrong one.
     if aliases and urls and not django.is_outbox_cluster(urls):
         return []
     return [Outbox(django.database(alias), keep_sent=django.keep_sent()) for alias in aliases]

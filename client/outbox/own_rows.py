@@ -98,6 +98,8 @@ class _OwnRows:
             self._open.clear()
 
     def _serve(self, table: OutboxTable, client: SyncClient) -> None:
+        # This sender releases no receipts. The relay releases those of all rows that are marked as
+        # sent.
         sender = Sender(table, client)
         sender.refresh()
         while self._open or self._wait_for_write(table):
@@ -150,6 +152,7 @@ def _any_may_send(row: NewRow) -> bool:
     return not keyed.idempotency_key or (keyed.idempotency or Idempotency()).scope == "queue"
 
 
+# A forked child has none of its parent's threads, and must not use their connections.
 _threads: PerProcess[dict[Hashable, _OwnRows]] = PerProcess(dict)
 
 
@@ -170,6 +173,7 @@ def send_at_commit(
         if sum(not each.has_ended for each in threads.copy().values()) >= _MAX_THREADS:
             return
         new = _OwnRows(database, cluster)
+        # Application threads call this without a lock, so only the one that wins starts a thread.
         if (found := threads.setdefault(route, new)) is new:
             new.start()
     found.watch(driver, keys)

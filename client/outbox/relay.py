@@ -58,6 +58,8 @@ class Relay:
         self._database = database
         self._cluster = cluster
         self._keep_ms = keep_ms
+        # Containers may share a host name and a process id. The whole name must fit in 255
+        # characters.
         self._name = f"{socket.gethostname()[:200]}-{os.getpid()}-{secrets.token_hex(3)}"
         self._name += name_suffix(cluster)
         self._stopped = threading.Event()
@@ -91,10 +93,13 @@ class Relay:
                 # reach the cluster from taking the lease.
                 sender.refresh()
                 self._serve(link, table, sender)
+            # The cluster has failed, so the database connection stays. After any other error,
+            # `_run` opens a new one.
             except TimeballError as error:
                 self._failed(error)
                 self._stopped.wait(self._retry_s)
         if (table.relay() or [""])[0] == self._name:
+            # This frees the lease, so that a standby need not wait for it to expire.
             table.take_lease(self._name, "")
 
     def _serve(self, link: Link, table: OutboxTable, sender: Sender) -> None:
@@ -122,6 +127,7 @@ class Relay:
         sender.release()
         until_s = time.monotonic() + _PRUNE_S
         while time.monotonic() < until_s:
+            # A row stays while its job is unfinished, so that its handle's id remains valid.
             has_more = sender.mark_ended(now_ms() - min(self._keep_ms, _CHECK_JOB_MS))
             if not (table.prune(now_ms() - self._keep_ms) or has_more):
                 break

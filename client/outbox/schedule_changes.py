@@ -36,6 +36,7 @@ _REPLACED = RowResult("refused", problem=errors.Conflict("a later change replace
 class ScheduleWriter(Writer):
     """The transport of one `put_job` or `cancel`, which it writes as this `change`."""
 
+    # A change returns no handle, so there are no reads to pass on to the current client.
     forwarded = ()
 
     def __init__(self, connection: Borrowed, change: ScheduleChange) -> None:
@@ -43,6 +44,7 @@ class ScheduleWriter(Writer):
         self._schedule_change = change
 
     async def _respond(self, _path: str, body: bytes, /) -> JobChanged:
+        # A cancel has no body, and a change without a `job` cancels the schedule.
         job = msgspec.Raw(body) if body else None
         await self._write([schedule_row(msgspec.structs.replace(self._schedule_change, job=job))])
         return JobChanged("changed", "", 0, [])  # for `put_job`, which reads its warnings

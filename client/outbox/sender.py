@@ -64,6 +64,7 @@ class Sender:
 
     def refresh(self) -> None:
         """Ask the cluster for its log index. Raises if this client cannot relay."""
+        # A request without rows changes nothing, so its own `seen_index` does not matter.
         self._seen_index = self._client.send_outbox_rows([], seen_index=0).applied_index
 
     def send(self, choose: Callable[[list[NewRow]], list[NewRow]] = list) -> bool:
@@ -101,6 +102,7 @@ class Sender:
             with suppress(errors.InvalidRequest):  # from a server before 0.12.0
                 sent = self._client.send_outbox_rows([], seen_index=0, watched=watched)
                 unfinished = sent.unfinished
+        # Unfinished rows move to the back, or they would hide all later ones from the next check.
         self._table.requeue([key for key in ids if ids[key] in unfinished], "done")
         self._table.requeue([key for key in ids if ids[key] not in unfinished], "ended")
         return len(ids) > BATCH // 2
@@ -182,6 +184,7 @@ class Sender:
             if result.status == "accepted":
                 accepted[row.key] = result
                 self._paused.pop(row.queue, None)
+            # A stale row has no problem. It stays pending, and the next round reads it again.
             elif result.problem is not None:
                 error = errors.from_problem(result.problem)
                 if isinstance(error, _FINAL):

@@ -129,6 +129,7 @@ def inserts(dialect: str, rows: Sequence[NewRow]) -> Iterator[Statement]:
 
     In PostgreSQL they return the table's oid, because the `search_path` chooses the table.
     """
+    # Each row takes six parameters, so a whole `BATCH` would exceed an old SQLite's limit.
     for start in range(0, len(rows), BATCH // 2):
         part = rows[start : start + BATCH // 2]
         changed_ms = now_ms()
@@ -241,6 +242,7 @@ class OutboxTable:
 
     def older(self, state: State, before_ms: int) -> list[StoredRow]:
         """Return some of the rows that have been in a state since before this time."""
+        # The first rows by id suffice, because `requeue` gives a row a new id with each new time.
         return [row for row in self.rows(state, BATCH) if row.changed_ms <= before_ms]
 
     def requeue(self, keys: Sequence[str], new: State) -> None:
@@ -280,6 +282,7 @@ class OutboxTable:
             parameters,
         )
         return [
+            # A row that `retry` has made pending still has the text of its refusal.
             StoredRow(key, state, queue, name, ms, None if state == "pending" else _decode(result))
             for key, state, queue, name, ms, result in found
         ]
@@ -314,6 +317,7 @@ class OutboxTable:
             "UPDATE timeball_outbox_relay SET holder = ?, seen_ms = ? WHERE seen_ms = ?",
             [holder, time_ms, known[1]],
         )
+        # The update fails if another relay came first, and an `Executor` reports no count of rows.
         return self.relay() == (holder, time_ms)
 
 

@@ -23,6 +23,7 @@ from timeball.client.transport.encoding import encode
 
 T = TypeVar("T")
 
+# The margin is for what the relay's request adds around the row.
 _MAX_WORKFLOW_BYTES = messages.MAX_BODY_BYTES - 1_024
 
 
@@ -53,6 +54,8 @@ def workflow_row(body: bytes) -> NewRow:
         if step.idempotency_key is not None:
             detail = "not allowed for a step: give the workflow an idempotency key"
             raise InvalidRequest.at(f"steps.{name}.idempotency_key", detail)
+    # This column serves only to pause rows and to list them, so it may be cut. The body has the
+    # queues.
     queues = ",".join(sorted({step.queue for step in workflow.steps.values()}))
     return NewRow(_new_key(), "workflow", queues[:255], _storable(workflow.name), body)
 
@@ -88,6 +91,7 @@ def check_size(payload: Any, field: str) -> None:
 
 
 def _has_store() -> bool:
+    # A test cluster brings its own default store.
     return configured_store() is not None or is_test_cluster()
 
 

@@ -55,6 +55,8 @@ def relay_once(link: Link, client: SyncClient | None = None) -> None:
     sender = Sender(OutboxTable(link), client or current_sync_client())
     guards.note_outbox(is_relayed=True)
     with guards.holding_jobs():  # an inline task may fail, or write rows of its own
+        # It needs no `refresh`: if the first send is stale, its response has the index for the
+        # next.
         while sender.send():
             sender.release()
         sender.release()
@@ -110,6 +112,7 @@ def _poll(database: Database, link: Link, key: str, wait_ms: int | None) -> Stor
             # A relay renews its lease every second, so none has run since this wait began.
             if now_ms() - (table.relay() or ("", 0))[1] > waited_s * 1_000:
                 log.warning(NO_RELAY, database.name)
+        # A soft timeout is never injected into Timeball's own code, so this sleep raises it itself.
         running.sleep(pause_s)
         pause_s = min(2 * pause_s, _MAX_POLL_S)
     return row

@@ -106,6 +106,8 @@ class Writer(Forwarder):
 
     def _attach(self, client: Client, read: Callable[..., Any]) -> None:
         """The reads are not in `methods`: that cycle would keep the connection alive."""
+        # A rollback may undo this client's writes. So a durable task's replay does not skip them,
+        # and large values stay in the row instead of going to the object store.
         client.is_transactional = True
         client._forward({name: partial(read, name) for name in self.forwarded})
         client._forward({**client._forwarded, "load": partial(_load, client._is_blocking)})
@@ -222,6 +224,8 @@ async def _insert(connection: Borrowed, dialect: str, rows: Sequence[table.NewRo
         for statement in table.inserts(dialect, rows):
             returned = await connection.execute(*statement)
     except Exception as error:
+        # Each driver has its own error class. Later lines may quote the statement, which names the
+        # table.
         if "timeball_outbox" in (text := str(error).partition("\n")[0]) and (
             "no such table" in text or "does not exist" in text
         ):
@@ -234,6 +238,7 @@ async def _active_relay(connection: Borrowed, dialect: str, outbox: tuple[str, H
     """Return an outbox's relay as of a few seconds ago. Warn if it has long had none."""
     known = _sightings.get(outbox, _Sighting())
     time_s = time.monotonic()
+    # The look is a further query in the application's transaction, so most enqueues skip it.
     if time_s < known.looked_s + _LOOK_S:
         return known.relay
     holder, seen_ms = next(iter(await connection.execute(table.LAST_RELAYED)), ("", 0))

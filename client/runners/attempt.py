@@ -66,6 +66,7 @@ class TaskWatch:
         if delivery.queue in self._warned or not isinstance(payload, dict):
             return
         name = payload.get("task")
+        # A raw payload may have a field `task` of its own, so only the keys of a task's call count.
         if isinstance(name, str) and payload.keys() <= set(Envelope.__struct_fields__):
             self._warned.add(delivery.queue)
             log.warning(
@@ -182,6 +183,7 @@ def _text(output: bytes, dropped: int) -> str:
     encoded = text.encode()
     # Each invalid byte has become three, so the text may be longer than the output.
     excess = max(0, len(encoded) - MAX_OUTPUT_BYTES)
+    # The cut may split a character, whose remaining bytes are dropped.
     kept = encoded[excess:].decode("utf-8", "ignore")
     missing = dropped + excess
     return f"[{missing} bytes left out] {kept}" if missing else kept

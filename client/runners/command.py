@@ -103,6 +103,7 @@ class CommandExecutor:
         finally:
             child.close()
         if calls is not None:
+            # A suspension kills the command, so its exit code would otherwise count as a failure.
             calls.raise_if_ended()
         log.info("%s, attempt %d: %s", delivery.execution_id, delivery.attempt, describe(code))
         return self._outcome(code, child)

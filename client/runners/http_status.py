@@ -135,4 +135,6 @@ class Throttle:
         """
         if self.open_ms <= now_ms:
             self.window = max(1, self.window // 2)
+        # The refused job itself waits for the whole `Retry-After`, in the cluster. The pause is
+        # shorter, because the runner's other executions hold their leases during it.
         self.open_ms = max(self.open_ms, now_ms + min(pause_ms, MAX_PAUSE_MS))

@@ -122,6 +122,7 @@ class JobCommandRunner(CommandExecutor):
             job = msgspec.convert(envelope_of(delivery.payload).args, Command)
         except msgspec.ValidationError as error:
             raise CommandNotStarted(f"the payload is not a command: {error}") from None
+        # Tags only route a job, and its sender may leave them out. So the user is checked here too.
         account = self._accounts.get(job.user) if job.user else self._own
         if account is None:
             raise CommandNotStarted(
@@ -143,9 +144,11 @@ class JobCommandRunner(CommandExecutor):
                 job.stdin.encode(),
                 shell=env["SHELL"],
                 directory=env["HOME"] if has_home else "/",
+                # Only root may set a process's groups, even to those that it already has.
                 account=None if account.pw_uid == self._own.pw_uid else account,
                 keeps_background=True,
             )
+        # These come from the job's settings. Other errors, such as a lack of memory, are retried.
         except (FileNotFoundError, PermissionError) as error:
             raise CommandNotStarted(
                 f"cannot start {env['SHELL']!r} as {account.pw_name!r}: {error}"

@@ -113,6 +113,8 @@ class ProcessGroup:
         Returns the exit code, or the negated number of the signal that killed the shell.
         """
         if self._keeps_background:
+            # The shell has exited, so this does not block. It sets `returncode`, which keeps
+            # `close` from killing the background processes.
             self._process.wait()
         else:
             self._signal(signal.SIGKILL)

@@ -85,6 +85,7 @@ class _SoftCancellation(_SoftInterrupt, asyncio.CancelledError):
     """
 
 
+# An attempt's error type is the `__qualname__`, and users know and filter by only one name.
 _SoftInterrupt.__qualname__ = _SoftCancellation.__qualname__ = SoftTimeout.__qualname__
 
 
@@ -95,6 +96,8 @@ def _message(limit_ms: int) -> str:
 @contextlib.contextmanager
 def soft_timeout_deferred(context: ExecutionContext) -> Iterator[None]:
     """Protect a block from an async task's soft timeout, as a thread is in Timeball's own code."""
+    # The worker defers it while it stores a checkpoint, whose finished value would otherwise be
+    # lost.
     context.notes[_DEFERRALS_NOTE] = context.notes.get(_DEFERRALS_NOTE, 0) + 1
     try:
         yield
@@ -105,6 +108,7 @@ def soft_timeout_deferred(context: ExecutionContext) -> Iterator[None]:
 @contextlib.contextmanager
 def soft_timeout_stopped(context: ExecutionContext) -> Iterator[None]:
     """Stop an async task's soft timeout in a block, and start it again at the end."""
+    # The worker stops it while a durable run is idle, as it does the hard timeout.
     with soft_timeout_deferred(context):
         yield
         context.notes[_RESTART_NOTE] = asyncio.get_running_loop().time()
@@ -138,6 +142,8 @@ class LimitedCoroutine:
         except asyncio.CancelledError as error:
             if not (isinstance(error, SoftTimeout) or self._replaces_soft_timeout(error, task)):
                 raise
+            # Outside the task it must be a plain error. asyncio would take the subclass for a
+            # cancellation, or stop its loop as for Ctrl-C.
             raise SoftTimeout(_message(self._limit_ms)).with_traceback(
                 error.__traceback__
             ) from None
@@ -160,6 +166,7 @@ class LimitedCoroutine:
         if not (self._cancelled and isinstance(error, asyncio.CancelledError)):
             return error
         self._cancelled = False
+        # `asyncio.timeout` and `TaskGroup` read this count, and would take the task for cancelled.
         task.uncancel()
         if self._context.is_interrupted:
             return error
@@ -257,6 +264,7 @@ class LimitedCall:
 
     def _sleep(self, seconds: float) -> None:
         """Sleep, but raise `SoftTimeout` at the limit."""
+        # Frame 1 is the proxy in `sleeps`, and frame 2 has called `time.sleep`.
         frame = sys._getframe(2)
         while not self._raised and seconds > (left_s := self._left_s()) and self._is_in_task(frame):
             sleeps.real_sleep(left_s)
@@ -286,6 +294,7 @@ class LimitedCall:
             if frame is not innermost and frame.f_code.co_qualname in _CALLS_CHECKPOINT:
                 return self._caller is not None
             module = f"{frame.f_globals.get('__name__')}."
+            # A task may call another task like a function, and is then still in its own code.
             if module.startswith(_PROTECTED) and frame.f_code.co_qualname != "Task.__call__":
                 return False
             frame = frame.f_back
@@ -375,4 +384,5 @@ def _end_socket_read(frame: FrameType) -> None:
         reader = frame.f_locals.get("self")
         if isinstance(connection := getattr(reader, "_sock", reader), socket.socket):
             with contextlib.suppress(OSError):
+                # `SSLSocket.shutdown` would also drop the TLS state, which the reading thread uses.
                 socket.socket.shutdown(connection, socket.SHUT_RDWR)

@@ -79,6 +79,7 @@ def redirected(sleep: Callable[[float], None]) -> Iterator[None]:
             else:
                 _sleeps[thread] = outer
             if not _sleeps:
+                # A test may have patched `time.sleep` meanwhile, and its patch must stay.
                 vars(time).setdefault("sleep", real_sleep)
                 for name in _time_hooks():
                     vars(time).pop(name, None)

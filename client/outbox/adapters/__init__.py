@@ -17,6 +17,7 @@ _MODULES = {
     "psycopg": "psycopg",
     "sqlite3": "sqlite",
 }
+# Any text with a password counts as libpq's, because a SQLite path is shown in logs as it is.
 _POSTGRESQL = re.compile(r"postgres(ql)?://|\s*\w+\s*=|(?s:.*)(?i:password)\s*=")
 _SQLITE_FILE = re.compile(r"(?!.*(?i:password)\s*=)[^\s:]+\.(db|sqlite3?)")
 """A path such as `year=2026/shop.db` looks like a libpq string."""
@@ -36,6 +37,7 @@ def borrow(connection: object) -> Borrowed:
             f"got {type(connection).__module__}.{type(connection).__name__}"
         )
     if inner is not connection:
+        # The result of `using` may be kept, while a proxy leads to another session in each request.
         borrowed.wrapper = connection
     return borrowed
 
@@ -62,12 +64,14 @@ def database(source: object) -> Database:
     if isinstance(source, str) and _is_postgresql(source):
         found = _module("psycopg").database(source)
     elif isinstance(source, str) and "://" in source:
+        # The error does not quote the URL, which may contain a password.
         raise ValueError(
             "the outbox needs PostgreSQL or SQLite: expected a postgresql:// URL, the path of a "
             "SQLite file, or a SQLAlchemy engine for either"
         )
     elif isinstance(source, str | os.PathLike):
         found = _module("sqlite").database(source)
+    # A sessionmaker and a sqlite3 connection are callable too, but neither opens a connection.
     elif callable(source) and _adapter_of(source) is None:
         found = Database(getattr(source, "__name__", "database"), partial(_adopt, source))
     elif _adapter_of(source) is not None and hasattr(source, "url"):

@@ -55,6 +55,7 @@ def postgresql_link(
         execute("BEGIN ISOLATION LEVEL READ COMMITTED", ())
         if not sql.startswith("SELECT"):  # a process that freezes must not keep its locks
             execute("SET LOCAL idle_in_transaction_session_timeout = '3s'", ())
+        # An error needs no rollback, because every user of a link closes it after one.
         rows = execute(sql, parameters)
         execute("COMMIT", ())
         return rows
@@ -76,6 +77,8 @@ def in_transaction(driver: Any) -> bool:
     if hasattr(driver, "is_in_transaction"):
         return not driver.is_closed() and bool(driver.is_in_transaction())
     status = getattr(getattr(driver, "info", None), "transaction_status", None)
+    # A running statement may be the commit. `own_rows` must wait for its end before it reads the
+    # rows.
     return status in (_ACTIVE, _IN_TRANSACTION)
 
 

@@ -48,6 +48,8 @@ def keep_sent() -> Any:
 def is_outbox_cluster(urls: Sequence[str] | str | None) -> bool:
     """Whether rows belong to this cluster. If `TASKS` names several, they belong to the first."""
     clusters = [set(resolve(each.get("URLS"), "").urls) for each in backend_options()]
+    # A row names no cluster, so the worker of another one must not relay it. Two lists of URLs with
+    # a node in common are one cluster.
     others = [each for each in clusters if each.isdisjoint(clusters[0])]
     return all(each.isdisjoint(resolve(urls, "").urls) for each in others)
 
@@ -68,6 +70,7 @@ def check_vendor(alias: str) -> None:
 
 def is_in_atomic(connection: BaseDatabaseWrapper) -> bool:
     """Whether a connection is inside `atomic()`, other than a `TestCase`'s."""
+    # Django marks the blocks that a `TestCase` puts around a test. They never commit.
     return not all(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
 
 
@@ -75,6 +78,8 @@ def alias_in_transaction() -> str | None:
     """Return the first database with an outbox on which this thread has a transaction."""
     for alias in aliases():
         connection = connections[alias]
+        # `autocommit` is False until the connection opens, and also inside a `TestCase`'s
+        # `atomic()`.
         is_manual = connection.connection is not None and not connection.autocommit
         if is_in_atomic(connection) or (is_manual and not connection.in_atomic_block):
             return alias
@@ -143,6 +148,7 @@ def _connect(alias: str) -> Link:
     connection = connections.create_connection(alias)
     # Not from the project's pool, which is sized for its requests.
     options = {k: v for k, v in connection.settings_dict["OPTIONS"].items() if k != "pool"}
+    # It is a copy, because the project's own connections share the original dict.
     connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}
     connection.ensure_connection()
     connection.set_autocommit(True)

@@ -34,6 +34,7 @@ class _Connection(Borrowed):
     async def describe(self) -> tuple[str, Database]:
         if self._connection not in _databases:
             info = self._connection.info
+            # `dsn` leaves the password out, and the outbox's own connections need it.
             _databases[self._connection] = database(info.dsn, password=info.password or None)
         return "postgresql", _databases[self._connection]
 

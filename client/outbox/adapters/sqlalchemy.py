@@ -97,6 +97,8 @@ class _CommitWatch:
     def _note_end(self, _session: Any, transaction: Any) -> None:
         if transaction.parent is None and self.has_rows:
             self.has_rows = False
+            # If an error is propagating, losing the jobs with the transaction is what the caller
+            # expects.
             if sys.exception() is None:
                 log.warning(
                     "a session was closed without a commit, so the jobs that were enqueued with "
@@ -128,6 +130,7 @@ class _TestCommits:
 def commits_each_statement(connection: Connection) -> bool:
     """Whether a connection that has just written is in autocommit mode."""
     driver = connection.connection.dbapi_connection
+    # Only sqlite3 has `in_transaction`, which is false after a write only in autocommit mode.
     return getattr(driver, "autocommit", False) is True or not getattr(driver, "in_transaction", 1)
 
 
@@ -148,6 +151,7 @@ def database(given: Any) -> Database:
 
 def _name_of(url: URL) -> str:
     host = url.host and url.host.rpartition("@")[2]  # of a password with an "@"
+    # The query may contain a password too, which `hide_password` does not cover.
     return url.set(host=host, query={}).render_as_string(hide_password=True)
 
 
@@ -161,6 +165,8 @@ def _connect(engine: Engine) -> Link:
         def run(function: Callable[..., Any], *args: Any) -> Any:
             if loop is None:
                 return function(*args)
+            # SQLAlchemy's blocking interface can drive an async driver only inside its own
+            # greenlet.
             complete = partial(loop.run_until_complete, greenlet_spawn(function, *args))
             if current_loop() is None:
                 return complete()

@@ -13,6 +13,7 @@ from typing import Any
 from timeball.client.outbox.adapters.base import Borrowed, Database, Link
 
 
+# It needs no `driver`, because a writer sends its own rows at the commit only with PostgreSQL.
 class _Connection(Borrowed):
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -34,6 +35,7 @@ def database(path: str | os.PathLike[str]) -> Database:
     """Describe a database file."""
     if os.fspath(path) in ("", ":memory:"):
         raise ValueError("no worker can read an in-memory database: keep the outbox in a file")
+    # Connections are opened later, when the working directory may have changed.
     absolute = Path(path).absolute()
     return Database(str(absolute), lambda: adopt(sqlite3.connect(absolute)))
 
