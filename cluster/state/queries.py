@@ -290,6 +290,7 @@ class StateReader:
 
     def unfinished_rounds(self, name: str) -> list[Job]:
         """Return the jobs that keep a name bound after a timetable's end, oldest first."""
+        # The index is filled at every level, but the rules use it only from this one.
         return self._store.rounds.undeleted(name) if self._store.level >= ROUNDS else []
 
     def finishing_schedules(self) -> list[int]:

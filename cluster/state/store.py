@@ -240,6 +240,8 @@ class Store:
         """Queues whose settings changed."""
         self.instructed: list[str] = []
         """Workers whose instruction changed."""
+        # `finished` is a FIFO that must be rebuilt for such a removal, so they are removed
+        # together.
         self.no_longer_finished: list[Execution] = []
         """Those that retention has yet to take out of `finished`; see `durable.overdue`."""
         self.ended_workflows: list[Workflow] = []
@@ -499,6 +501,7 @@ class Store:
         """Intern the options of a task's job, unless they probably differ from job to job."""
         if not options.task:
             return options
+        # Options that are unique would fill the table, and so push out those that are shared.
         if options.concurrency_key or options.expires_ms or options.debounce:
             return _with_shared_names(options)
         for use in options.limits:
@@ -533,6 +536,8 @@ class Store:
         # The API has checked the queue too, but the job may have moved since.
         if self.scope and job is not None and not in_scope(self.scope)(job.queue):
             return None
+        # A snapshot is written while entries are applied. A change that bypasses these lookups and
+        # `will_change` would leak into a snapshot of an earlier position.
         if self.dump is not None and job is not None:
             self.dump.keep_job(job)
         return job

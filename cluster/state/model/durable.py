@@ -98,6 +98,7 @@ class ExecutionTable:
         self.parent: Parent | None = None
         self.abandoned = False
         """Its parent no longer wants it, and it is about to be cancelled."""
+        # Executions that all need more room to end would otherwise block a full queue for ever.
         self.overdraws = False
         """It holds the overdraft (see `apply.durable.overdraft`)."""
         self.debt = 0
@@ -138,6 +139,8 @@ class ExecutionTable:
         """It was abandoned by a forced cancellation."""
         self.holds_key = False
         """It is scheduled, and counts against the limit of its concurrency key."""
+        # A child must be able to run under that key, or it would wait for the ancestor that awaits
+        # it.
         self.key_lender: tuple[int, int] | None = None
         """The nearest ancestor that holds the same key while it waits, as (job, nominal time)."""
         self.failure_reported = False
@@ -485,6 +488,7 @@ class ExecutionTable:
     def _fill(
         self, checkpoints: list[Checkpoint], messages: list[Message], past_ids: tuple[str, ...]
     ) -> None:
+        # `queues` has the parent's entry too, so only those of the dropped calls are removed.
         gone = {one.child[0] for one in self.checkpoints.values() if one.child}
         for child_id in gone - {one.child[0] for one in checkpoints if one.child}:
             self.queues.pop(child_id, None)

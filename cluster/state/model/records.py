@@ -286,6 +286,7 @@ class Execution:
 
         The due time is one of them only if a lease has shown that it was reached.
         """
+        # A scheduled execution may be due at a time that its user chose, so the caller decides.
         if self.token and self.state is not ExecutionState.SCHEDULED:
             self.due_ms = min(self.due_ms, now_ms)
         self.finished_ms = min(self.finished_ms, now_ms)
@@ -654,6 +655,7 @@ class Recurrence:
         """Kept executions that a trigger or backfill created, by nominal time."""
         self.begun: dict[int, Definition] = _EMPTY_DICT
         """The definitions of kept executions that started or ended before an edit, by time."""
+        # The timetable reaches these times again after a repair, and must not run them twice.
         self.ran_early: list[tuple[int, int]] = _EMPTY_LIST
         """Sorted ranges of future times that ran while log time was ahead (see `rewind`)."""
         self.succeeded_ms = 0
@@ -727,10 +729,14 @@ class Recurrence:
 
     def stored_without_definitions(self) -> tuple[Any, ...]:
         """Like `stored`, without the arguments of its runs."""
+        # This is the archive's row of a schedule. A run's arguments must be only in its own row,
+        # where an erase finds them.
         return self._stored(self.history, self.asked, _EMPTY_DICT, self.successes, self.previous)
 
     def stored_for_run(self, nominal_ms: int, details: RunDetails) -> tuple[Any, ...]:
         """Like `stored`, without what concerns the other runs."""
+        # This is for a run's row in the archive. The caller passes `details` because the entry may
+        # have deleted the run, and the job has then forgotten them.
         origin, definition, previous_ms = details
         return self._stored(
             _EMPTY_LIST,
@@ -830,6 +836,7 @@ class Recurrence:
     @property
     def awaits_end(self) -> bool:
         """Whether its next time depends on the end of the planned occurrence."""
+        # A time that is to be skipped has no run, so no end would ever come.
         return self.after_end and self.planned_ms > self.passed_ms and not self.skipping_ms
 
 
@@ -900,6 +907,8 @@ class Job:
         self.partition_key = partition_key
         self.timeout_ms = timeout_ms
         self.idempotency_key = idempotency_key
+        # A job and its execution refer to each other, and the garbage collector sees neither.
+        # Whatever deletes a job must therefore break that cycle.
         self.executions: Runs | Execution = executions
         self.recurrence = recurrence
         self.state = _ACTIVE
@@ -910,6 +919,7 @@ class Job:
         self.size = 0
         """See `sizes.job_bytes`."""
 
+    # The caller supplies `held_key`, because the index of keys has it and the job does not.
     def stored(self, held_key: object, schedule: object = None) -> tuple[Any, ...]:
         """Return the fields of a `JobRecord` with this `HeldKey`, without trailing defaults.
 

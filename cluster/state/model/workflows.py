@@ -218,6 +218,7 @@ class Workflow:
         self.subgraphs: dict[int, Subgraph] = {}
         """By ascending number. The first, number 0, is the root."""
         self.subgraphs_made = 0
+        # One entry may do only a bounded amount of work, and a step may have thousands of children.
         self.agenda: deque[Task] = deque()
         """Unfinished work. The first task is completed before the next begins."""
         # Derived from the subgraphs:

@@ -31,6 +31,7 @@ NOTIFICATION_HEADER: Final = "from-notification"
 """A header of a notification's call. The jobs that its task creates inherit it."""
 MAX_RULES = 256
 MAX_EXAMPLES: Final = 10
+# A flood of one error must leave room for the examples of others.
 MAX_SIMILAR_EXAMPLES: Final = 3
 MAX_SUBJECTS: Final = 100
 MAX_ARGS_BYTES: Final = 4_096

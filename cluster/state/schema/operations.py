@@ -79,6 +79,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True
         return self.NEW_WORK
 
 
+# Applying one of these twice may undo a later change, so a retry needs the wrapper's receipt.
 class AdminOperation(Operation, frozen=True):
     """Base class of client writes that have no request id or token. `Idempotent` wraps them."""
 
@@ -96,6 +97,7 @@ class CreateJobs(Operation, frozen=True, tag=1):
     request_id: str
     jobs: Sequence[NewJob]
     checksum: int = 0
+    # If a batch reuses the id of a shorter one, only its first part's record shows the reuse.
     first_part: str = ""  # the batch's request id, if it is written in several parts
     shared: tuple[RetryPolicy | None, Options | None] | None = None
     """The retry policy and the options of every job, in place of its own (level 10)."""
@@ -794,6 +796,7 @@ class RetryWorkflow(AdminOperation, frozen=True, tag=35):
         return feature_levels.DURABLE_TASKS if self.family else self.LEVEL
 
 
+# Only entries change the state, so unfinished work needs one even if no client writes.
 class ContinueWorkflows(Operation, frozen=True, tag=36):
     """Fill an entry, at whose end workflows and cancelled parents do their work. Result: None."""
 
@@ -1013,6 +1016,7 @@ class WriteCheckpoints(Operation, frozen=True, tag=61):
         children = [item.child for item in self.items if item.child is not None]
         has_facts = any(item.call_hash or item.drop for item in self.items)
         level = feature_levels.REPLAY_FACTS if has_facts else self.LEVEL
+        # These tests are in rising order of level, so the last that applies is the highest.
         if any(item.append is not None for item in self.items):
             level = feature_levels.STREAMS
         if any(item.shared for item in self.items):
@@ -1353,6 +1357,7 @@ class Redefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     queue: str
     partition_key: str
     change: Change
+    # A claim does not name its queue, so a run that a claim may get must not move.
     withheld: tuple[int, ...] = ()
 
 
@@ -1516,6 +1521,8 @@ _decoder = msgspec.msgpack.Decoder(Entry)
 
 def encode_operation(operation: AnyOperation) -> msgspec.Raw:
     """Encode an operation in advance. `encode_entry` accepts the result in its place."""
+    # A proposal is encoded when it is submitted, so its size is known before the entry is
+    # assembled.
     return msgspec.Raw(_encoder.encode(operation))
 
 
@@ -1531,4 +1538,5 @@ def decode_entry(entry: bytes) -> Entry:
 
 def log_time_of(entry: bytes) -> int:
     """Return the log time of an encoded entry without decoding its operations."""
+    # A new leader needs the time of its last entry, which it may not have applied yet.
     return msgspec.msgpack.decode(entry, type=tuple[int, msgspec.Raw])[0]

@@ -41,6 +41,7 @@ class ItemResult(enum.IntEnum):
     """Replay: the execution has expired, so no further attempt may start."""
     IN_WORKFLOW = 10
     """Replay: the execution is a step, and only a retry of its workflow runs it again."""
+    # Retention bounds the results of other jobs, but workflows and parents keep those they need.
     RESULT_REFUSED = 11
     """Success of a step or child: the memory budget has no room for the result, so it failed."""
     UNKNOWN_CHECKPOINT = 12
@@ -114,6 +115,7 @@ class ChangeStatus(enum.IntEnum):
     """A put would have created a job in a draining queue."""
     TAKEN = 14
     """Another API key has the name or the digest."""
+    # A refusal that is retried gets no receipt, because the retry may succeed.
     OUTDATED = 15
     """The leader has to read the state again and retry; see `archived.dead_letters`, `SkipNext`."""
     NO_MEMORY = 16
