@@ -23,6 +23,7 @@ def cancel_overdue(store: Store, operation: CancelOverdue) -> list[int]:
     count = 0
     for job_id, nominal_ms in operation.executions:
         execution = store.execution_to_change(job_id, nominal_ms)
+        # The execution may have ended, or an edit may have moved its deadline, since the proposal.
         if execution is not None and cancel_if_overdue(store, execution):
             count += 1
     return [count]
@@ -35,10 +36,13 @@ def cancel_if_overdue(store: Store, execution: Execution) -> bool:
     if store.level >= WAIT_RULES and waits.delays_deadline(store, execution):
         start_deadline(store, execution)  # another has got ahead of it since
         return False
+    # The reason must be set first: it makes this end count as a failure, not as a plain cancel.
     execution.reason = DEADLINE_EXCEEDED
     if execution.job.recurrence is None:
         jobs.cancel_job(store, execution.job.id, why=DEADLINE_EXCEEDED)
     else:
+        # Only this run ends, because cancelling the job would end the whole schedule.
         cancellation.cancel(store, execution, DEADLINE_EXCEEDED)
+        # A missed deadline triggers `pause_on_failure`, as a dead letter does.
         timetables.died(store, execution)
     return True

@@ -40,6 +40,7 @@ def refusal_of_merge(
     job = execution.job
     options = new.options
     assert options is not None
+    # A merge skips the checks of a new job, so those that also apply to it are repeated here.
     if is_draining(store, job.queue):
         return CreateStatus.DRAINING
     if not store.queues[job.queue].can_add_requirements(options.requires, store.level):
@@ -56,6 +57,7 @@ def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) 
     options = new.options
     assert options is not None
     assert options.debounce is not None
+    # A snapshot in progress must save the record before it changes.
     store.will_change(execution)
     store.pending.discard(execution.due_ms, execution)
     execution.due_ms = debounced_due_ms(options.debounce, job.created_ms, store.log_time_ms)
@@ -71,8 +73,10 @@ def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) 
     job.partition_key = new.partition_key
     job.timeout_ms = new.timeout_ms
     job.options = options
+    # A repair of log time would otherwise restart that delay in place of the debounce.
     job.delay_ms = NOT_RECORDED  # an edit may have set it
     store.recharge_job(job)
+    # The deadline counts from the new due time, and the new options may have none.
     store.deadlines.discard(execution)
     start_deadline(store, execution)
     store.events.of_job(job, EventKind.JOB_UPDATED)

@@ -30,9 +30,11 @@ def _delete(store: Store, job_id: int, operation: CancelJobs) -> CancelStatus:
     # Without their list, the rounds share no line, which each cancelled run would search again.
     rounds = store.rounds.take(name)
     status = _delete_job(store, job_id, operation)
+    # The latest round may be in no list, as when only the copy of an ended schedule is left.
     for other_id in sorted({latest.id, *[job.id for job in rounds]} - {job_id}):
         if _delete_job(store, other_id, operation) is CancelStatus.REQUESTED:
             status = CancelStatus.REQUESTED
+    # Rounds whose runs have yet to stop are listed again, so that a new put waits behind them.
     for job in rounds:
         store.index_round(job)
     touch_shared_line(store, store.rounds.by_name.get(name, []))
@@ -47,6 +49,7 @@ def _name_to_delete(store: Store, job_id: int, whole_name: bool) -> str:
     latest = store.latest_round(job.recurrence.name)
     if latest is None or job.is_deleted or not _is_in_scope(store, job):
         return ""
+    # A delete by name sets `whole_name`, because a newer round may have begun since its lookup.
     return job.recurrence.name if whole_name or latest.id == job_id else ""
 
 
@@ -58,10 +61,12 @@ def _delete_job(store: Store, job_id: int, operation: CancelJobs) -> CancelStatu
     """Cancel one job except for the run that is spared, and forget that it has ended."""
     ended = store.ended_schedules.by_id.get(job_id)
     if ended is not None and _is_in_scope(store, ended):
+        # Without the copy, a later put of the same definition starts the schedule again.
         store.ended_schedules.forget_job(job_id)
         if store.jobs.get(job_id) is None:
             return CancelStatus.FINISHED
     spared = None
+    # A run that deletes its own schedule is spared, so that it can finish.
     if operation.spared_ms is not None and operation.spared_job in (0, job_id):
         spared = store.execution_to_change(job_id, operation.spared_ms)
     if spared is None or spared.state in TERMINAL or spared.job.state is not JobState.ACTIVE:
@@ -75,6 +80,8 @@ def _delete_job(store: Store, job_id: int, operation: CancelJobs) -> CancelStatu
         if run is not spared and run.state not in TERMINAL:
             store.will_change(run)
             cancellation.cancel(store, run, force=operation.force)
+    # The spared run needs an active job, which then completes with it. `deleted` records the
+    # delete.
     job.state = JobState.ACTIVE
     store.touched.append(spared)
     return CancelStatus.REQUESTED
@@ -85,4 +92,5 @@ def is_cancelled_by_delete(store: Store, caller: tuple[int, int] | None) -> bool
     run = None if caller is None else store.execution(caller[0], caller[1])
     if run is None or not run.job.is_deleted:
         return False
+    # Callers refuse such a run's put, which would bring the deleted schedule back.
     return run.cancel_requested or run.state is ExecutionState.CANCELLED

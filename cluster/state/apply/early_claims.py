@@ -22,6 +22,7 @@ def claim_early(store: Store, operation: EarlyClaim) -> int:
     claim = operation.claim
     woken = operation.woken
     execution = _only_created(store) if woken is None else _resumed(store, *woken)
+    # After a shortage in this entry, the leader may have to hold the execution back.
     if execution is None or execution.job.queue != operation.queue or store.durable.shortages:
         return 0
     job = execution.job
@@ -32,11 +33,14 @@ def claim_early(store: Store, operation: EarlyClaim) -> int:
         or uses_of(execution, now_ms, store.level)
     ):
         return 0
+    # The ordinary claim checks everything else, such as tags, pauses and the queue's limits.
     return leases.claim(store, replace(claim, executions=[(job.id, execution.nominal_ms)]))[0]
 
 
 def _only_created(store: Store) -> Execution | None:
     """Return the execution of a one-shot job, if this entry has created that job and no other."""
+    # The leader cannot name the new job, whose id depends on the entry's index. Ids count from
+    # `index * NUMBERED_PER_ENTRY`, so an only job has the first.
     if store.job_ids_left != NUMBERED_PER_ENTRY - 1:
         return None
     job = store.jobs.get(store.applied_index * NUMBERED_PER_ENTRY)
@@ -46,4 +50,5 @@ def _only_created(store: Store) -> Execution | None:
 
 def _resumed(store: Store, job_id: int, nominal_ms: int) -> Execution | None:
     execution = store.execution(job_id, nominal_ms)
+    # The leader has only guessed that the entry wakes it, so the caller checks that it is due.
     return execution if execution is not None and execution.resumes else None

@@ -95,6 +95,7 @@ def add_execution(
             store.debounced.add(execution)
         if job.options.deadline_ms:
             tables.start_deadline(store, execution)
+        # Every scheduled execution must be due before it expires; see `model.expiry`.
         if expires_by(execution, execution.due_ms):
             skip_as_expired(store, execution, TransitionEvent.SKIP)
     return execution
@@ -121,6 +122,7 @@ def lease_execution(store: Store, execution: Execution, token: int) -> None:
     counts.scheduled -= 1
     counts.leased += 1
     if job.options is not NO_OPTIONS:
+        # Keys are counted even without a limit, because one may be set while the lease lasts.
         count_key(counts, job, 1)
         store.events.note_task(job)
     recurrence = job.recurrence
@@ -139,6 +141,7 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
     If it would have expired by then, it is skipped instead. A clean-up waits until its deadline.
     """
     if execution.state is not _SCHEDULED:  # a late report may shorten a backoff
+        # A lease may be granted ahead of the due time, and its release must not make the job early.
         due_ms = max(due_ms, execution.due_ms)
     if expires_by(execution, due_ms):
         if not execution.cancel_requested or expires_by(execution, store.log_time_ms):
@@ -157,6 +160,7 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
             execution.table = ExecutionTable()
         store.durable.keys.add(execution)
     if event is TransitionEvent.REPLAY:
+        # Its death took it out of this index, but it keeps the version that wrote its checkpoints.
         store.durable.add_pinned(execution)
     _charge_unfinished(store, execution, counts)
     counts.scheduled += 1
@@ -193,6 +197,7 @@ def finish(
     _leave(store, execution, counts)
     move(execution, event, target)
     execution.finished_ms = store.log_time_ms
+    # The reaction reads the run's own arguments, so it precedes `_leave_line`, which may drop them.
     if (reaction := job.options.on_end) is not None:
         reactions.execution_ended(store, execution, reaction)
     if job.recurrence is not None:
@@ -202,6 +207,7 @@ def finish(
     execution.size = execution_bytes(execution)
     if target is _DEAD:
         store.memory.dead += execution.size
+        # Dead letters have their own retention, so that a flood of successes cannot push them out.
         store.dead[execution] = None
         store.dead_bytes += kept_bytes(execution)
         counts.dead += 1
@@ -278,6 +284,7 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
     table = execution.table
     job = execution.job
     if table is not None and table.checkpoints and store.level >= feature_levels.KEPT_ARGUMENTS:
+        # Its checkpoints fit only the arguments that made them, and the job may be edited later.
         ran = run_definitions.present_definition(job, store.level)
         recurrence.keep_definition(execution.nominal_ms, ran)
     elif execution.state is not _DEAD:  # which may be replayed
@@ -293,6 +300,7 @@ def _count_from_end(store: Store, recurrence: Recurrence, ended: Execution) -> N
     """
     job = ended.job
     planned = recurrence.live.get(recurrence.planned_ms)
+    # A time that was skipped on request and has yet to come must stay where it is.
     if recurrence.ended or recurrence.skipping_ms > store.log_time_ms - recurrence.offset_ms:
         return
     earliest_ms = recurrence.planned_ms
@@ -348,9 +356,11 @@ def request_cancel(store: Store, execution: Execution, why: str = "") -> None:
     store.events.of_cancel_request(execution, why)
     store.touched.append(execution)
     if execution.job.options.workflow is not None:
+        # No worker holds this run. Its workflow is cancelled at the end of the entry.
         store.workflows.stopping.append((execution, store.scope))
     elif execution.has_extra_state or store.scope:  # it may yet call a child
         table = tables.table_of(store, execution)
+        # Those children are cancelled at its end, still within the queues of this API key.
         table.scope = store.scope
         endings.abandon(store, table.children.values(), store.scope)
 
@@ -364,6 +374,7 @@ def finish_cancelled(store: Store, execution: Execution, event: TransitionEvent)
 
 def give_up_cleanup(store: Store, execution: Execution, event: TransitionEvent, why: str) -> None:
     """End a cancelled execution whose clean-up has not finished, with a warning."""
+    # A missed deadline stays the reason: alerts and replays depend on it.
     if execution.reason not in OVERDUE_REASONS:
         execution.reason = why
     tables.table_of(store, execution).warn(_UNFINISHED_CLEANUP[why])
@@ -378,6 +389,7 @@ def skip_occurrence(store: Store, execution: Execution, kind: OutcomeKind, reaso
     execution.reason = f"{kind.name.lower()}:{reason}"
     finish(store, execution, TransitionEvent.SKIP, _SKIPPED)
     if origin_of(execution) is Origin.TIMETABLE:
+        # It was counted as fired when it was planned, and each nominal time counts only once.
         recurrence.fired -= 1
         count_outcomes(store, recurrence, kind, 1)
 
@@ -385,6 +397,7 @@ def skip_occurrence(store: Store, execution: Execution, kind: OutcomeKind, reaso
 def skip_as_expired(store: Store, execution: Execution, event: TransitionEvent) -> None:
     """Skip an execution that has expired, or will expire before its next attempt."""
     store.will_change(execution)
+    # The expiry of a cancelled execution is the deadline of its clean-up.
     if execution.cancel_requested:
         give_up_cleanup(store, execution, event, CLEANUP_TIMED_OUT)
         return
@@ -451,6 +464,8 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
             store.durable.keys.discard(execution)
     elif state is _LEASED or state is _RUNNING:
         if execution.table is not None:  # its lease may be idle
+            # An idle lease is not counted under its limits, and the lines below subtract it from
+            # them.
             idle.set_activity(store, execution, Activity.ACTIVE)
         del store.leased[execution.token]
         if store.limits.size:
@@ -504,6 +519,7 @@ def _skip_if_expired(store: Store, job_id: int, nominal_ms: int) -> ItemResult:
         execution, store.log_time_ms
     ):
         return ItemResult.STALE
+    # No clean-up can run in a paused cluster, so its time is given back when the pause ends.
     if store.holds_cleanup(execution):
         return ItemResult.STALE
     skip_as_expired(store, execution, TransitionEvent.SKIP)

@@ -67,6 +67,8 @@ def update_job(store: Store, operation: UpdateJob) -> Changed:
     change = operation.change
     options = _changed_options(job.options, change)
     if options.put is not None and change.options is None:
+        # What an edit sets no longer follows the task's declaration, or the next deploy would undo
+        # it.
         options = after_edit(job, change, options)
     return _change(store, job, change, options)
 
@@ -78,12 +80,14 @@ def put_job(store: Store, operation: PutJob) -> Changed:
     keyed = new.idempotency_key or new.key_rule is not None
     if not 0 < len(name) <= bounds.MAX_QUEUE_CHARS or new.timetable is None or keyed:
         return Changed(ChangeStatus.INVALID)
+    # A run that puts its own next time must not bring back a schedule that was deleted meanwhile.
     if is_cancelled_by_delete(store, operation.caller):
         return Changed(ChangeStatus.DELETED)
     named = store.names.get(name)
     if named is None:
         return _put_without_job(store, operation)
     job = store.job_to_change(named.id)
+    # The name belongs to a queue outside the API key's scope, so its id is not revealed.
     if job is None:
         return Changed(ChangeStatus.OTHER_VERSION)
     if operation.only_new:
@@ -102,12 +106,14 @@ def _put_without_job(store: Store, operation: PutJob) -> Changed:
         new, finished, store.log_time_ms, operation.own_job
     )
     is_for_task = new.options is not None and new.options.put is not None
+    # Programs put their schedules at every start, which must not repeat the runs of an ended one.
     if (goes_on or is_for_task) and not operation.only_new and is_repeat(finished, new):
         return Changed(ChangeStatus.UNCHANGED, finished.id, finished.version)
     if not goes_on:
         return _create(store, new, name, None)
     job = None if operation.only_new else store.job_to_change(finished.id)
     if job is None or job.state is not JobState.ACTIVE or not _fits(job, in_place_of(job, new)):
+        # A job that takes up a record has no first run: the planner goes on from the record.
         return _create(store, replace(new, first_ms=0), name, finished.recurrence)
     # Its last runs are unfinished. The same job goes on, so that `overlap` still covers them.
     recurrence = job.recurrence
@@ -154,6 +160,7 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
         return Changed(ChangeStatus.INVALID, job.id, job.version)
     if (options.workflow is None) != (job.options.workflow is None):
         return Changed(ChangeStatus.FIXED, job.id, job.version)
+    # The debounce key names the line in which the job is indexed.
     if options.debounce != job.options.debounce:
         return Changed(ChangeStatus.INVALID, job.id, job.version)
     requires = options.requires
@@ -169,6 +176,7 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
         status = _change_recurring(store, job, change, definition, options)
     if status is ChangeStatus.CHANGED:
         store.events.of_job(job, EventKind.JOB_UPDATED)
+        # Another overlap rule may put runs behind one that waits for them.
         deadlocks.check_changed(store, [job])
     return Changed(status, job.id, job.version)
 
@@ -184,6 +192,7 @@ def _refusal_of_growth(
         options,
         timetable or job.timetable,
     )
+    # An edit that does not grow the job is allowed even in a full queue.
     return budget.refusal(store, job.queue, 0, size - job.size) if size > job.size else None
 
 
@@ -234,6 +243,7 @@ def _shared_options(job: Job, options: Options) -> Options | None:
     if options == job.options:
         return job.options
     if options == NO_OPTIONS:
+        # Other rules test for this instance by identity.
         return NO_OPTIONS
     return options if is_valid_options(options) else None
 
@@ -247,6 +257,7 @@ def _change_one_shot(
         return ChangeStatus.NOT_RECURRING
     if job.state is not JobState.ACTIVE:
         return ChangeStatus.ENDED
+    # All attempts of an execution must be repeats of each other, so one lease ends its edits.
     if execution.state is not _SCHEDULED or execution.token:
         return ChangeStatus.BEGUN
     nominal_ms = change.first_ms or execution.nominal_ms
@@ -269,6 +280,7 @@ def _change_one_shot(
         if not execution.suspended:  # or it still waits for the job that had its key
             execution.due_ms = nominal_ms
         if store.level >= feature_levels.TIME_REPAIR:
+            # A repair of log time restarts a delay, but keeps an absolute time.
             job.delay_ms = change.delay_ms if change.delay_ms >= 0 else AT_INSTANT
     store.pending.add(execution.due_ms, execution)
     store.touched.append(execution)
@@ -295,9 +307,11 @@ def _change_recurring(
     kept = definition.with_options(job.options).at_level(store.level)
     has_other_options = definition.with_options(options).at_level(store.level) != kept
     redefined = _differs(job, definition) or has_other_options
+    # An edit that changes nothing still makes the leader try a parked schedule again.
     if not (replanned or redefined or recurrence.parked):
         if options == job.options:
             return ChangeStatus.UNCHANGED
+        # This is no edit, so the version stays, on which outbox rows and conditional writes rely.
         if only_describes_put(job.options, options):
             _define(store, job, replace(definition, version=job.version), options)
             store.recharge_job(job)

@@ -76,8 +76,10 @@ def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bo
     for use in uses:
         if limits.obstacle(use, now_ms) is not None:
             return False
+        # The lease is ahead of its due time, and a token bucket cannot count a start in the future.
         if claimed_ms > now_ms and limits.is_bucket(use):
             return False
+    # This charges the queue's rate when it passes, so it must be the last check.
     if not queues.admit(store, execution, claimed_ms):
         return False
     if uses:
@@ -94,6 +96,7 @@ def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bo
             admitted = [(use.limit, use.key) for use in uses]
             paid = ()
             places = tuple([place for place in places if place in admitted])
+        # The share is what `give_back` returns, and what the end of the lease frees.
         limits.set_share(token, LeaseShare(token, places, paid, name), True)
     return True
 
@@ -101,6 +104,7 @@ def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bo
 def note_start(store: Store, execution: Execution, attempt: Attempt) -> None:
     """Tell the rate limits when an attempt started, according to its worker."""
     now_ms = store.log_time_ms
+    # A prefetched job starts later than its lease, and a rate must hold for the real starts.
     claimed_ms = attempt.claimed_ms
     started_ms = attempt.started_ms
     if (meter := queues.charged_meter(store, execution)) is not None:
@@ -112,6 +116,7 @@ def note_start(store: Store, execution: Execution, attempt: Attempt) -> None:
 
 def give_back(store: Store, execution: Execution) -> None:
     """Return the costs of a lease that is about to end without having started."""
+    # A late report may follow the lease's expiry, which has already dropped its share.
     if store.level < feature_levels.UNUSED_LEASES or execution.token not in store.leased:
         return
     now_ms = store.log_time_ms
@@ -126,6 +131,7 @@ def give_back(store: Store, execution: Execution) -> None:
     granted = None if table is None else table.checkpoints.get(share.acquired)
     if granted is not None and granted.acquisition is not None:
         uses += granted.acquisition.uses
+        # The task has never seen the grant, so the next lease must acquire and pay again.
         reopen(store, execution, granted, granted.acquisition.uses)
     for use in uses:
         store.limits.correct(use, now_ms, claimed_ms)
@@ -181,6 +187,7 @@ def settle(store: Store, execution: Execution, name: str, real: Uses) -> WriteSt
     if before.settled:
         return WriteStatus.DUPLICATE
     uses = {(use.limit, use.key): use for use in before.uses + real}
+    # A settlement may change costs, but must not name a key that was not acquired.
     if len(uses) > len(before.uses):
         return WriteStatus.INVALID
     for charged in before.uses:
@@ -231,6 +238,7 @@ def _places(execution: Execution, own: Uses) -> tuple[LimitKey, ...]:
 
 def _acquired_places(execution: Execution) -> list[LimitKey]:
     table = execution.table
+    # A node that has loaded a snapshot may have them in another order.
     return [] if table is None else sorted(table.places)
 
 

@@ -66,6 +66,7 @@ def watches(definition: RuleDefinition, job: Job, options: Options) -> bool:
         and matches(condition.tags, options.tags)
         and matches(condition.tasks, filter(None, (options.task,)))
         and matches(condition.schedules, filter(None, (schedule_name(job),)))
+        # A rule must not report a job that the API key which made it may not see.
         and definition.sees((job.queue, *(options.workflow.queues if options.workflow else ())))
     )
 
@@ -88,6 +89,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
     A missed deadline counts as a death. That of a child counts only when its parent ends without
     having handled it.
     """
+    # The death of a notification is not counted, because that would cause the next one.
     if NOTIFICATION_TAG in execution.job.options.tags:
         _record_outcome(store, execution)
     elif _may_be_handled(execution):
@@ -100,6 +102,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
 
 def leaves_memory(store: Store, dead: Execution) -> None:
     """Count a dead child that retention removes before an ancestor has handled it or ended."""
+    # The ancestor's end could no longer find this child, so its death would never be counted.
     if _awaits_ancestor(store, dead):
         _count_death(store, dead)
 
@@ -114,6 +117,7 @@ def _awaits_ancestor(store: Store, dead: Execution) -> bool:
         if link.checkpoint not in parent.table.recent_failures:
             return False
         call = parent.table.checkpoints[link.checkpoint]
+        # A replay may have made the same call again, with another child.
         is_replaced = call.child != (dead.job.id, dead.nominal_ms)
         if is_replaced and store.level >= feature_levels.REPLACED_CHILDREN:
             return False
@@ -148,6 +152,7 @@ def _unhandled_children(store: Store, parent: Execution) -> list[Execution]:
 
 def _count_death(store: Store, execution: Execution) -> None:
     job = execution.job
+    # A schedule may have been edited since this run began with its task and tags.
     options = options_of(execution)
     if not _stems_from_notification(job.payload):
         name = schedule_name(job) or options.task

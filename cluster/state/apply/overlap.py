@@ -49,6 +49,7 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
     """Apply the overlap rule to an occurrence that has become due and was never leased."""
     recurrence = execution.job.recurrence
     assert recurrence is not None
+    # A run that has had a lease, perhaps ahead of its due time, is never skipped for another.
     if recurrence.allows_overlap or execution.state is not _SCHEDULED or execution.token:
         return
     skip_expired_of(store, recurrence)  # expired occurrences must not block this one
@@ -62,6 +63,7 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
     """Skip or buffer an occurrence that meets other runs, or supersede the earlier ones."""
     rule = recurrence.timetable.overlap
     place = place_in_line(execution, store.level)
+    # Only `cancel_running` acts on earlier rounds. Under the other rules, a run waits for them.
     runs = line_of(recurrence, store.level) if rule == CANCEL_RUNNING else recurrence.live.values()
     line = sorted(runs, key=lambda one: place_in_line(one, store.level))
     ahead = [other for other in line if place_in_line(other, store.level) < place]
@@ -80,6 +82,7 @@ def _resolve_overlap(store: Store, recurrence: Recurrence, execution: Execution)
         for other in superseded:
             _supersede(store, other)
     else:
+        # The first in line is the active run, and so is not buffered.
         buffered = sum(not _keeps_place(other) for other in (ahead + behind)[1:])
         if buffered >= (1 if rule == BUFFER_ONE else bounds.MAX_BUFFERED):
             reason = OVERLAP if rule == BUFFER_ONE else BUFFER_FULL
@@ -100,6 +103,7 @@ def line_up(store: Store, recurrence: Recurrence, runs: list[Execution]) -> None
         for other in sorted(line_of(recurrence, store.level), key=lambda one: one.nominal_ms):
             if not _keeps_place(other) and is_ahead(other, runs[0], store.level):
                 _supersede(store, other)
+    # A catch-up run has no mark of its own. `_keeps_place` recognises it by this time.
     recurrence.caught_up_ms = runs[-1].nominal_ms
     if (first := first_in_line(runs[0].job, store.level)) is not None:
         _wait_behind(store, first, runs)
@@ -118,7 +122,9 @@ def _keeps_place(execution: Execution) -> bool:
 def _wait_behind(store: Store, first: Execution, runs: list[Execution]) -> None:
     for execution in runs:
         store.will_change(execution)
+        # A deadline does not count while a run waits for its turn, and this call records that.
         tables.start_deadline(store, execution)
+    # The first run may be waiting for one of those that now wait behind it.
     deadlocks.fail_deadlocked_calls(store, first)
 
 
@@ -126,6 +132,7 @@ def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
     """Skip the occurrences of a job that have expired, or will have when they are due."""
     live = recurrence.live
     if any(_will_expire(store, execution) for execution in live.values()):
+        # Skipping changes `live`, and all nodes must emit the events in the same order.
         for execution in [live[nominal_ms] for nominal_ms in sorted(live)]:
             if _will_expire(store, execution):
                 skip_as_expired(store, execution, TransitionEvent.SKIP)
@@ -148,6 +155,7 @@ def _supersede(store: Store, execution: Execution) -> None:
             cancellation.cancel(store, execution, SUPERSEDED)
     elif execution.token:
         store.will_change(execution)
+        # A missed deadline stays the reason, because it makes the end count as a failure.
         if not execution.missed_deadline:
             execution.reason = SUPERSEDED
         cancellation.cancel(store, execution, SUPERSEDED)

@@ -35,12 +35,15 @@ def set_paused(store: Store, operation: SetPaused) -> Changed:
         return Changed(ChangeStatus.ENDED, job.id, job.version)
     if execution.is_paused == operation.paused:
         return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
+    # A pause is stored in the execution's table. Only creating one needs room, for which a reserve
+    # exists, because an operator needs pauses when the cluster is full.
     if not operation.paused:
         tables.end_pause(store, execution)
     elif execution.has_extra_state or fits_control(store, TABLE_BYTES + warning_bytes(reason)):
         tables.table_of(store, execution).pause = Pause(store.log_time_ms, reason)
         store.durable.add_paused(execution)
         store.recharge(execution)
+        # The leader must take it out of its ready queue.
         store.touched.append(execution)
     else:
         return Changed(ChangeStatus.NO_MEMORY, job.id, job.version)

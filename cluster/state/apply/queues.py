@@ -52,6 +52,7 @@ def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
     result = replace_settings(store, name, _changed(before, operation.change))
     is_applied = result.status in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED)
     if is_applied and operation.change.archive_keep_ms > 0:
+        # The limit has now been set in the knowledge that it also deletes dead letters.
         store.configured[name].keeps_failures = False  # see `keep_failures`
     if is_applied and declared is not None and store.level >= feature_levels.LASTING_OVERRIDES:
         overrides = _overrides(declared, operation, result.settings)
@@ -100,7 +101,9 @@ def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueC
     if known is None and len(store.configured) >= bounds.max_configured_queues(store.level):
         return QueueConfigured(ChangeStatus.FULL, version, before)
     store.counters.configured += 1
+    # The leader reloads the limits of these queues, and the entry checks them for new deadlocks.
     store.reconfigured.append(name)
+    # The count is for the memory budget, and lets reports skip rate limits if there is no window.
     if known is not None and known.has_window:
         store.start_windows -= 1
     if settings == DEFAULT_QUEUE_SETTINGS:
@@ -140,6 +143,7 @@ def drop_default_bursts(store: Store) -> None:
 
     Those levels stored `executions` as the default burst.
     """
+    # A stored burst that equals the default cannot be told from one that a user has chosen.
     for name, configured in list(store.configured.items()):
         replace_settings(store, name, _without_default_burst(configured.settings))
     declared = store.declarations.queues
@@ -207,12 +211,14 @@ def admit(store: Store, execution: Execution, claimed_ms: int) -> bool:
     counts = store.queues[job.queue]
     if settings.state == PAUSED:
         return False
+    # The runs of scheduled workflows are leased too, but must not take places from their steps.
     if settings.max_concurrency and counts.leased_to_workers >= settings.max_concurrency:
         return False
     per_key = settings.max_concurrency_per_key
     key = job.options.concurrency_key
     if per_key and key:
         leased = counts.leased_by_key.get(key, 0)
+        # Waiting jobs with `hold_key` count against the key too, except for their own descendants.
         right = key_right(execution, store.level)
         if store.durable.keys.capacity(job.queue, key, right, per_key, leased) <= 0:
             return False

@@ -37,6 +37,8 @@ _decode_map: Final = msgpack.Decoder(dict[str, Raw]).decode
 def execution_ended(store: Store, execution: Execution, reaction: Reaction) -> None:
     """Owe a reaction, unless the execution is a run that its schedule has never let happen."""
     job = execution.job
+    # Many skipped times have no execution, and reactions to the rest would fill a full queue
+    # further.
     if job.recurrence is not None and not execution.token and not _was_offered(store, execution):
         return
     state = execution.state.name.lower()
@@ -46,6 +48,7 @@ def execution_ended(store: Store, execution: Execution, reaction: Reaction) -> N
     step = store.workflows.steps_by_job.get(job.id)
     if step is not None:
         ending["workflow_id"] = f"{ID_PREFIX}{step[0].workflow.id}"
+    # The latest error wins. The last attempt may have none, as when its lease has expired.
     for attempt in execution.attempts:
         if attempt.error is not None and execution.state is not ExecutionState.SUCCEEDED:
             ending["error_type"] = attempt.error.error_type
@@ -73,11 +76,13 @@ def step_ended(store: Store, subgraph: Subgraph, place: int, reason: str) -> Non
 def owe(store: Store, reaction: Reaction, payload: bytes) -> None:
     """Add a reaction to those that await their jobs."""
     store.owed_reactions.append((reaction, payload))
+    # No limit refuses a reaction, because its job was charged for it when it was created.
     store.owed_bytes += reaction_bytes(reaction) + len(payload)
 
 
 def is_reaction(job: Job) -> bool:
     """Return whether the cluster has created a job for an ending, or it is a copy of such a job."""
+    # `_payload` writes `ending` first, after the one byte that starts a small MessagePack map.
     return bool(job.options.task) and job.payload.startswith(_FIRST_KEY, 1)
 
 
@@ -95,6 +100,7 @@ def _ending(store: Store, queue: str, options: Options, state: str, reason: str)
 def _payload(reaction: Reaction, ended: bytes, ending: dict[str, Any]) -> bytes:
     payload: dict[str, Any] = {"ending": ending, "task": reaction.options.task, "args": {}}
     try:
+        # The values stay encoded, so the arguments are copied byte for byte.
         call = _decode_map(ended)
     except (ValueError, RecursionError):  # an update has replaced the call with other data
         return msgpack.encode(payload)

@@ -42,6 +42,8 @@ def apply_once(
     recorded = find_receipt(store, operation.request_id)
     if recorded is None:
         verdict = rule(store, operation.operation)
+        # The API compares the fingerprint to detect a reused id, and builds a repeat's response
+        # from the context.
         recorded = Recorded(operation.fingerprint, _encode(_stored(verdict)), operation.context)
         if _is_final(verdict):
             store.receipts.add(Receipt(operation.request_id, store.log_time_ms, recorded))
@@ -50,6 +52,7 @@ def apply_once(
 
 def _stored(verdict: object) -> object:
     """Return a verdict in the form in which every release at the current level stores it."""
+    # Receipts are in snapshots, so a newer release must not add its unused fields to the bytes.
     if isinstance(verdict, QueueConfigured):
         return verdict.status, verdict.version, verdict.settings.stored()
     return verdict
@@ -57,8 +60,10 @@ def _stored(verdict: object) -> object:
 
 def _is_final(verdict: object) -> bool:
     """Return False for a rejection that the client retries, because the retry may succeed."""
+    # A batch may have been applied in part, so it must not be applied again.
     if isinstance(verdict, list):
         return True
+    # The leader computes the times for the new version, and proposes them under the same id.
     if isinstance(verdict, Backfilled) and verdict.status is ChangeStatus.OTHER_VERSION:
         return False
     return getattr(verdict, "status", verdict) not in _RETRYABLE

@@ -87,6 +87,7 @@ def trim(store: Store) -> None:
 def _count_forgotten_keys(store: Store, count: int) -> None:
     store.counters.keys_forgotten += count
     if count and store.level >= FORGOTTEN_KEYS:
+        # Such a key no longer recognises a repeat, so operators are warned.
         store.keys.forgotten_ms = store.log_time_ms
 
 
@@ -120,6 +121,7 @@ def _trim_to_budget(store: Store, steps: int) -> None:
         _drop(store, [store.finished.take()])
     if has_spare_schedules(store) and _trim_ended_schedules(store, steps):
         return  # the next entry sees whether that was enough
+    # Each kind is followed by a new count, so that the next gives up only what is still needed.
     store.claims.shrink(allowed_bytes(store, store.claims.size, _CLAIMS_PART), steps)
     store.count_other_bytes()
     store.receipts.shrink(allowed_bytes(store, store.receipts.size, _RECEIPTS_PART), steps)
@@ -204,6 +206,7 @@ def _trim_dead(store: Store, steps: int) -> None:
 def _remove_oldest_dead(store: Store) -> None:
     """A durable step that a waiting run will resume becomes the newest dead letter instead."""
     oldest = next(iter(store.dead))
+    # Only a step with a table has checkpoints to lose. Any other can run again as a new job.
     step = store.workflows.steps_by_job.get(oldest.job.id) if oldest.has_extra_state else None
     if step is None or not is_awaited_by_run(store, step[0].workflow):
         expire_dead(store, oldest)
@@ -215,6 +218,7 @@ def _remove_oldest_dead(store: Store) -> None:
 
 def expire_dead(store: Store, execution: Execution) -> None:
     """Delete a dead execution for retention. The archive decides for itself."""
+    # A child's death may still be uncounted, because its parent might have handled it.
     if store.notification_rules:
         notification_counts.leaves_memory(store, execution)
     delete_dead(store, execution, RETENTION)
@@ -288,9 +292,11 @@ def _drop_execution(store: Store, execution: Execution) -> None:
     else:
         assert isinstance(executions, Runs)
         executions.remove(execution)
+        # The archive reads the entry's results afterwards, and may not have stored this run yet.
         store.deleted_runs[execution] = run_details(execution)
         recurrence.forget_definition(execution.nominal_ms)
         recurrence.forget_previous(execution.nominal_ms)
+        # The history has only the timetable's own times, not triggered or backfilled runs.
         if not recurrence.asked or recurrence.asked.pop(execution.nominal_ms, None) is None:
             # A range could not tell whether a replayed run within it is one of those it counts.
             merge = state is not _DEAD or store.level < SEPARATE_DEAD_RUNS
@@ -307,6 +313,7 @@ def _drop_job(store: Store, job: Job) -> None:
     if store.dump is not None:
         store.dump.keep_job(job)
     if job.idempotency_key and (key := store.keys.kept(job.id)) is not None:
+        # The archive stores the key with a dead letter, whose replay must hold it again.
         store.keys.of_deleted[job.id] = key
         store.keys.drop(job.id)
     if store.workflows.steps_by_job:
@@ -316,6 +323,7 @@ def _drop_job(store: Store, job: Job) -> None:
     counts.jobs -= 1
     if job.options is not NO_OPTIONS:
         counts.count_options(job.options, -1)
+    # A queue exists only while it has jobs. Its settings are stored apart, and stay.
     if counts.jobs == 0:
         del store.queues[job.queue]
         store.queue_names.remove(job.queue)

@@ -39,8 +39,11 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
     if not 0 < now_ms < from_ms:
         return 0
     if store.dump is not None:
+        # Any record may change below, so a snapshot in progress first reads all that it still
+        # needs.
         store.dump.read_ahead()
     store.log_time_ms = now_ms
+    # Keys come first, because a schedule that is reopened below looks its key up.
     store.keys.rewind(now_ms)
     forgotten: list[Execution] = []
     reopened: list[Job] = []
@@ -49,6 +52,7 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
             reopened.append(job)
         for execution in store.executions_of(job):
             _rewind_execution(store, execution, from_ms)
+        # This follows the steps above, which need the wrong creation time to recognise delays.
         job.rewind(now_ms)
         restore_pause(store, job)
     forget_skipped(store, forgotten, reopened)
@@ -83,6 +87,7 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     if delay_ms >= 0 and options.expires_after_ms and not has_turn:  # the nominal time stays
         by_ms = min(next_ms + options.expires_after_ms, MAX_TIME_MS)
         job.options = replace(options, expires_ms=min(options.expires_ms or by_ms, by_ms))
+    # It is read first, because `rewind` would cut a deadline's start that rightly lies ahead.
     began_ms = counts_from_ms(execution)
     execution.rewind(now_ms)
     if table is not None and is_delayed:  # its expiry still counts from its due time
@@ -145,6 +150,7 @@ def _rewind_workflows(store: Store) -> None:
 def _rewind_the_rest(store: Store, from_ms: int) -> None:
     now_ms = store.log_time_ms
     caches: tuple[DedupCache[Any], ...] = (store.requests, store.claims, store.receipts)
+    # A record with a future time would block eviction, which stops at the first young one.
     for cache in caches:
         for remembered in cache:
             remembered.since_ms = min(remembered.since_ms, now_ms)
@@ -152,5 +158,6 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
         queue.paused_ms = min(queue.paused_ms, now_ms)
         if queue.meter is not None:
             queue.meter.rewind(now_ms)
+    # The budget of catch-up runs keeps what it owed, but not the wrong time at which it is full.
     owed_us = max(store.catch_up_us - from_ms * 1_000, 0)
     store.catch_up_us = min(store.catch_up_us, now_ms * 1_000 + owed_us)

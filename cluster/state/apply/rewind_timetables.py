@@ -62,6 +62,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     for execution in store.executions_of(job):
         nominal_ms = execution.nominal_ms
         origin = origin_of(execution)
+        # A triggered run does not stand for a time of the timetable.
         if nominal_ms <= resume_ms or origin is Origin.TRIGGER:
             continue
         if execution.token or origin is Origin.BACKFILL:
@@ -69,6 +70,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
         elif execution.state is ExecutionState.SCHEDULED:
             withdraw(store, execution)
         else:
+            # Its record would keep the timetable from creating a run for that time.
             forgotten.append(execution)
     _rewind_history(recurrence, resume_ms)
     recurrence.ran_early = _merged(recurrence.ran_early + ran)
@@ -105,6 +107,7 @@ def restore_pause(store: Store, job: Job) -> None:
 
 def _went_ahead(recurrence: Recurrence, present_ms: int) -> bool:
     """Return whether the schedule has advanced past its next occurrence after the present."""
+    # Every schedule plans one time ahead, so a future `planned_ms` alone shows nothing.
     if recurrence.passed_ms > present_ms:
         return True
     planned = recurrence.live.get(recurrence.planned_ms)
@@ -123,6 +126,8 @@ def _reopen(store: Store, job: Job, recurrence: Recurrence) -> bool:
 
 def _move_default_anchors(job: Job, recurrence: Recurrence, now_ms: int, from_ms: int) -> None:
     """An interval without an anchor counts from the create or edit, which was now or earlier."""
+    # The state does not record whether an anchor was given, nor when a job was edited. An anchor
+    # close to the create, or to the wrong present, is taken for a default.
     stamps = [job.created_ms, from_ms] if job.version > 1 else [job.created_ms]
     rules: list[Every | Cron | At] = []
     for rule in recurrence.timetable.rules:
@@ -171,6 +176,7 @@ def _runs_in_history(
     A history entry joins all runs that were dropped in a row, so it can span times without a run.
     It counts only if it is a single run, or if the job has no such times that it could span.
     """
+    # An edit, a truncated history or an earlier repair may each have left gaps that are not known.
     complete = job.version == 1 and len(recurrence.history) < HISTORY_KEPT
     complete = complete and not recurrence.ran_early
     gaps = [(f.first_ms, f.last_ms) for f in recurrence.history if f.kind != OutcomeKind.FIRED]
@@ -213,6 +219,7 @@ def forget_skipped(store: Store, forgotten: list[Execution], reopened: list[Job]
         return
     executions = set(forgotten)
     jobs = set(reopened)
+    # `finished` has no removal from its middle, so it is rebuilt once for all schedules.
     kept: Fifo[Execution | EndedJob] = Fifo()
     for ended in store.finished:
         if isinstance(ended, EndedJob) and ended.job in jobs:

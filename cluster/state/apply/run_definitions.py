@@ -29,8 +29,10 @@ def before_edit(store: Store, job: Job, recurrence: Recurrence, payload: bytes) 
     keeps_ended = store.level >= feature_levels.RUN_DEFINITIONS
     for run in store.executions_of(job):
         if run.state not in TERMINAL:
+            # A run that has never been leased takes the new definition.
             if run.token:
                 recurrence.keep_definition(run.nominal_ms, before)
+        # Below that level only dead letters keep theirs, because they may be replayed.
         elif keeps_ended or run.state is ExecutionState.DEAD:
             recurrence.keep_definition(run.nominal_ms, before)
         elif run.nominal_ms not in recurrence.begun:
@@ -43,9 +45,11 @@ def before_move(store: Store, job: Job, recurrence: Recurrence) -> None:
     if store.level < feature_levels.RUN_DEFINITIONS:
         return
     present = present_definition(job, store.level)
+    # Runs that have shared a definition share its copy too: a frequent schedule has thousands.
     in_queue: dict[Definition, Definition] = {}
     for run in store.executions_of(job):
         kept = recurrence.begun.get(run.nominal_ms, present)
+        # A run that has a queue already ended before an earlier move.
         if run.state in TERMINAL and not kept.queue:
             if kept not in in_queue:
                 in_queue[kept] = replace(kept, queue=job.queue)

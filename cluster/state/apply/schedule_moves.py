@@ -40,8 +40,10 @@ def move_schedule(store: Store, old_id: int, name: str, new: NewJob) -> Changed:
         return Changed(ChangeStatus.OTHER_VERSION)
     if new.timetable is None or new.idempotency_key:
         return Changed(ChangeStatus.INVALID)
+    # It is read first, because creating a job drops the ended copy of its name.
     finished = store.ended_schedules.by_name.get(name)
     if is_new := name not in store.names:
+        # With a record, even an empty one, the job is created without a first run.
         created = create(store, replace(new, first_ms=0), name, None, Recurrence(new.timetable, 0))
         if created.status is not CreateStatus.CREATED:
             return Changed(ChangeStatus[created.status.name])
@@ -64,6 +66,7 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
     assert target is not None
     if not source.ended and source.planned_ms > store.log_time_ms:
         store.unplan(old)
+        # The planned run is withdrawn, so that its time is left to the new job and is not counted.
         reset_to_present(store, source, 0)
         store.plan(old)
     store.unplan(job)
@@ -78,6 +81,7 @@ def _take_record(store: Store, old: Job, job: Job, *, is_new: bool) -> None:
     else:
         reset_to_present(store, target, target.offset_ms)
         was_stopped = source.planned_ms <= job.created_ms  # so no time is in both counts
+        # `made` counts toward `max_runs`, so a time that both jobs have had must count only once.
         target.made = target.made + source.made if was_stopped else max(target.made, source.made)
         target.skips = max(target.skips, source.skips)
         target.successes = sorted({*target.successes, *source.successes[-1:]})
@@ -102,7 +106,9 @@ def _take_waiting_runs(store: Store, old: Job, job: Job, covered_ms: int) -> Non
     for run in filter(is_movable, store.executions_of(old)):
         origin = origin_of(run)
         at_ms = run.nominal_ms
+        # The new job runs the times after its creation itself, so those would otherwise run twice.
         is_missing = covered_ms < at_ms <= job.created_ms or at_ms in passed_over
+        # No timetable would make a triggered or backfilled run again.
         is_owed = origin is not Origin.TIMETABLE or is_missing
         if is_owed and store.execution(job.id, run.nominal_ms) is None:
             if origin is Origin.TIMETABLE:

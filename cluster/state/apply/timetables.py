@@ -123,6 +123,7 @@ def _advance(store: Store, item: _Step) -> AdvanceResult:
         _spend_catch_up(store, item.caught_up)
         store.counters.caught_up += item.caught_up
     store.unplan(job)
+    # The last nominal time is normally the planned one, which has yet to come.
     passed_ms = item.nominals[-2] if len(item.nominals) > 1 else item.after_ms
     for outcome in item.outcomes:
         passed_ms = max(passed_ms, outcome.last_ms)
@@ -183,6 +184,7 @@ def _skipped_on_request(nominal_ms: int) -> OccurrenceOutcome:
 def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution]) -> None:
     """Stop a schedule whose occurrences are not being run from filling the cluster."""
     for execution in reversed(came_due):
+        # Beyond the whole budget, a schedule keeps only a due run and its next one.
         allowed = _WAITING_IN_FULL_QUEUE if store.memory.fits(0) else 2
         if len(recurrence.live) <= allowed:
             return
@@ -205,6 +207,7 @@ def _create_occurrences(store: Store, job: Job, item: _Step) -> list[Execution]:
         pending = None  # a backfill made it before the timetable did: no rule may skip it
     if pending is not None and pending.state is _SCHEDULED and not pending.token:
         if item.pending is not None:
+            # The catch-up rule has dropped it, so it does not count toward `max_runs`.
             skip_occurrence(store, pending, OutcomeKind(item.pending.kind), item.pending.reason)
             recurrence.made -= 1
         else:
@@ -222,6 +225,8 @@ def _create_occurrences(store: Store, job: Job, item: _Step) -> list[Execution]:
             sequence = store.number_occurrence()
             made.append(add_execution(store, job, nominal_ms, due_ms, sequence))
         elif origin_of(present) is Origin.TRIGGER:  # triggered in the same millisecond
+            # A job has one execution per nominal time, so the triggered run becomes the
+            # timetable's.
             del recurrence.asked[nominal_ms]
             was_skipped = present.state is ExecutionState.SKIPPED
             if was_skipped and store.level >= feature_levels.OVERLAP_WITH_TRIGGERS:
@@ -298,6 +303,7 @@ def skip_next(store: Store, operation: SkipNext) -> Changed:
     if isinstance(found, ChangeStatus):
         return Changed(found)
     assert job is not None
+    # A past time that the planner has yet to handle would use up the skip.
     if _is_behind(store, job) or not found.moves or found.skips >= bounds.MAX_SKIPS:
         return Changed(ChangeStatus.OUTDATED, job.id, job.version)
     if operation.seen is not None and not _is_as_seen(store, job, found, operation.seen):
@@ -361,6 +367,7 @@ def _adjust(store: Store, item: Adjustment) -> AdvanceResult:
         return AdvanceResult.STALE
     if 0 < recurrence.resume_ms <= store.log_time_ms:
         recurrence.skip_to_ms = recurrence.resume_ms - 1
+        # A repair of log time restores the pause from this, if a wrong clock has ended it.
         recurrence.resumed_ms = recurrence.resume_ms
         _resume(store, job, recurrence)
     elif recurrence.moves and item.after_ms < item.to_ms <= bounds.MAX_TIME_MS:
@@ -410,6 +417,7 @@ def pause_job(store: Store, operation: PauseJob) -> Changed:
 def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str, until_ms: int = 0) -> None:
     store.unplan(job)
     reset_to_present(store, recurrence, recurrence.offset_ms)
+    # The time is at least 1, because 0 means that it is not paused.
     recurrence.paused_ms = recurrence.paused_ms or max(store.log_time_ms, 1)
     recurrence.pause_reason = reason or recurrence.pause_reason
     recurrence.resume_ms = until_ms
@@ -440,6 +448,8 @@ def resume_job(store: Store, operation: ResumeJob) -> Changed:
     if found.moves:
         return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
     if found.paused_ms and not operation.catch_up:
+        # The planner skips the times up to this one. Those that were only parked are left to the
+        # catch-up rule.
         found.skip_to_ms = max(store.log_time_ms - found.offset_ms, 0)
     _resume(store, job, found)
     return Changed(ChangeStatus.CHANGED, job.id, job.version)
@@ -471,6 +481,7 @@ def park_timetables(store: Store, operation: ParkTimetables) -> list[bool]:
 def _park(store: Store, job_id: int, version: int, why: str) -> bool:
     job = store.job_to_change(job_id)
     recurrence = None if job is None else job.recurrence
+    # An edit since the leader's attempt may have repaired the timetable.
     if job is None or recurrence is None or job.version != version or not recurrence.moves:
         return False
     store.unplan(job)
@@ -488,6 +499,7 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
     if request_id:
         known = store.requests.find(request_id, store.log_time_ms, store.settings.request_memory_ms)
         if known is not None:
+            # Creates and triggers share one cache of request ids.
             first = known.answer()[0] if known.of_trigger else None  # a create may have no jobs
             if first is None or first.job != operation.job:
                 return Triggered(TriggerStatus.KEY_REUSED)
@@ -508,6 +520,7 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
         return Triggered(TriggerStatus[refusal.name])
     assert isinstance(job.executions, Runs)
     nominal_ms = store.log_time_ms
+    # The nominal time identifies an execution, so each trigger needs one of its own.
     while nominal_ms in job.executions:
         nominal_ms += 1
     execution = _add_requested(store, job, recurrence, nominal_ms, Origin.TRIGGER)
@@ -530,6 +543,7 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
         return Backfilled(ChangeStatus.NOT_RECURRING)
     if job.state is not JobState.ACTIVE:
         return Backfilled(ChangeStatus.ENDED)
+    # The leader has computed the times from that version's timetable.
     if job.version != operation.version:
         return Backfilled(ChangeStatus.OTHER_VERSION)
     nominals = operation.nominals
@@ -553,6 +567,8 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
             created.append(nominal_ms)
     job.executions.sort()  # once: a sort for each would stall every node
     if store.level >= feature_levels.PREVIOUS_SUCCESS:
+        # A backfilled run may follow an older success than those that the schedule has kept at
+        # hand.
         recall_successes(job)
     return Backfilled(ChangeStatus.CHANGED, created, existing)
 

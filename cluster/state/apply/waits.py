@@ -115,6 +115,7 @@ def wait_of(store: Store, call: Checkpoint) -> Wait:
     if (reply := awaited_by(call.message)) is None:
         return Wait(_KINDS.get(call.kind, WaitKind.MESSAGE), None, call.until_ms > 0)
     kind = WaitKind.PREDECESSOR if call.name == PREDECESSOR else WaitKind.REPLY
+    # A wait whose reply has come is only not settled yet, and must not count toward a deadlock.
     other = None if has_outcome(store, call) else find(store, reply.job, reply.nominal_ms)
     return Wait(kind, other, call.until_ms > 0)
 
@@ -136,6 +137,7 @@ def steps_of(store: Store, run: Execution) -> Iterator[Execution | None]:
     workflow = store.workflows.get(workflow_id_of(run)) if is_running else None
     if workflow is None:
         return
+    # The order must be the same on all nodes, because the search for deadlocks is bounded.
     for _, subgraph in sorted(workflow.subgraphs.items()):
         for state, job_id in zip(subgraph.states, subgraph.jobs, strict=True):
             if state == ACTIVE:
@@ -147,6 +149,7 @@ def is_cancelling_steps(store: Store, run: Execution) -> bool:
     if not run.cancel_requested or store.level < levels.CYCLES_AFTER_CANCEL:
         return run.cancel_requested
     workflow = store.workflows.get(workflow_id_of(run))
+    # Once the cancellation is done, the steps for failures and clean-ups can still be stuck.
     return workflow is None or not workflow.cancel or len(workflow.agenda) > 0
 
 
@@ -161,9 +164,11 @@ def _turn_of(store: Store, execution: Execution) -> WaitKind | None:
     if execution.state is not ExecutionState.SCHEDULED:
         return None
     if execution.suspended:
+        # Only a successor is suspended without ever having been leased.
         return None if execution.token else WaitKind.PREDECESSOR
     if store.debounced.blocker_of(execution) is not None:
         return WaitKind.DEBOUNCE
+    # A run that is not due waits for its time, not for another run.
     is_due = execution.due_ms <= store.log_time_ms
     return WaitKind.OVERLAP if is_due and timetables.waits(execution, store.level) else None
 
@@ -191,6 +196,7 @@ def has_outcome(store: Store, wait: Checkpoint) -> bool:
     if awaited is None or store.level < levels.REQUESTS:
         return False
     asked = find(store, awaited.job, awaited.nominal_ms)
+    # No reply can come any more. Only finished executions leave memory.
     if asked is None or asked.state in TERMINAL:
         return True
     message_id = awaited.message_id

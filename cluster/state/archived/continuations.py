@@ -26,6 +26,7 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
     """Create a job that begins with a table. All of it is new work."""
     new = operation.job
     encoded = take_staged(store, operation.table)
+    # Another request has staged its own record since, so the leader must stage this one again.
     if not encoded:
         return Continued(ChangeStatus.OUTDATED)
     family = Family(encoded, []) if operation.moved is None else decode_family(encoded)
@@ -33,10 +34,12 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
         table = ExecutionTable.from_record(msgspec.msgpack.decode(family.record, type=TableRecord))
     except msgspec.DecodeError:
         return Continued(ChangeStatus.INVALID)
+    # Like a child, it must be a new job: a key or a debounce could return an existing one.
     if not children.is_valid_child(store, new):
         return Continued(ChangeStatus.INVALID)
     resumed = {one.job for one in family.related}
     running = [table.checkpoints[name] for name, job in table.awaited.items() if job not in resumed]
+    # An awaited job has left memory since the leader read it. Only the archive has its outcome.
     if any(waiters.awaited_by(store, call) is None for call in running):
         return Continued(ChangeStatus.OUTDATED)
     requires = () if new.options is None else new.options.requires
@@ -47,11 +50,13 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
         no_room := budget.refusal(store, new.queue, 1, new_job_bytes(new) + table.size)
     ) is not None:
         return Continued(no_room)
+    # This is the last step that can refuse, because it changes the state when it succeeds.
     if operation.moved is not None:
         refusal = resume_children(store, family.related, operation.moved)
         if refusal is not None:
             return Continued(refusal)
     execution = jobs.create_accepted(store, new)
+    # A job that expires before it is due has ended already.
     if execution.state is ExecutionState.SCHEDULED:
         table.rewind(store.log_time_ms)  # `repair-time` does not reach the archive
         execution.table = table

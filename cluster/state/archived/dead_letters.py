@@ -120,6 +120,7 @@ def purge_archived(store: Store, operation: PurgeArchived) -> LettersMoved:
             results.append(ItemResult.UNKNOWN)
             continue
         result = dead_letters.purge_dead(store, PurgeDead([(job_id, nominal_ms, token)]))[0]
+        # The letter is only in the archives, which delete it when they see this event.
         if result is ItemResult.UNKNOWN and queue and (job_id, nominal_ms) not in purged:
             what = EventKind.PURGED
             dead = ExecutionState.DEAD
@@ -164,6 +165,7 @@ def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
     children = [one for one in related if one.job not in of_runs]
     recalled = _recall(store, children, archived)
     callers = {one.result[0].job for one in children if one.result is not None}
+    # Only a dead letter can accept the result of a child that has succeeded on its own.
     recalled += _make_overdue_dead(store, [one for one in children if one.job in callers])
     results = _replay_all(store, operation, letters, children)
     _drop_unused(store, recalled)
@@ -179,6 +181,7 @@ def retry_workflow(store: Store, operation: RetryWorkflow) -> WorkflowResult:
         return scheduled.retry_workflow(store, operation)
     family = _family_of(store, operation.family)
     archived = {} if family is None else _decode_related(store, family.related)
+    # The count matters only for steps from the archive. Those in memory show their own state.
     if family is None or (archived and operation.moved != letters_moved(store.counters)):
         return WorkflowResult(ChangeStatus.OUTDATED, operation.workflow)
     no_room = _refusal(store, list(archived.values()))
@@ -235,6 +238,7 @@ def _decode_related(store: Store, related: list[Related]) -> dict[int, DeadLette
             letter = decode_letter(
                 one.record, one.job, one.nominal_ms, store.applied_index, or_stopped=True
             )
+            # Only runs of schedules have a definition, and no child or step is one.
             if letter is None or letter.definition is not None:
                 continue
             is_dead = letter.execution.state is ExecutionState.DEAD
@@ -249,6 +253,7 @@ def _refusal(store: Store, letters: list[DeadLetter]) -> ChangeStatus | None:
         return ChangeStatus.FULL
     demand: dict[str, Usage] = {}
     for one in letters:
+        # No jobs are counted here, because `_has_capacity` has checked `max_pending`.
         add_usage(demand, one.execution.job.queue, 0, one.execution.size)
     return budget.refusal_of_all(store, demand)
 
@@ -294,6 +299,7 @@ def _drop_unused(store: Store, recalled: list[Execution]) -> None:
     """Leave the children that were not replayed after all to the archive."""
     for execution in recalled:
         if execution.state is ExecutionState.DEAD:
+            # With this reason, the archives keep the letter.
             delete_dead(store, execution, RETENTION)
 
 
@@ -314,6 +320,7 @@ def _replay_all(
             letter = None  # it came with its parent too
         refusal = None if letter is None else _put_back(store, letter, from_checkpoint)
         if refusal is None:
+            # The letter was not in memory at the first call, so it has yet to get these results.
             if letter is not None and letter.execution.has_extra_state:
                 _accept_results(store, related)
             replay = Replay(
@@ -384,7 +391,10 @@ def _has_expired(store: Store, letter: DeadLetter) -> bool:
 
 def _put_job_back(store: Store, job: Job, key: IdempotencyKey | None) -> None:
     if store.dump is not None:
+        # A snapshot in progress is of a state without this job, whose old id it would take as its
+        # own.
         store.dump.leave_out(job.id)
+    # Sizes and snapshots test for the default policy by identity.
     job.retry = store.share_policy(job.retry) if job.retry != DEFAULT_POLICY else DEFAULT_POLICY
     job.options = store.share_options(job.options)
     store.add_job(job)

@@ -26,6 +26,7 @@ def create_api_key(store: Store, operation: CreateApiKey) -> ApiKeyChanged:
     named = keys.named(key.name)
     if named is not None and named.is_active(now_ms):
         return ApiKeyChanged(ChangeStatus.TAKEN, named)
+    # Inactive keys count too, or a revoked secret could be made valid again.
     if (same := keys.with_digest(key.digest)) is not None:
         return ApiKeyChanged(ChangeStatus.TAKEN, same)
     if named is None and len(keys) >= bounds.MAX_API_KEYS:
@@ -44,6 +45,7 @@ def revoke_api_key(store: Store, operation: RevokeApiKey) -> ApiKeyChanged:
         return ApiKeyChanged(ChangeStatus.UNKNOWN)
     if key.revoked_ms:
         return ApiKeyChanged(ChangeStatus.UNCHANGED, key)
+    # The time is at least 1, because 0 means that the key is not revoked.
     key = replace(key, revoked_ms=max(store.log_time_ms, 1))
     store.api_keys.put(key)
     return ApiKeyChanged(ChangeStatus.CHANGED, key)
@@ -56,11 +58,14 @@ def record_key_use(store: Store, operation: RecordKeyUse) -> None:
     now_ms = store.log_time_ms
     if keys.with_digest(digest) is not None:
         old = keys.uses.get(digest)
+        # The warning about an expiring key compares its silence with this, so that a key which is
+        # used only now and then still counts as in use.
         pause_ms = 0 if old is None else max(old.longest_pause_ms, now_ms - old.last_ms)
         keys.uses[digest] = KeyUse(digest, now_ms, pause_ms)
 
 
 def _use_records(store: Store) -> list[KeyUse]:
+    # Snapshots must be equal on all nodes, whatever order their dicts have.
     return [use for _, use in sorted(store.api_keys.uses.items())]
 
 
@@ -104,6 +109,7 @@ FEATURE: Feature = Feature(
     },
     sections=(
         Section(13, feature_levels.API_KEYS, ApiKey, _records, _load),
+        # Sections load in the order of their numbers, so each use finds its key.
         Section(61, feature_levels.KEY_USES, KeyUse, _use_records, _load_use),
     ),
     rewind=_rewind,

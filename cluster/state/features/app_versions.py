@@ -32,6 +32,7 @@ def record_version(store: Store, operation: RecordVersion) -> ChangeStatus:
     version = operation.version
     app = app_of(operation.version)
     rank = -1 if operation.make_latest else known.rank(version)
+    # Such an old version keeps only its place in the order.
     if not is_version(version) or rank >= MAX_RECORDED_VERSIONS:
         return ChangeStatus.INVALID
 
@@ -43,6 +44,7 @@ def record_version(store: Store, operation: RecordVersion) -> ChangeStatus:
             known.assign(replace(variant, versions=versions))
 
     new = [one for one in (*operation.variants, *operation.replaced) if not is_stored(one)]
+    # A stored variant costs nothing more: its size has room for all versions that may share it.
     growth = sum(map(variant_size, new))
     if known.rank(version) < 0:  # the version is new too
         growth += VERSION_BYTES
@@ -52,6 +54,8 @@ def record_version(store: Store, operation: RecordVersion) -> ChangeStatus:
         known.make_latest(version)
     for variant in operation.variants:
         assign(variant, (version,))
+    # `replaced` was in effect before this version. Earlier versions that say nothing of a subject
+    # get it, so that a rollback to them undoes the change.
     earlier = [
         x
         for x in known.order[app][known.rank(version) + 1 : MAX_RECORDED_VERSIONS]
@@ -75,6 +79,7 @@ def _make_room(store: Store, app: str, size: int, rank: int) -> bool:
     max_size = store.memory.limit // _PART - size
     if max_size < 0 or not fits_control(store, size):
         return False
+    # The version that precedes this one is spared, because a rollback most likely goes there.
     for version in reversed(known.order.get(app, ())[rank + 2 : MAX_RECORDED_VERSIONS]):
         if known.size > max_size:
             known.forget(version)
@@ -85,6 +90,7 @@ def _records(store: Store) -> list[str | Variant]:
     known = store.declarations.versions
     records: list[str | Variant] = []
     for app, order in known.order.items():
+        # Loading puts each version in front, and a variant needs its versions to be known.
         records += [*reversed(order), *known.of_app(app)]
     return records
 

@@ -74,6 +74,7 @@ def apply_audited(rules: Rules, store: Store, operation: Audited) -> object:
     """Apply the wrapped operation by its rule, then emit the event unless nothing changed."""
     wrapped = operation.operation
     note = operation.note
+    # Without a note, as below the feature level `AUDIT_LOG`, there is only the event.
     if note is None:
         result = None if wrapped is None else rules[type(wrapped)](store, wrapped)
     else:
@@ -86,6 +87,7 @@ def apply_audited(rules: Rules, store: Store, operation: Audited) -> object:
     status = getattr(result, "status", result)
     changed = status is ChangeStatus.CREATED or status is ChangeStatus.CHANGED
     changed = changed or status is WriteStatus.STORED
+    # Without an operation, this records an action that took place outside the log.
     if wrapped is None or changed or count:
         what = f"{operation.action} {operation.target}"
         store.events.add(
@@ -116,6 +118,7 @@ def _apply_with_entry(store: Store, audited: Audited, note: AuditNote, rules: Ru
         target = target or f"{ID_PREFIX}{effect.id}"
         queues = _queues_of_workflow(store, effect.id) or queues
     known |= _queues_of_jobs(store, jobs)
+    # Jobs are grouped by their queues, so that a reader sees only the parts that it has access to.
     parts: dict[_Queues, list[int]] = {}
     for job in jobs:
         parts.setdefault(known.get(job, note.queues), []).append(job)
@@ -142,6 +145,7 @@ def _apply_with_entry(store: Store, audited: Audited, note: AuditNote, rules: Ru
 
 def _next_id(store: Store) -> int:
     entries = store.audit.entries
+    # An entry's id must not use up a job id, and several may be added by one log entry.
     return max(store.applied_index * NUMBERED_PER_ENTRY, entries[-1].id + 1 if entries else 0)
 
 
@@ -242,6 +246,7 @@ def _named_queues(store: Store, operation: Operation | None) -> _Queues:
 def _record_start_after_restore(store: Store) -> None:
     """A restore's own entry has the time of the backup, because all nodes must compute the same."""
     entries = store.audit.entries
+    # This runs for every new leader, but only the first finds the restore as the last entry.
     if store.level >= feature_levels.AUDITED_RESTORES and entries and entries[-1].action == RESTORE:
         now = replace(entries[-1], id=_next_id(store), time_ms=store.log_time_ms)
         store.audit.add(replace(now, action=START_AFTER_RESTORE))

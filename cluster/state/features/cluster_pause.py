@@ -21,6 +21,8 @@ def set_cluster_paused(store: Store, operation: SetClusterPaused) -> ChangeStatu
     """Pause or resume the cluster. A repeated pause keeps the time of the first."""
     if operation.paused == bool(store.cluster_paused_ms):
         return ChangeStatus.UNCHANGED
+    # This is a resume, and it needs the pause's start. Below `STILL_PAUSE`, clean-ups lose the
+    # time.
     if store.is_still():
         _postpone_cleanups(store)
     store.cluster_paused_ms = max(store.log_time_ms, 1) if operation.paused else 0
@@ -37,7 +39,9 @@ def _postpone_cleanups(store: Store) -> None:
             # A backoff or a snooze beyond the deadline was cut to it, and must not end there now.
             is_delayed = not table.waiting_for and (execution.suspended or not execution.resumes)
             waits_for_deadline = is_delayed and execution.due_ms == table.cleanup.deadline_ms
+            # A clean-up that was requested during the pause has used none of its time.
             used_ms = max(store.cluster_paused_ms - table.cleanup.cancelled_ms, 0)
+            # Its deadline counts from `cancelled_ms`, so that is what moves.
             table.cleanup = replace(table.cleanup, cancelled_ms=store.log_time_ms - used_ms)
             if waits_for_deadline:
                 store.pending.discard(execution.due_ms, execution)
@@ -58,6 +62,7 @@ def _load(store: Store, time_ms: int) -> str | None:
 
 
 def _rewind(store: Store, _from_ms: int) -> None:
+    # The time stays at least 1, because 0 would end the pause.
     store.cluster_paused_ms = min(store.cluster_paused_ms, max(store.log_time_ms, 1))
 
 

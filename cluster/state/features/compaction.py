@@ -54,6 +54,8 @@ class _AgeLimits:
             for name, queue in store.configured.items()
             if queue.settings.archive_keep_ms
         }
+        # A limit that was set before limits covered dead letters must not delete them after an
+        # upgrade.
         self._of_failures = {
             name: MAX_TIME_MS if store.configured[name].keeps_failures else keep_ms
             for name, keep_ms in self._own.items()
@@ -72,6 +74,7 @@ class _AgeLimits:
             return
         for letter in self._store.dead:
             keep_ms = self._limit_of(letter, self._of_failures)
+            # The letter of a cancelled job cannot be replayed.
             if letter.job.state is JobState.CANCELLED:
                 keep_ms = min(keep_ms, self._default_ms)
             if keep_ms < MAX_TIME_MS and not retention.will_resume(self._store, letter):
@@ -162,6 +165,7 @@ def _may_be_resumed(store: Store, ended: Execution) -> bool:
 
 def next_expiry_ms(store: Store) -> int | None:
     """Return when the next finished record outlives its queue's own limit, if any has one."""
+    # Dead letters and failed workflows are left out, because they stay until a compaction.
     limits = _AgeLimits(store, MAX_TIME_MS, failures=False)
     records = chain(limits.finished(), limits.workflows())
     earliest_ms = min([at_ms for at_ms, _ in records], default=MAX_TIME_MS)
@@ -172,7 +176,9 @@ def expire_history(store: Store, operation: ExpireHistory) -> bool:
     """Delete a bounded number of expired records. Return whether to repeat the operation."""
     default_ms = max(store.settings.keep_finished_ms, 1)  # so that this entry's records stay
     limits = _AgeLimits(store, default_ms, failures=operation.failures)
+    # The leader repeats the operation with one `as_of_ms`, so the work ends although records age.
     now_ms = min(operation.as_of_ms, store.log_time_ms)
+    # An earlier operation of this entry may have reopened an execution that is still listed.
     retention.settle_finished(store)
     finished = list(islice((one for at_ms, one in limits.finished() if at_ms <= now_ms), _STEP))
     retention.delete_finished(store, finished)

@@ -60,6 +60,8 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
         return Changed(ChangeStatus.UNCHANGED if same else ChangeStatus.OTHER_VERSION, job_id)
     evicted = ""
     if before is None and len(store.declarations) >= MAX_DECLARATIONS:
+        # Only a declaration without a job may go. It is removed below, once the change has
+        # succeeded.
         evicted = next((old.name for old in store.declarations if old.name not in store.names), "")
         if not evicted:
             return Changed(ChangeStatus.FULL)
@@ -71,6 +73,7 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
         changed = move_schedule(store, operation.moved_job, new.name, definition)
     else:
         changed = put_job(store, PutJob(new.name, definition))
+        # A schedule that one deploy removes and a rollback brings back keeps its operator's pause.
         if changed.status is ChangeStatus.CREATED and before and before.pause is not None:
             pause_job(store, PauseJob(changed.job, before.pause, before.resume_ms))
     if changed.status in _APPLIED:
@@ -82,6 +85,7 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
 def _with_superseded(new: Declaration, before: Declaration | None) -> Declaration:
     """Return a declaration with the fingerprints that it replaces, the latest first."""
     earlier = () if before is None else (before.fingerprint, *before.superseded)
+    # By these the leader recognises a worker with older code, which must not undo a deploy.
     superseded = tuple(each for each in earlier if each not in (REMOVED, new.fingerprint))
     return replace(new, superseded=superseded[:MAX_SUPERSEDED])
 
@@ -121,6 +125,8 @@ def declare_queue(store: Store, operation: DeclareQueue) -> ChangeStatus:
     for field in LIMITS:
         old, wanted, actual = (getattr(each, field) for each in (before.limits, limits, settings))
         lifts = not is_lasting and wanted and (operation.force or wanted != old)
+        # A value that differs from the declared one is an operator's, and a deploy must not undo
+        # it.
         if lifts or (actual == old and field not in new.overrides):
             settings = replace(settings, **{field: wanted})
     if replace_settings(store, name, settings).status is ChangeStatus.FULL:
@@ -139,12 +145,14 @@ def declare_task(store: Store, operation: DeclareTask) -> ChangeStatus:
     named = tasks.named(new.name)
     before = named.get(operation.former_queue)
     present = named.get(new.queue)
+    # A lineage is not in the fingerprint, so it may be all that changes.
     sets_lineage = new.lineage is not None and operation.expected == new.fingerprint
     if (
         REMOVED if present is None else present.fingerprint
     ) == new.fingerprint and not sets_lineage:
         return ChangeStatus.UNCHANGED  # another worker was first
     current = REMOVED if before is None else before.fingerprint
+    # The target queue may have got a task of this name since the leader looked.
     if current != operation.expected or present not in (None, before):
         return ChangeStatus.OTHER_VERSION
     earlier = () if before is None else (before.fingerprint, *before.superseded)

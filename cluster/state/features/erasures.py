@@ -35,6 +35,7 @@ _DEAD: Final = ExecutionState.DEAD
 
 def erase(store: Store, operation: Erase) -> list[bool]:
     """Erase each record, unless it or what it belongs to is unfinished."""
+    # An earlier operation of this entry may have reopened an execution that is still listed.
     retention.settle_finished(store)
     results = [_fits(item) and not _is_in_use(store, item) for item in operation.executions]
     items = list(
@@ -42,6 +43,7 @@ def erase(store: Store, operation: Erase) -> list[bool]:
     )
     if not items:
         return results
+    # A workflow has the arguments and results of its steps, so it goes with any of them.
     records = dict.fromkeys([(item.workflow, WHOLE) for item in items if item.workflow])
     records |= dict.fromkeys([(item.job, item.nominal_ms) for item in items])
     _delete(store, items)
@@ -49,8 +51,11 @@ def erase(store: Store, operation: Erase) -> list[bool]:
         if (workflow := store.workflows.get(record_id)) is not None:
             begin_drop(store, workflow)
     _hash_keys(store, [*(record_id for record_id, _ in records), *operation.merged_keys])
+    # A parent has a copy of its child's outcome. It loses only that, as it may serve other people.
     calls = [(*x.parent, x.job) for x in items if x.parent is not None and x.parent not in records]
     _redact_parents(store, calls)
+    # A filter may hold the erased data, and only ids are known here, so all are masked. A running
+    # action still needs its filter.
     for action in store.bulk_actions:  # such as the one that has cancelled these jobs
         if action.state != bulk.RUNNING:
             store.bulk_actions.put(replace(action, request=action.request.masked()))
@@ -61,6 +66,8 @@ def erase(store: Store, operation: Erase) -> list[bool]:
         b"".join([MESSAGE.pack(one, x.job, x.nominal_ms) for x in items for one in x.messages]),
     )
     store.erasures.add(erasure)
+    # Each archive learns from this list what to delete, also from a snapshot after it was down. The
+    # oldest may be forgotten, because archives also pass the ids to their peers.
     store.erasures.shrink(min(store.memory.limit // _PART, _MAX_BYTES))
     return results
 
@@ -80,6 +87,7 @@ def _execution_of(store: Store, item: ErasedItem) -> Execution | None:
 
 
 def _is_in_use(store: Store, item: ErasedItem) -> bool:
+    # An unfinished parent needs its copy of the child's outcome to replay.
     parent = None if item.parent is None else store.execution(*item.parent)
     if any(x is not None and x.state not in TERMINAL for x in (_execution_of(store, item), parent)):
         return True
@@ -105,6 +113,8 @@ def _delete(store: Store, items: list[ErasedItem]) -> None:
             retention.delete_dead(store, execution, REQUESTED)
             store.counters.purged += 1
         elif item.dead_in:
+            # The letter is only in the archives. The count tells a replay in flight to read it
+            # again.
             place = (item.dead_in, item.job, item.nominal_ms)
             store.events.add(EventKind.PURGED, _DEAD, *place, 0, 0, item.nominal_ms, "", REQUESTED)
             store.counters.purged += 1
@@ -144,11 +154,14 @@ def _load(store: Store, erasure: Erasure) -> str | None:
     if not is_next or any(len(packed) % item.size for packed, item in lists):
         return f"the erasure of entry {erasure.index} is invalid or out of order"
     store.erasures.add(erasure)
+    # The flag is not stored, and without it no lookup would find the hashed keys.
     store.keys.has_hashes = True
     return None
 
 
 def _raise_barrier(store: Store, _: RaiseBarrier) -> None:
+    # Another job may be about to refer to a stored value that an erase deletes. The leader refuses
+    # references that were checked before this index.
     store.erasures.barrier = store.applied_index
 
 

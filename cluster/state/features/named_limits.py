@@ -42,6 +42,7 @@ def declare_limit(store: Store, operation: DeclareLimit) -> ChangeStatus:
     new = operation.allowance
     if old != operation.expected:
         return ChangeStatus.UNCHANGED if old == new else ChangeStatus.OTHER_VERSION
+    # By these the leader recognises a worker with older code, which must not undo a deploy.
     earlier = [each for each in (old, *before.superseded) if each is not None and each != new]
     superseded = tuple(earlier[:MAX_SUPERSEDED_LIMITS])
     changes = {"app": operation.app, "declared": new, "superseded": superseded}
@@ -65,6 +66,7 @@ def _configure(store: Store, operation: ConfigureLimit) -> ChangeStatus:
     key = operation.key
     definition = limits.definitions.get(name)
     has_allowance = operation.max_concurrency != -1 or operation.rate_limit is not None
+    # Jobs wait for an unknown limit. Creating one without an allowance would let them all run.
     if definition is None and (key is not None or not has_allowance):
         return ChangeStatus.UNKNOWN
     if key is None:
@@ -111,6 +113,7 @@ def hold_limit(store: Store, operation: HoldLimit) -> ChangeStatus:
     before_ms = max(0 if held is None else held.held_until_ms, now_ms)
     until_ms = max(operation.until_ms or now_ms + operation.delay_ms, now_ms)
     until_ms = min(until_ms, now_ms + MAX_HOLD_MS, MAX_TIME_MS)
+    # Many jobs may ask for a hold at once, and a shorter one must not end a longer one.
     if until_ms == before_ms or (until_ms < before_ms and not operation.shorten):
         return ChangeStatus.UNCHANGED
     if key is None:
@@ -181,6 +184,7 @@ def _load(store: Store, record: AnyLimitRecord) -> str | None:
             if not is_new or not (meter is None or meter.is_valid(store.log_time_ms)):
                 return f"the usage of key {key!r} of limit {limit!r} is invalid or appears twice"
         case LeaseShare(token):
+            # Jobs are loaded before this section, so the lease must be known.
             if token not in store.leased or token in limits.shares:
                 return f"the share of lease {token} has no lease or appears twice"
             limits.set_share(token, record, not store.leased[token].is_idle)
@@ -188,6 +192,7 @@ def _load(store: Store, record: AnyLimitRecord) -> str | None:
             if record.limit not in limits.definitions:
                 return f"limit {record.limit!r} is paused, but does not exist"
             limits.record_pause(record.limit, record.key, True, record.paused_ms)
+    # That list tells the leader what an entry has changed, and loading is no entry.
     limits.changed.clear()
     return None
 

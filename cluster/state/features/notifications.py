@@ -29,7 +29,9 @@ def is_valid_rule(store: Store, definition: RuleDefinition) -> bool:
         re.fullmatch(r"[\w.-]{1,64}", definition.name, re.ASCII) is not None
         and definition.condition.kind in (*notifications.COUNTED, *notifications.OBSERVED)
         and options is not None
+        # By this tag the job's end is recorded in its rule, and its death causes no notification.
         and notifications.NOTIFICATION_TAG in options.tags
+        # Each notification must get a job of its own that runs at once, and is not skipped.
         and options.debounce is None
         and options.workflow is None
         and not (options.expires_ms or options.expires_after_ms)
@@ -59,6 +61,7 @@ def put_rule(store: Store, operation: operations.PutNotificationRule) -> ChangeS
     if old is None:
         rules[definition.name] = NotificationRule(definition, store.applied_index)
         return ChangeStatus.CREATED
+    # An API key must not replace a rule that it may not see.
     if not old.definition.is_within(definition.scope):
         return ChangeStatus.TAKEN
     if old.definition == definition:
@@ -68,6 +71,7 @@ def put_rule(store: Store, operation: operations.PutNotificationRule) -> ChangeS
         old = NotificationRule(definition, 0, test=old.test)
     elif old.definition.job != definition.job and is_on_its_way(old.last, store.jobs.get):
         old = _take_back(store, old)
+    # The new revision makes `notify` refuse a text that the leader has written for the old rule.
     rules[definition.name] = replace(old, definition=definition, revision=store.applied_index)
     return ChangeStatus.CHANGED
 
@@ -99,6 +103,7 @@ def _take_back(store: Store, rule: NotificationRule) -> NotificationRule:
 def delete_rule(store: Store, operation: operations.DeleteNotificationRule) -> ChangeStatus:
     """Delete a rule, and cancel its notifications that are on their way."""
     rule = store.notification_rules.get(operation.name)
+    # A rule outside the API key's queues looks as if it did not exist.
     if rule is None or not rule.definition.is_within(operation.scope):
         return ChangeStatus.UNKNOWN
     del store.notification_rules[operation.name]
@@ -113,6 +118,7 @@ def notify(store: Store, operation: operations.Notify) -> bool:
     if (
         rule is None
         or rule.revision != operation.revision
+        # One at a time also keeps a rule's messages in order.
         or is_on_its_way(rule.last, store.jobs.get)
     ):
         return False
@@ -120,11 +126,13 @@ def notify(store: Store, operation: operations.Notify) -> bool:
         return False
     if operation.incident is None and rule.count:  # an event came while the leader cleared it
         return False
+    # Only what was reported is subtracted: more events may have come since the leader's read.
     reported = dict(enumerate(operation.example_counts))
     left = [
         replace(one, count=one.count - reported.get(n, 0)) for n, one in enumerate(rule.examples)
     ]
     last = rule.last
+    # Without a payload, the leader only updates the incident.
     if operation.payload:
         last = _create(store, rule, operation.payload, operation.count)
     incident = operation.incident

@@ -69,6 +69,7 @@ def send_row(
     receipts = store.outbox
     known = receipts.find(key)
     is_current = receipts.forgotten_index() <= operation.seen_index < store.applied_index
+    # The row that it must follow has no receipt, so this one counts as stale and is read again.
     if operation.after and receipts.find(operation.after) is None:
         is_current = False
     is_full = len(receipts.held) >= store.settings.idempotency_keys_held
@@ -76,6 +77,7 @@ def send_row(
         return Created(CreateStatus.INVALID, 0, 0)
     if known is not None or not is_current or is_full:
         if isinstance(work, CreateWorkflow):
+            # A large workflow was uploaded in parts, which nothing will use now.
             take_draft(store, work.part.draft)
         if known is not None:
             return known
@@ -87,6 +89,7 @@ def send_row(
         receipt = RowReceipt(key, result.id, int(result.status), is_workflow=True)
     elif operation.schedule is not None:
         status = _change_schedule(store, operation.schedule, work)
+        # There is no receipt, so that the relay can send the row again.
         if status in _TEMPORARY:
             return Changed(status)
         # A refusal has a receipt too: after later changes, a repeat might be applied.
@@ -119,9 +122,12 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
     key = change.name.ljust(MAX_KEY_CHARS + 1)
     ended = store.ended_schedules.by_name.get(change.name)
     if named is None and job is None:
+        # The schedule has ended, but may have left unfinished runs, or a record that a put would
+        # find.
         if (latest := store.latest_round(change.name)) is not None:
             _delete(store, latest.id, change)
         return ChangeStatus.UNCHANGED
+    # A task's schedule may have followed its task to another queue since the row was written.
     if named is not None and named.queue != change.queue and named.options.put is None:
         return ChangeStatus.FIXED
     present = (0, 0) if named is None else (named.id, named.version)
@@ -143,6 +149,7 @@ def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> C
 
 
 def _delete(store: Store, job_id: int, change: NamedChange) -> None:
+    # A run that deletes its own schedule goes on. Rows from below level 22 have only its time.
     spared_job, spared_ms = change.caller or (0, change.spared_ms)
     cancel_jobs(store, CancelJobs([job_id], spared_ms=spared_ms, spared_job=spared_job))
 

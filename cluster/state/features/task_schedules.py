@@ -42,6 +42,8 @@ def _follow(store: Store, item: Redefinition) -> ChangeStatus:
         return ChangeStatus.UNKNOWN
     if options is None or not _is_valid(item, options):
         return ChangeStatus.INVALID
+    # A lease or a held key counts against its queue, and a pinned run's workers may lack the new
+    # one. The leader tries again later.
     if job.version != item.version or must_wait(job, item.queue, item.partition_key, options):
         return ChangeStatus.OTHER_VERSION
     if changes_place(job, item.queue, item.partition_key, options):
@@ -54,6 +56,7 @@ def _follow(store: Store, item: Redefinition) -> ChangeStatus:
     if job.recurrence.ended:
         return ChangeStatus.UNCHANGED
     status = update_job(store, UpdateJob(job.id, 0, item.change)).status
+    # `update_job` has raised the version, but this is no edit.
     job.version = item.version
     return status
 
@@ -82,11 +85,13 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
     if (target := store.queues.get(item.queue)) is None:
         target = store.queues[item.queue] = QueueCounts(item.queue)
         store.queue_names.add(item.queue)
+    # The event is emitted before and after the move, so that the readers of both queues get it.
     store.events.of_job(job, EventKind.JOB_UPDATED, REASON)
     if item.queue != job.queue:
         run_definitions.before_move(store, job, job.recurrence)
     for run in live:
         store.will_change(run)
+        # A debt is what a run has stored beyond the limit of the old queue.
         store.durable.clear_debt(run)
         store.durable.discard_paused(run)
     store.unplan(job)
@@ -110,6 +115,7 @@ def _move(store: Store, job: Job, item: Redefinition, options: Options) -> None:
         store.queue_names.remove(source.name)
     store.events.of_job(job, EventKind.JOB_UPDATED, REASON)
     store.touched += live
+    # Its runs may now wait for a concurrency key whose holder waits for them.
     deadlocks.check_changed(store, [job])
 
 

@@ -38,6 +38,7 @@ def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
     elif name not in instructions and len(instructions) >= bounds.max_instructions(store.level):
         return ChangeStatus.FULL
     else:
+        # Retention removes instructions from the front, and stops at the first that is not too old.
         instructions.pop(name, None)  # the latest comes last
         instructions[name] = (operation.instruction, store.log_time_ms)
     store.instructed.append(name)
@@ -58,6 +59,7 @@ def serve_queues(store: Store, operation: ServeQueues) -> None:
 
 def record_profiles(store: Store, operation: RecordProfiles) -> None:
     """Store what workers can run. The leader chooses which profiles make room."""
+    # The leader reloads which workers can run what when this count changes.
     store.roster_changes += 1
     for key in operation.dropped:
         store.worker_profiles.discard(key)
@@ -69,6 +71,7 @@ def use_stores(store: Store, operation: UseStores) -> None:
     """The first store of an app and queue stays, until the limit is reached."""
     for use in operation.uses:
         if len(store.store_uses) < MAX_STORE_USES and use.is_valid():
+            # A worker with another store could not read the large values that this one has stored.
             store.store_uses.setdefault((use.queue, use.app), use)
 
 
@@ -88,6 +91,8 @@ def drain_version(store: Store, operation: DrainVersion) -> ChangeStatus:
     version = operation.version
     if not is_version(version):
         return ChangeStatus.INVALID
+    # Resuming an older version is a rollback, even if it was never drained. A rank of 0 is the
+    # latest already, and -1 is unknown.
     takes_charge = not operation.draining and store.declarations.versions.rank(version) > 0
     if takes_charge:
         store.declarations.versions.make_latest(version)
@@ -105,6 +110,7 @@ def drain_version(store: Store, operation: DrainVersion) -> ChangeStatus:
 
 def _load_instruction(store: Store, record: InstructedRecord) -> str | None:
     instructions = store.instructions
+    # Retention relies on the order by time.
     previous_ms = next(reversed(instructions.values()))[1] if instructions else 0
     if (
         record.worker in instructions

@@ -63,6 +63,8 @@ class AppVersions:
     def make_latest(self, version: str) -> None:
         """Move or add a version to the front, and forget what is beyond the bounds."""
         before = self.order.get(app_of(version), ())
+        # The order is kept for many more versions than their declarations, which are large. A
+        # version that is not in it counts as new, and its workers would take charge.
         order = (version, *(one for one in before if one != version))[:MAX_APP_VERSIONS]
         self.order[app_of(version)] = order
         self.size += VERSION_BYTES * (len(order) - len(before))
@@ -73,6 +75,8 @@ class AppVersions:
         """Move `new.versions` to the variant with its fingerprint, which is added if necessary."""
         app = app_of(new.versions[0])
         kept = {x.fingerprint: _without(x, new.versions) for x in self.variants(app, new.subject)}
+        # `new` may come without content if its fingerprint is stored, so the stored variant is
+        # kept.
         if (known := kept.get(new.fingerprint)) is not None:
             new = replace(known, versions=known.versions + new.versions)
         self._put(app, new.subject, (kept | {new.fingerprint: new}).values())
@@ -103,4 +107,5 @@ def _without(variant: Variant, versions: Sequence[str]) -> Variant:
 
 def variant_size(variant: Variant) -> int:
     """Return a variant's bytes in the memory budget, with room for all versions to share it."""
+    # Adding a version to a stored variant then never grows it, and needs no check for room.
     return _VARIANT_BYTES + len(variant.content) + sum(map(string_bytes, variant.subject))

@@ -63,6 +63,7 @@ class AuditLog:
     """The stored entries, and the summaries of those that were dropped."""
 
     def __init__(self) -> None:
+        # Each audited operation brings the leader's settings, so these never apply to an entry.
         self.retention = AuditRetention(0, 0)
         self.size = 0
         """The bytes of entries and summaries."""
@@ -100,6 +101,7 @@ class AuditLog:
 
     def recent_of(self, actor: str) -> list[AuditEntry]:
         """Return an actor's latest entries, newest first."""
+        # The API looks here for a repeated reveal, which gets no second entry.
         return self._by_actor.entries.get(actor, [])[-_RECENT:][::-1]
 
     def trim(self, now_ms: int, max_bytes: int, steps: int, level: int) -> None:
@@ -114,6 +116,7 @@ class AuditLog:
             self._count_summaries()
         for _ in range(min(steps, len(self.entries))):
             if self.entries[0].time_ms <= expired_ms:
+                # An entry that has merely expired is not counted as dropped.
                 self._remove(self.entries[0])
             elif self.size - self._dropped_bytes <= max_bytes:
                 return
@@ -125,6 +128,7 @@ class AuditLog:
     def rewind(self, now_ms: int) -> None:
         """Date no entry or summary later than `now_ms`."""
         entries = self.entries
+        # Entries are frozen and each is in three lists, so all are indexed again.
         self._clear_entries()
         for entry in entries:
             self.add(replace(entry, time_ms=now_ms) if entry.time_ms > now_ms else entry)
@@ -174,6 +178,7 @@ def _counting(summary: DroppedEntries | None, entry: AuditEntry) -> DroppedEntri
         max(old.last_ms, entry.time_ms),
         _with_names(old.actors, [entry.actor]),
         _with_names(old.queues, [name for part in entry.affected for name in part.queues or [""]]),
+        # Job ids rise, so a search for a newer job knows that none of its entries was dropped.
         max([old.max_job, *(job for part in entry.affected for job in part.jobs)]),
         old.admins_only or entry.admins_only,
     )
@@ -183,6 +188,7 @@ def _with_names(names: tuple[str, ...] | None, more: Iterable[str]) -> tuple[str
     if names is None:
         return None
     both = {*names, *more}
+    # None means "any", so a search by actor or queue still reports that entries may be missing.
     if len(both) > _MAX_NAMES:
         return None
     return tuple(sorted(both))

@@ -19,9 +19,11 @@ def counts_from_ms(execution: Execution) -> int:
 def deadline_of(execution: Execution) -> int:
     """Return when an execution is to be cancelled; 0 if it has no deadline, or none that counts."""
     duration_ms: int = execution.job.options.deadline_ms
+    # A cancelled execution is stopping already, and its clean-up has a time limit of its own.
     if not duration_ms or execution.cancel_requested or execution.finished_ms:
         return 0
     from_ms = counts_from_ms(execution)
+    # `FOREVER_MS` marks an execution that waits for its turn, whose deadline has yet to start.
     return 0 if from_ms == FOREVER_MS else min(from_ms + duration_ms, MAX_TIME_MS)
 
 
@@ -29,6 +31,7 @@ class Deadlines:
     """The executions that have a `deadline_of`. It is derived from the records."""
 
     def __init__(self) -> None:
+        # The indexed time is kept, because the record has already changed when it is removed.
         self.times: dict[Execution, int] = {}
         self.by_time: TimeBuckets[Execution] = TimeBuckets(1)
 

@@ -40,6 +40,7 @@ class DebounceLines:
         name = line_name(execution.job.queue, execution.job.options)
         line = self._shard(name).setdefault(name, _Line())
         insort(line.executions, execution, key=_place)
+        # A replayed dead letter joins the line too, but must keep its payload.
         if not execution.token:
             line.newest = execution
         self.count += 1
@@ -68,6 +69,8 @@ class DebounceLines:
         name = line_name(queue, options)
         line = self._shard(name).get(name)
         newest = None if line is None else line.newest
+        # Even a released or retrying job takes no submit: its attempts must be repeats of each
+        # other.
         return None if newest is None or newest.token else newest
 
     def blocker_of(self, execution: Execution) -> Execution | None:
@@ -80,6 +83,7 @@ class DebounceLines:
         return None if first is execution else first
 
     def _shard(self, name: LineName) -> dict[LineName, _Line]:
+        # One large dict would be resized all at once, on all nodes at the same entry.
         return self._shards[hash(name) % _SHARDS]
 
 
@@ -90,4 +94,5 @@ def line_name(queue: str, options: Options) -> LineName:
 
 
 def _place(execution: Execution) -> tuple[int, int]:
+    # A replay gets a new sequence number, and so goes to the end. Those of one entry share it.
     return execution.sequence, execution.job.id

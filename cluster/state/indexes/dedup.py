@@ -78,6 +78,7 @@ class RememberedRequest(Remembered):
             write_i64_le(numbers, created.job)
             write_i64_le(numbers, created.nominal_ms)
         super().__init__(key, since_ms, numbers.getvalue())
+        # Creates and triggers share one cache. These two tell a retry from another use of the id.
         self.of_trigger = of_trigger
         self.checksum = checksum
 
@@ -158,6 +159,7 @@ class DedupCache(Generic[R]):
 
     def __iter__(self) -> Iterator[R]:
         """Iterate over the current records, oldest first."""
+        # A snapshot reads this over many entries. The iterator of a `Fifo` ignores later changes.
         return iter(self._order)
 
     def __len__(self) -> int:
@@ -166,6 +168,7 @@ class DedupCache(Generic[R]):
     def find(self, key: str, now_ms: int, window_ms: int) -> R | None:
         """The record of `key`, unless it is `window_ms` old or older."""
         record = self._shards[hash(key) % _SHARDS].get(key)
+        # An expired record may still be here, because each entry evicts only a few.
         if record is None or record.since_ms + window_ms <= now_ms:
             return None
         return record
@@ -198,5 +201,6 @@ class DedupCache(Generic[R]):
         self.total -= oldest.weight()
         self.size -= oldest.size()
         shard = self._shards[hash(oldest.key) % _SHARDS]
+        # The id may have been used again after its window, and the newer record must stay.
         if shard.get(oldest.key) is oldest:
             del shard[oldest.key]

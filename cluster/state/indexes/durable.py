@@ -105,6 +105,7 @@ class DurableIndex:
             self.keys.add(execution)
         if table.activity is Activity.RETURNING:
             self.returning[execution] = None
+        # An idle lease has given up its place, so it uses none of its lender's.
         if execution.state is not ExecutionState.SCHEDULED and table.activity is not Activity.IDLE:
             self.keys.add_lease(execution)
         for job_id in table.awaited.values():
@@ -112,6 +113,7 @@ class DurableIndex:
         for key in table.requests:
             self.add_asker(execution, key)
         self.add_pinned(execution)
+        # `add_debt` also adds to the table, which has the amount already.
         debt = table.debt
         table.debt = 0
         self.add_debt(execution, debt)
@@ -161,6 +163,8 @@ class DurableIndex:
 
     def all_waiters(self) -> list[Execution]:
         """Return those that wait for a job or a reply, in the same order on every node."""
+        # Waits that were dropped are left out, because a node that has loaded a snapshot lacks
+        # them.
         found = {one for one in self._awaited if one.table is not None and one.table.awaited}
         for by_id in self.awaiting.values():
             for group in by_id.values():
@@ -196,6 +200,7 @@ class DurableIndex:
         """Undo `add_pinned`, before the execution ends or changes its version or its queue."""
         by_queue = self.pinned.get(execution.version)
         queue = execution.job.queue
+        # Callers do not know whether it is listed: a dead letter keeps its version, but is not.
         if by_queue is not None and execution in by_queue.get(queue, ()):
             del by_queue[queue][execution]
             if not by_queue[queue]:
@@ -242,4 +247,5 @@ def _awaited_replies(execution: Execution) -> set[tuple[int, str]]:
     table = execution.table
     assert table is not None
     found = [awaited_by(table.checkpoints[name].message) for name in table.waiting_for]
+    # The nominal time is left out, because it changes when a one-shot job is rescheduled.
     return {(one.job, one.message_id) for one in found if one is not None}

@@ -42,6 +42,8 @@ class EndedSchedules:
         recurrence = job.recurrence
         has_records = level >= SCHEDULE_RECORDS
         assert recurrence is not None
+        # An owner is a program that may put it again. Without one, only a schedule that has yet to
+        # reach its `until` can go on.
         is_needed = owner_tag(job.options) or (has_records and not has_ended(job, now_ms))
         if recurrence.name and is_needed:
             self.add(_copy(job, _digest(job.payload, job.options.task), has_records))
@@ -50,6 +52,8 @@ class EndedSchedules:
     def add_last_success(self, job: Job) -> None:
         """Update the copy of a job whose last run has ended."""
         if (before := self.by_id.get(job.id)) is not None:
+            # The copy is replaced and not changed, because a snapshot in progress may still read
+            # it.
             copy = _copy(before, before.payload, True)
             record = copy.recurrence
             own = job.recurrence
@@ -69,10 +73,12 @@ class EndedSchedules:
     def _drop_ownerless(self, now_ms: int) -> None:
         """Drop two that have ended for each copy that is added."""
         heap = self._ownerless
+        # The state has no timer. Dropping more than are added bounds both the backlog and the work.
         keep = len(self.by_id) - 2
         while heap and heap[0][0] < now_ms and len(self.by_id) > keep:
             until_ms, job_id = heappop(heap)
             copy = self.by_id.get(job_id)
+            # The job may have been reopened and have ended again, with another `until`.
             is_current = copy and copy.timetable and copy.timetable.until_ms == until_ms
             if copy is not None and is_current and not owner_tag(copy.options):
                 self.forget_job(job_id)
@@ -103,6 +109,8 @@ class EndedSchedules:
                 return
             name, copy = next(iter(self.by_name.items()))
             if copy.planned_ms and not has_ended(copy, now_ms):  # it has a record, from level 19
+                # A put goes on from this record, and would otherwise lose its count of runs and its
+                # pause.
                 self.by_name.move_to_end(name)
             else:
                 self.forget(name)
@@ -140,6 +148,7 @@ def is_repeat(ended: Job, new: NewJob) -> bool:
     options = new.options or NO_OPTIONS
     changed = differences(settings_of(ended), settings_of(new))
     if options.put is not None:
+        # The other options come from the task's code, and a deploy must not restart the schedule.
         changed &= {*options.put.given, *(() if before.put is None else before.put.given)}
     return (
         not changed
@@ -151,6 +160,7 @@ def is_repeat(ended: Job, new: NewJob) -> bool:
 def _digest(payload: bytes, task: str) -> bytes:
     """A task's name is left out, because a rename changes it."""
     if task:
+        # An edit may have replaced the call with any data, which is then hashed as it is.
         with suppress(ValueError):
             call = msgspec.msgpack.decode(payload, type=dict[str, msgspec.Raw])
             payload = msgspec.msgpack.encode({**call, "task": ""})

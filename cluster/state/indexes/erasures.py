@@ -28,6 +28,7 @@ class Erasures:
 
     def __iter__(self) -> Iterator[Erasure]:
         """Iterate over a copy, which later changes do not affect."""
+        # A snapshot reads it over many entries.
         return iter(self._all.copy())
 
     def after(self, index: int, through: int, records: int) -> list[Erasure]:
@@ -43,12 +44,14 @@ class Erasures:
 
     def recipient_of(self, digest: int) -> tuple[int, int] | None:
         """Return the erased execution that had the message with this `message_digest`."""
+        # The API answers a repeat of that message as a duplicate, so that it starts no second job.
         return self._recipients.get(digest)
 
     def add(self, erasure: Erasure) -> None:
         """Add the latest erasure. Those of one entry are joined."""
         for digest, job, nominal_ms in MESSAGE.iter_unpack(erasure.messages):
             self._recipients[digest] = (job, nominal_ms)
+        # Archives record their progress as a log index, so an entry must be taken as a whole.
         if erasure.index == self.index:
             first = self._all.pop()
             self.size -= _size_of(first)
@@ -64,6 +67,7 @@ class Erasures:
 
     def shrink(self, max_bytes: int) -> None:
         """Forget the oldest erasures beyond a size, but never the latest."""
+        # The archives have yet to read the latest, and `index` is restored from it in a snapshot.
         while self.size > max_bytes and len(self._all) > 1:
             oldest = self._all.pop(0)
             self.size -= _size_of(oldest)

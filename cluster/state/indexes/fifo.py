@@ -37,6 +37,7 @@ class Fifo(Generic[T]):
         """Iterate over the current items, unaffected by later changes."""
         blocks = list(self._blocks)
         blocks[0] = self._first.copy()
+        # The last block is shared and may grow, so its present length is passed along.
         return _read(blocks, self._taken, len(self._last))
 
     def append(self, item: T) -> None:
@@ -72,6 +73,7 @@ class Fifo(Generic[T]):
         if taken + 1 == _BLOCK:
             blocks = self._blocks
             blocks.popleft()
+            # An iterator may still hold this block, and `take` is about to clear its places.
             self._first = blocks.popleft().copy() if blocks else []
             self._taken = 0
             if not blocks:
@@ -82,6 +84,7 @@ class Fifo(Generic[T]):
     def without(self, items: list[Any]) -> Fifo[T]:
         """Return a copy that lacks the first occurrence of each of these items."""
         kept: Fifo[T] = Fifo()
+        # An execution that is reopened and ends again within one entry is listed twice.
         unwanted = Counter(items)
         for item in self:
             if unwanted.get(item):
@@ -102,11 +105,13 @@ class Fifo(Generic[T]):
             for place in range(self._taken, last):
                 self._first[place] = None
             self._taken = last
+            # `take` gets the last item of each slice, because it moves on to the next block.
             items.append(self.take())
         return items
 
 
 def _read(blocks: list[list[T]], start: int, end: int) -> Iterator[T]:
+    # Each block is popped as it is read, so that a slow reader keeps no taken items alive.
     blocks.reverse()
     while len(blocks) > 1:
         yield from islice(blocks.pop(), start, None)

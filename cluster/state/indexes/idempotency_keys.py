@@ -142,6 +142,7 @@ class IdempotencyKeys:
             return record
         if not self.has_hashes:
             return None
+        # The key of an erased job is stored only as a hash, and must still recognise a repeat.
         hashed = _hashed(name)
         record = self._shards[hash(hashed) % _SHARDS].get(hashed)
         return record if record is not None and record.holds(now_ms) else None
@@ -169,6 +170,8 @@ class IdempotencyKeys:
         order = self._orders.get(number)
         if order is None:
             order = Fifo[IdempotencyKey]()
+            # Trimming and snapshots go through the classes in order, which must be the same on all
+            # nodes.
             self._orders = dict(sorted([*self._orders.items(), (number, order)]))
         order.append(record)
         self.windowed += 1
@@ -177,6 +180,7 @@ class IdempotencyKeys:
     def with_id(self, key_id: int) -> IdempotencyKey | None:
         """Return the key with a window whose `job` is this id."""
         for order in self._orders.values():
+            # Each class is sorted by job id, so an erase needs no further index.
             low = 0
             high = len(order)
             while low < high:
@@ -230,6 +234,7 @@ class IdempotencyKeys:
         return removed
 
     def _forget_oldest(self) -> None:
+        # Job ids rise with the log and are unique, so every node picks the same key.
         self._forget(min(filter(len, self._orders.values()), key=lambda one: one.oldest.job))
 
     def _forget(self, order: Fifo[IdempotencyKey]) -> None:
@@ -240,6 +245,7 @@ class IdempotencyKeys:
 
     def _unname(self, record: IdempotencyKey) -> None:
         shard = self._shards[hash(record.name) % _SHARDS]
+        # A newer key may have taken the name after this one's window.
         if shard.get(record.name) is record:
             del shard[record.name]
             if self._covered and record.name in self._covered:
@@ -314,6 +320,7 @@ class IdempotencyKeys:
 
 def _hashed(name: KeyName) -> KeyName:
     text = name if isinstance(name, str) else name[1]
+    # A repeated erase must not hash the hash, which no lookup would find.
     if not text.startswith(_HASHED):
         text = _HASHED + blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
     return text if isinstance(name, str) else (name[0], text)

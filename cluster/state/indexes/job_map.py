@@ -45,8 +45,11 @@ class _Row:
 
     def add(self, job: Job) -> None:
         place = job.id & _PLACES
+        # Once the dict is in use, the list must not grow: `get` would look there for the dict's
+        # jobs.
         if place == len(self.places) and self.apart is None:
             self.places.append(job)
+        # A dead letter's job returns from the archive with its old id.
         elif place < len(self.places):
             assert self.places[place] is None, "the job must be absent"
             self.places[place] = job
@@ -117,6 +120,7 @@ class JobMap:
         shard = self._shards.get(key)
         if shard is None:
             shard = self._shards[key] = {}
+            # A job that is put back may need a shard that is older than all others.
             insort(self._keys, key)
         found = shard.get(entry)
         if found is None:
@@ -136,6 +140,7 @@ class JobMap:
         job_id = job.id
         self._count -= 1
         entry = job_id >> _ENTRY_BITS
+        # The last job of a row takes the long way, which removes the row and its cache.
         if entry == self._entry and self._cached_row.held > 1:
             self._cached_row.remove(job)
             return
@@ -154,6 +159,7 @@ class JobMap:
 
     def shards(self) -> list[int]:
         """Return the shard numbers, oldest first."""
+        # This is a copy, because a snapshot reads the shards while later entries change them.
         return list(self._keys)
 
     def entries_of(self, shard: int) -> range:

@@ -58,6 +58,7 @@ class KeyCosts:
         kind = self._by_name.get(name)
         if kind is None:
             size = key_bytes(job.partition_key, options)
+            # A limit or a batch without a key has one lane for all its jobs, which is not charged.
             if not size:
                 return
             kind = self._by_name[name] = _Kind(name, counts, size)
@@ -94,7 +95,9 @@ def key_bytes(partition_key: str, options: Options) -> int:
 
 
 def _name_of(queue: str, partition_key: str, options: Options) -> object:
+    # The task and the tags count, because the leader files jobs by what a worker needs for them.
     name = (queue, partition_key, options.concurrency_key, options.task, options.requires)
     if not options.limits and options.batch is None:
         return name
+    # Costs are left out: they may differ for each job, and those jobs still share a lane.
     return name, options.batch, tuple([(use.limit, use.key) for use in options.limits])

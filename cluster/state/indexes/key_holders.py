@@ -101,8 +101,12 @@ class KeyHolders:
     def rivals(self, queue: str, key: str, right: KeyRight) -> list[_Identity]:
         """Return the holders that count against an execution with this right."""
         holders = self._by_key.get((queue, key))
+        # It has a place already. If holders counted against each other, a lowered limit would stop
+        # all.
         if holders is None or right == OWN:
             return []
+        # A lender that is leased or has ended holds nothing, so its borrowers count like any
+        # others.
         lender = right if right in holders else None
         return [one for one, its in holders.items() if (its if its in holders else None) == lender]
 
@@ -113,12 +117,15 @@ class KeyHolders:
         if holders is None or right == OWN:
             return free
         rivals = self.rivals(queue, key, right)
+        # A borrower uses its lender's place, so only that lender's other borrowers count against
+        # it.
         if right in holders:
             return min(free, limit - len(rivals))
         # A place that a leased descendant uses is already counted in `leased`.
         in_use: set[_Identity] = set()
         for borrowed in self._borrowers.get((queue, key), {}).values():
             lender: KeyRight = borrowed
+            # A lender may have borrowed the place itself, so the whole chain is in use.
             while lender is not None and lender not in in_use:
                 in_use.add(lender)
                 lender = holders.get(lender)

@@ -44,6 +44,7 @@ class SortedNames:
 def listing_key(job: Job) -> str:
     """Return a recurring job's sort key: its name. Jobs without one follow, oldest first."""
     assert job.recurrence is not None
+    # "~" sorts after every character of a name, and the padding makes ids sort as numbers.
     return job.recurrence.name or f"~{job.id:020}"
 
 
@@ -84,6 +85,8 @@ class RecurringJobs:
         if home := home_of(job):
             add_count(self._homes.setdefault(job.options.task, {}), home, one)
             if one > 0:
+                # The leader compares these with their task's declaration, which a put may not have
+                # known.
                 self.defined.append(job.id)
             elif not self._homes[job.options.task]:
                 del self._homes[job.options.task]
@@ -107,6 +110,7 @@ class RecurringJobs:
         chunk = self._chunks[number]
         removed = chunk.pop(bisect_left(chunk, key, key=listing_key))
         assert removed is job, "the job must be present"
+        # The first chunk stays even when it is empty, because it has no bound to remove.
         if not chunk and number:
             del self._chunks[number], self._bounds[number - 1]
 

@@ -59,9 +59,11 @@ class MemoryAccount:
     def set_budget(self, budget: Budget) -> None:
         """Adopt a valid budget."""
         self.budget = budget
+        # A budget of 0 means no limit.
         self.limit = budget.max_bytes or MAX_SETTING
         self.new_work_limit = self.limit * NEW_WORK_PCT // 100
         self.pressure_limit = self.limit * RETENTION_PCT // 100
+        # A directory has a smaller one, so that only a backlog makes its node large.
         self.retention_budget = budget.retention_bytes or self.limit
         self.retention_limit = self.retention_budget * RETENTION_PCT // 100
         self.share_pct = budget.queue_share_pct
@@ -84,6 +86,7 @@ class MemoryAccount:
 
     def fits(self, size: int) -> bool:
         """Return whether work in progress may grow by this much."""
+        # Accepted work may use the part that is closed to new work, so that a full cluster drains.
         return self.used + size <= self.limit
 
     def count_held(self, usage: dict[str, Usage], one: int) -> None:
@@ -94,6 +97,8 @@ class MemoryAccount:
     def of_queue(self, queue: str, counts: QueueCounts | None) -> Usage:
         """Return a queue's part of the backlog, and the size of its unfinished work."""
         usage = Usage(0, 0) if counts is None else Usage(counts.scheduled, counts.size)
+        # Waiting steps have no job yet, but are counted now, because their release cannot be
+        # refused.
         held = self.held.get(queue)
         if held is not None:
             usage.jobs += held.jobs

@@ -235,6 +235,8 @@ class NamedLimits:
         cost = use.cost
         rule = self._rule(limit, key)
         if rule is None:
+            # Jobs may arrive before the code that declares their limit, and must not run without
+            # it.
             return Obstacle(limit, key, UNDECLARED)
         if 0 < rule.max_cost < cost:
             return Obstacle(limit, key, COST_TOO_HIGH)
@@ -246,6 +248,7 @@ class NamedLimits:
             return Obstacle(limit, key, HELD, held_until_ms)
         if rule.places and rule.places <= self.leased(limit, key) + more_places:
             return Obstacle(limit, key, MAX_CONCURRENCY)
+        # A resumption costs nothing, and needs only a place.
         if rule.rate is None or not cost:
             return None
         meter = None if state is None else state.meter_for(rule.rate)
@@ -263,6 +266,7 @@ class NamedLimits:
     @property
     def counted_bytes(self) -> int:
         """What counts against the budget, which may have shrunk since the keys were stored."""
+        # Below that feature level, all nodes must count as the older releases do.
         if not self.is_bounded:
             return self.size
         share = self._memory.limit // _POOL_PART + self._memory.limit // _RESERVE_PART
@@ -283,6 +287,7 @@ class NamedLimits:
         key = use.key
         if not self.is_bounded or self.free_keys(limit) > more_keys or self._is_stored(limit, key):
             return False
+        # Only a cost against a rate stores a key. Places are counted with their leases.
         return use.cost > 0 and self.rate(limit, key) is not None
 
     def fits(self, limit: str, size: int) -> bool:
@@ -328,6 +333,7 @@ class NamedLimits:
         self.paused_ms.pop(limit, None)
         self.size -= LIMIT_BYTES
         if self.is_bounded and (keys := self._keys.pop(limit, None)) is not None:
+            # Their checks go too, because `trim` expects a state for each.
             self._count_keys(-keys.size, -keys.full_size)
             self._checks = [check for check in self._checks if check[1] != limit]
             heapify(self._checks)
@@ -471,6 +477,7 @@ class NamedLimits:
             for key in keys.states:
                 state = self._take(limit, key, now_ms)
                 state.changed_ms = min(state.changed_ms, now_ms)
+                # Each key is checked again at once, because its old time may now be far ahead.
                 state.check_ms = now_ms
                 state.held_until_ms = rewound(state.held_until_ms)
                 if state.meter is not None:
@@ -492,6 +499,7 @@ class NamedLimits:
             return KeyState(self._epoch, check_ms)
         state = from_stored(stored, self._epoch)
         self._count_state(keys, key, state.slots, stored is not state, -1)
+        # A snapshot in progress may hold a state from an earlier epoch, so that one is copied.
         is_shared = state.epoch != self._epoch
         return from_record(state.record(limit, key), self._epoch) if is_shared else state
 
@@ -521,6 +529,7 @@ class NamedLimits:
 
     def records(self) -> Iterator[Any]:
         """Return everything as it is now. Later changes do not affect it, and copy no record."""
+        # From now on, `_take` copies each state before it changes.
         self._epoch += 1
         return _records(
             list(self.definitions.values()),
@@ -532,6 +541,7 @@ class NamedLimits:
 
     def load_key(self, record: KeyRecord) -> KeyState:
         """Add the state of a key from a snapshot."""
+        # This call only creates the limit's table and the key's check.
         self._take(record.limit, record.key, record.check_ms)
         state = from_record(record, self._epoch)
         self._put(record.limit, record.key, state)

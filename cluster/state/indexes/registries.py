@@ -69,6 +69,7 @@ class ApiKeys:
 
     def put(self, key: ApiKey) -> None:
         """Add a key, replacing any that has its name."""
+        # A revocation or a repair of time puts the same key again, and `remove` would drop its use.
         use = self.uses.get(key.digest)
         if key.name in self._by_name:
             self.remove(key.name)
@@ -104,6 +105,7 @@ class WorkerProfiles:
     def put(self, profile: WorkerProfile) -> None:
         """Replace the profile that has the same key. Without room, only remove that."""
         self.discard(profile.key)
+        # The leader drops other profiles to make room, so this is only a safeguard.
         if self.size + profile_bytes(profile) <= MAX_PROFILE_BYTES:
             self._by_key[profile.key] = profile
             self.size += profile_bytes(profile)
@@ -147,6 +149,7 @@ class BulkActions:
     def make_room(self, request: BulkRequest, max_bytes: int) -> bool:
         """Forget ended actions until a new one fits. Return False if running ones leave no room."""
         room = max_bytes - _action_size(request)
+        # With none running, an action is accepted whatever its size, because it may free memory.
         if self.running and sum(_action_size(one.request) for one in self.running.values()) > room:
             return False
         while self._by_id and self.size > room:
@@ -211,6 +214,7 @@ class TaskDeclarations:
 
     def _index_sensitive(self, name: str) -> None:
         by_queue = {queue: task.sensitive for queue, task in self.named(name).items()}
+        # Queues without any are listed too: in an unlisted one, the names of all queues count.
         if any(by_queue.values()):
             self.sensitive[name] = by_queue
         else:
@@ -256,6 +260,7 @@ class Declarations:
 
     def of_module(self, module: str) -> list[Declaration]:
         """Return a module's declarations, sorted by name."""
+        # A set has no fixed order.
         return [self._by_name[name] for name in sorted(self._by_module.get(module, ()))]
 
     def put(self, declaration: Declaration) -> None:
@@ -314,4 +319,5 @@ class RowReceipts:
         """Return an index such that every receipt that was released after it is still here."""
         if len(self.released) < RELEASED_KEPT:
             return 0
+        # A send that was read before this index might repeat a forgotten row, and is refused.
         return next(iter(self.released.values())).released_index

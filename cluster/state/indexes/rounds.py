@@ -29,6 +29,7 @@ class Rounds:
         """Note a change of a named job. `holder` is the name's job whose timetable goes on."""
         recurrence = job.recurrence
         assert recurrence is not None
+        # Only such a job begins a list, so an ordinary schedule has none and pays nothing.
         if recurrence.ended and recurrence.live:
             self._add(job)
             if holder is not None:
@@ -42,6 +43,7 @@ class Rounds:
         elif recurrence.rounds is jobs:
             jobs.remove(job)
             recurrence.rounds = NO_ROUNDS
+        # A job that is alone shares its line with no other.
         if not jobs or jobs == [holder]:
             self.take(recurrence.name)
 
@@ -49,6 +51,7 @@ class Rounds:
         recurrence = job.recurrence
         assert recurrence is not None
         if recurrence.rounds is NO_ROUNDS:
+            # All rounds refer to the same list, so the rules of the line need no lookup by name.
             recurrence.rounds = self.by_name.setdefault(recurrence.name, [])
             insort(recurrence.rounds, job, key=_id_of)
 
@@ -62,6 +65,7 @@ class Rounds:
 
     def undeleted(self, name: str) -> list[Job]:
         """Return the listed jobs of a name that no delete has reached."""
+        # A deleted job stays listed while its runs stop, so that a new round waits for them.
         return [job for job in self.by_name.get(name, NO_ROUNDS) if not job.is_deleted]
 
 

@@ -109,6 +109,8 @@ class Workflows:
 
     def oldest_of(self, queue: str) -> Workflow | None:
         """Return the oldest running workflow that has steps in a queue."""
+        # Each large result in a full queue asks this, because the oldest workflow never waits for
+        # room.
         if queue not in self._oldest:
             self._oldest[queue] = None
             for workflow in self.by_id.values():
@@ -119,6 +121,8 @@ class Workflows:
 
     def ended_like(self, workflow: Workflow) -> EndedWorkflows:
         """Return the retention list to which an ended workflow belongs."""
+        # A cancelled workflow with a dead step counts too: that letter can only be retried through
+        # it.
         failed = workflow.state is WorkflowState.FAILED or workflow.counts[DEAD] > 0
         return self.failed if failed else self.finished
 
@@ -185,6 +189,7 @@ class Workflows:
         for state in range(STEP_STATES):
             workflow.counts[state] += one * states.count(state)
         if workflow.state is _RUNNING:
+            # An active step has a job, which counts toward `max_pending` by itself.
             self.held += one * (len(states) - states.count(ACTIVE))
         for queue in graph.queues:
             add_count(workflow.queues, queue, one)
@@ -202,6 +207,8 @@ class Workflows:
         end = subgraph.ends[place]
         graph = subgraph.graph
         if state != WAITING:
+            # A waiting step has reserved the room for its job, which is now charged itself or not
+            # needed.
             size = -graph.job_sizes[place]
             if end is not None:
                 size += len(end.result) + string_bytes(end.error) + string_bytes(end.reason)
@@ -270,6 +277,8 @@ class Workflows:
             execution.job.id,
             execution.nominal_ms,
             started_ms,
+            # The result is copied, because retention may remove the job before its children read
+            # it.
             execution.result,
             error,
         )
@@ -314,6 +323,7 @@ def step_event(
 
 def workflow_event(events: EventBatch, kind: EventKind, workflow: Workflow) -> None:
     """Record an event of a whole workflow. It names a queue only if the workflow has just one."""
+    # An event is shown to those who may read its queue, which must not reveal the other queues.
     queue = min(workflow.queues) if len(workflow.queues) == 1 else ""
     events.add(kind, 0, queue, 0, 0, workflow.id, workflow.step_count, 0, workflow.name, "")
 
@@ -329,6 +339,7 @@ class WorkflowsView:
         self.workflows = list(workflows.by_id.values())
         self.graphs = list(workflows.graphs.values())
         self.drafts = [
+            # A draft only grows, so its present length is enough to read it as it was.
             (graph_id, since_ms, len(workflows.graphs[graph_id].steps))
             for graph_id, since_ms in workflows.drafts.items()
         ]
@@ -342,6 +353,7 @@ class WorkflowsView:
 
     def keep(self, workflow: Workflow, subgraph: Subgraph | None) -> None:
         """Copy records that are about to change, unless they are read or copied already."""
+        # The workflow that is being read is included, because its subgraphs may still be unread.
         if self._reading <= workflow.id < self._end_id:
             if workflow not in self._workflows:
                 self._workflows[workflow] = workflow.copy()

@@ -50,9 +50,12 @@ def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool =
     """Return whether an execution may grow by `size` bytes, which the caller then stores."""
     if store.level < feature_levels.DRAINING_BUDGET:
         return _take_from_budget(store, execution, size)
+    # `overdraft.writes_left` divides by the size.
     size = max(size, 1)
     if execution.table is None:  # its first write also creates its table
         size += TABLE_BYTES
+    # With debts, even a write that fits goes through `charge`, which forgives them once the queue
+    # is within its limit.
     if not store.durable.debts and size <= budget.free_bytes(store, execution.job.queue):
         return True
     if not _has_room(store, execution, size, is_woken=is_woken):
@@ -72,6 +75,7 @@ def overshoot(store: Store, execution: Execution, size: int) -> bool:
         return False
     queue = execution.job.queue
     table = execution.table
+    # Small streams matter only at earlier feature levels, whose journals must apply as they did.
     is_small = size + (0 if table is None else table.stream_bytes) <= _SMALL_STREAMS_BYTES
     if is_small and store.level < feature_levels.BOUNDED_SMALL_STREAMS:
         return True
@@ -162,6 +166,8 @@ def should_suspend(store: Store, execution: Execution, size: int) -> bool:
     """After a write, return whether as much again from every running execution may be refused."""
     queue = execution.job.queue
     need = Need(size)
+    # A worker that suspends after a stored write loses nothing. After a refused one, it must run
+    # that step again.
     running = min(store.queues[queue].leased, AMPLE)
     if budget.free_bytes(store, queue) >= running * size:
         return False
@@ -221,6 +227,7 @@ def _step_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
     """
     queue = execution.job.queue
     index = store.workflows
+    # The step's job leaves the queue's size when it ends. Its debt was never within the limit.
     freed = execution.size - (0 if execution.table is None else execution.table.debt)
     fits_budget = store.memory.fits(size)
     if size <= freed or (fits_budget and size <= budget.reserve_bytes(store, queue)):
@@ -229,6 +236,7 @@ def _step_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
     if workflow is not index.oldest_of(queue):
         if fits_budget and execution.table is not None and execution.table.is_let_through:
             return ItemResult.ACCEPTED
+        # A holder fails instead of waiting, because the oldest workflow may need its overdraft.
         is_awaited = not fits_budget and execution in store.durable.holders
         return ItemResult.RESULT_REFUSED if is_awaited else ItemResult.NO_ROOM
     quota = budget.quota_bytes(store, queue)
@@ -240,6 +248,7 @@ def charge_result(store: Store, child: Execution, size: int) -> None:
     """Account for an accepted result that a parent is about to keep."""
     parent = overdraft.parent_of(store, child)
     if parent is not None and store.level >= feature_levels.DRAINING_BUDGET:
+        # A snapshot in progress must save the parent before its debt changes.
         store.will_change(parent)
         overdraft.charge(store, parent, size)
 
@@ -254,6 +263,7 @@ def refusal_of_child(store: Store, parent: Execution, new: NewJob) -> ChangeStat
     counts = store.queues.get(new.queue)
     size = child_bytes(new)
     requires = () if new.options is None else new.options.requires
+    # A draining queue takes the children of its own jobs, which could not finish otherwise.
     if queue != parent.job.queue and is_draining(store, queue):
         return ChangeStatus.DRAINING
     if counts is None and len(store.queues) >= bounds.max_queues(store.level):

@@ -58,6 +58,7 @@ def fail_existing_cycles(store: Store) -> None:
 
 def reorder_lines(store: Store) -> None:
     """Have the leader reconsider the lines whose order changes with `KEY_HOLDERS_FIRST`."""
+    # From that level, a run that holds its key goes first in its schedule's line.
     for job_id, _ in store.durable.keys.holders_in(set(store.queues)):
         job = store.jobs.get(job_id)
         if job is not None and job.recurrence is not None:
@@ -81,6 +82,8 @@ def check_touched(store: Store) -> None:
     for one in store.touched:
         if not isinstance(one, Execution) or not one.job.options.concurrency_key:
             continue
+        # One that has never been leased was already followed by the search when its waiters
+        # suspended.
         if one.token and (one.state is ExecutionState.SCHEDULED or one.is_idle):
             ahead.update(_rivals_of(store, one))
     _check_holders(store, sorted(ahead))
@@ -125,6 +128,7 @@ def is_stuck_behind(store: Store, waiting: Execution, other: Execution, polled: 
 
 def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
     """Check an execution that has just suspended or become idle."""
+    # The search assumes that this execution is stuck, so a path back to it proves a cycle.
     search = _Search(store, execution)
     index = store.durable
     may_be_stuck = index.keys.has_holders or index.waiters or store.level >= WAIT_RULES
@@ -171,6 +175,7 @@ class _Search:
             # It will wait for its turn, and nothing searches again when it becomes due.
             return self.is_stuck(timetables.first_in_line(execution.job, self._store.level))
         for kind, other, is_timed in waits.waits_of(self._store, execution):
+            # Any one wait that ends wakes the execution, so it is stuck only if all of them are.
             if other is None or is_timed or not self._follows(kind):
                 return False
             self.has_seen_waiter |= kind in (WaitKind.JOB, WaitKind.REPLY)
@@ -183,6 +188,7 @@ class _Search:
         return self._store.level >= RULES[kind].forms_cycles
 
     def _has_stuck_step(self, run: Execution) -> bool:
+        # The run ends only when all its steps have, so one stuck step is enough.
         steps = islice(waits.steps_of(self._store, run), max(_MAX_STEPS - self._steps, 0))
         return not waits.is_cancelling_steps(self._store, run) and any(map(self.is_stuck, steps))
 
@@ -200,6 +206,7 @@ class _Search:
 
     def _ends_by_itself(self, execution: Execution) -> bool:
         table = execution.table
+        # An abandoned child is about to be cancelled, and a clean-up has a deadline.
         if table is not None and (table.abandoned or table.cleanup is not None):
             return True
         if execution.is_idle and self._store.level >= WAIT_RULES:
@@ -226,6 +233,7 @@ class _Search:
             needs_key and self._follows(WaitKind.CONCURRENCY_KEY) and self._has_stuck_key(execution)
         )
         self._depth -= 1
+        # Whatever was found stuck below this execution may have relied on its being stuck.
         while not is_stuck and len(self._assumed) > count:
             self._assumed.popitem()
         return is_stuck

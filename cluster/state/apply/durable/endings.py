@@ -48,10 +48,13 @@ def execution_ended(store: Store, execution: Execution) -> None:
     for key in table.requests:
         store.durable.discard_asker(execution, key)
     table.abandoned = table.failure_reported = False
+    # A cancelled task may have called further children before it stopped. `table.scope` keeps their
+    # cancellation within the queues of the API key that asked for it.
     if execution.cancel_requested or execution.state in STOPPED:
         abandon(store, table.children.values(), table.scope or store.scope)
     replay_scope = table.replay_scope
     table.scope = table.replay_scope = ()
+    # A successor may end while the job that had its idempotency key is still running.
     give_key_back(store, execution)
     link = table.parent
     if link is None:
@@ -62,9 +65,12 @@ def execution_ended(store: Store, execution: Execution) -> None:
     store.will_change(parent)
     if not awaits_child(parent, link.checkpoint, execution):
         return
+    # The parent was replayed while this child was stopping. The call stays pending, and
+    # `children.resume_stopped` replays the child at the end of the entry.
     if replay_scope and execution.state is ExecutionState.CANCELLED:
         store.durable.stopped.append((parent, execution, replay_scope))
         return
+    # The parent may catch the error, so notification rules do not count this death yet.
     if has_failed(execution) and parent.state is not ExecutionState.DEAD:
         table.failure_reported = store.level >= feature_levels.HANDLED_FAILURES
     settle_call(store, parent, link.checkpoint, execution)
@@ -72,6 +78,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
 
 def awaits_child(parent: Execution, name: str, child: Execution) -> bool:
     """Return whether an unfinished or dead execution has this pending call of a child."""
+    # A dead parent still takes outcomes, because its replay resumes from its checkpoints.
     has_ended = parent.state in TERMINAL and parent.state is not ExecutionState.DEAD
     table = None if has_ended else parent.table
     return table is not None and table.children.get(name) == child.job.id
@@ -87,8 +94,10 @@ def settle_call(store: Store, parent: Execution, name: str, child: Execution) ->
     is_stopping = parent.cancel_requested and not parent.cleans_up
     is_cancelled = child.state is ExecutionState.CANCELLED
     if is_stopping and is_cancelled and store.level >= feature_levels.RESUMED_OVERDUE:
+        # A replay of the parent recognises this error, and resumes the child; see `overdue`.
         call = replace(call, error=CANCELLED_WITH_PARENT)
     if call.status is CheckpointStatus.FAILED:
+        # The stream items that a failed child has shared are removed from its parent.
         discard_calls(store, parent, [name])
     return settle(store, parent, call)
 
@@ -156,6 +165,8 @@ def abandon(store: Store, job_ids: Iterable[int], scope: Scope) -> None:
             continue
         if may_cancel(child.job.queue) and not (child.table.abandoned or child.cancel_requested):
             store.will_change(child)
+            # The mark and the scope are stored, because the cancellation may follow in a later
+            # entry.
             child.table.abandoned = True
             child.table.scope = scope
             heappush(store.durable.abandoned, job_id)
@@ -166,6 +177,7 @@ def skip_cleanups_of_children(store: Store, table: ExecutionTable) -> None:
     may_cancel = in_scope(store.scope)
     parents = [table]
     while parents:
+        # `table.children` has only pending calls, and a parent's clean-up has already failed those.
         for call in parents.pop().checkpoints.values():
             child = None if call.child is None else child_of(store, call.child[0])
             if child is None or child.table is None or not may_cancel(child.job.queue):

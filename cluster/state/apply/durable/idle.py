@@ -28,6 +28,7 @@ def change(store: Store, execution: Execution, wanted: Activity, heeds_pause: bo
     if wanted is Activity.RETURNING:
         if execution.table.activity is Activity.ACTIVE:  # a repeat
             return Activity.ACTIVE
+        # A returning lease is counted, and must not count against itself in the checks below.
         set_activity(store, execution, Activity.IDLE)
         wanted = _admitted_as(store, execution)
         if wanted is Activity.ACTIVE and not _has_places(store, execution):
@@ -35,6 +36,7 @@ def change(store: Store, execution: Execution, wanted: Activity, heeds_pause: bo
     set_activity(store, execution, wanted)
     if wanted is Activity.IDLE:
         fail_deadlocked_calls(store, execution)
+    # The leader must learn that the lease has freed or taken a place.
     store.touched.append(execution)
     return wanted
 
@@ -58,6 +60,7 @@ def set_activity(store: Store, execution: Execution, activity: Activity) -> None
         count_key(counts, job, -1)
         store.limits.count_places(execution.token, -1)
         index.keys.discard_lease(execution)
+        # With `hold_key`, an idle lease keeps other jobs of its key out, as a suspension does.
         if job.options.hold_key and has_limited_key(store, job):
             index.keys.add(execution)
     elif activity is Activity.RETURNING:
@@ -66,6 +69,7 @@ def set_activity(store: Store, execution: Execution, activity: Activity) -> None
 
 def _admitted_as(store: Store, execution: Execution) -> Activity:
     """Return what the cluster's pause and the limits of its queue let an idle lease become."""
+    # The number of running jobs may only fall while the cluster is paused.
     if store.cluster_paused_ms:
         return Activity.IDLE
     queue = execution.job.queue

@@ -105,6 +105,7 @@ _CONTROL_PART: Final = 16
 
 def limit_bytes(store: Store) -> int:
     """Return `OVERDRAFT_BYTES` at the state's feature level."""
+    # Every node must refuse the same writes, also when it applies an older release's journal.
     return OVERDRAFT_BYTES if store.level >= LARGE_VALUES else min(OVERDRAFT_BYTES, _EARLIER_BYTES)
 
 
@@ -125,6 +126,7 @@ def writes_left(store: Store, queue: str, size: int, *, to_start: bool = False) 
 
     Executions that have stored nothing yet (`to_start`) get only half of the margin.
     """
+    # The other half is kept for executions that have begun, which free room when they end.
     margin = budget.margin_bytes(store, queue)
     margin = margin // 2 if to_start else margin * (2 if size <= SMALL_BYTES else 1)
     margin -= store.durable.debts.get(queue, 0)
@@ -158,6 +160,7 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
         if _leads_workflows(store, line[-1]):
             allowed += 1
         rivals = [root for root in roots if root.job.queue == line[-1].job.queue]
+        # From that level, the leader lets executions through when a queue stalls.
         if store.level < LAST_RESORT:
             allowed += _places_for_senders(store, rivals, line[-1].job.options.task)
         if len(rivals) >= allowed:
@@ -171,6 +174,7 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
         if not any(table_of(store, one).is_let_through for one in near):
             return False
     oldest = min(roots, key=lambda root: (root.job.id, root.nominal_ms), default=None)
+    # Half of the room is kept for the oldest holder, so that at least one can always end.
     is_first = oldest is None or oldest in line
     return size <= _left_in_cluster(store, limit_bytes(store) // (1 if is_first else 2))
 
@@ -209,6 +213,7 @@ def charge(store: Store, execution: Execution, size: int, *, is_woken: bool = Fa
         if queue in index.debts:
             _forgive(store, queue)
         return
+    # The size is 0 because the write is already allowed. This only decides who becomes a holder.
     if not writes_left(store, queue, size) and may_hold(store, execution, 0, is_woken=is_woken):
         _grant_overdraft(store, execution)
     table_of(store, execution)
@@ -223,6 +228,7 @@ def let_through(store: Store, operation: LetThrough) -> None:
             _grant_overdraft(store, execution)
             table_of(store, execution).is_let_through = True
             store.durable.add_debt(execution, 1)  # or `release_paid` could come before its write
+    # These need room only for their follow-ups, which are other jobs and so no debt.
     for job_id, nominal_ms in operation.completions:
         execution = store.execution_to_change(job_id, nominal_ms)
         if execution is not None and execution.state not in TERMINAL:

@@ -39,6 +39,7 @@ def can_resume(level: int, now_ms: int, execution: Execution) -> bool:
     table = execution.table or ExecutionTable()
     if has_expired(now_ms, execution) or has_undone(table):
         return False
+    # Without checkpoints there is nothing to resume, so a new job takes its place.
     if execution.state is ExecutionState.SKIPPED and not table.checkpoints:
         return False
     return execution.token > 0 and execution.job.recurrence is None
@@ -46,6 +47,7 @@ def can_resume(level: int, now_ms: int, execution: Execution) -> bool:
 
 def has_expired(now_ms: int, execution: Execution) -> bool:
     """Return whether an absolute expiry forbids the replay of an execution."""
+    # An execution that has suspended has started in time, and no longer expires.
     has_suspended = execution.table is not None and execution.table.has_suspended
     return 0 < execution.job.options.expires_ms <= now_ms and not has_suspended
 
@@ -67,6 +69,7 @@ def make_dead(store: Store, execution: Execution) -> None:
     store.counters.died += 1  # less replays and purges, this is the number of dead letters
     store.refund(execution)
     store.finished_bytes -= kept_bytes(execution)
+    # Removing it from `finished` copies that queue, so retention does it once for the entry.
     store.no_longer_finished.append(execution)
     undo_cancellation(execution, store.log_time_ms)
     renew_expiry(store, execution)
@@ -78,6 +81,7 @@ def make_dead(store: Store, execution: Execution) -> None:
 def undo_cancellation(execution: Execution, now_ms: int) -> None:
     """Change the record of a stopped execution into that of one that has just died."""
     move(execution, TransitionEvent.REPLAY, ExecutionState.DEAD)
+    # A dead letter's job is completed. That of a cancelled job could not be replayed.
     execution.job.state = JobState.COMPLETED
     execution.cancel_requested = False
     execution.finished_ms = now_ms
@@ -102,6 +106,7 @@ def uncancelled(cancelled: ExecutionTable) -> ExecutionTable:
     table.cleanup = None
     table.skips_cleanup = False
     table.failure_reported = False
+    # A replay tries only `recent_failures` again; see `replays`.
     retried = dict.fromkeys(table.recent_failures)
     for one in list(table.checkpoints.values()):
         is_interrupted = one.error is not None and one.error.error_type == durable.INTERRUPTED
@@ -109,6 +114,7 @@ def uncancelled(cancelled: ExecutionTable) -> ExecutionTable:
             continue
         retried[one.name] = None
         if one.child is not None:
+            # This error makes the replay resume the child too; see `was_stopped`.
             table.put(replace(one, status=CheckpointStatus.FAILED, error=CANCELLED_WITH_PARENT))
         elif one.kind is CheckpointKind.SLEEP:  # it keeps its end
             table.put(replace(one, status=CheckpointStatus.PENDING, finished_ms=0, error=None))

@@ -66,6 +66,7 @@ def is_freed(execution: Execution, level: int, is_declined: bool) -> bool:
     earlier lease may have run it, even without a report, unless the version declines it.
     """
     table = execution.table
+    # A pin without a token is the parent's or an operator's, so no lease may undo it.
     if table is None or table.pin is None or not table.pin.token:
         return False
     is_first = table.pin.token == execution.token
@@ -73,6 +74,7 @@ def is_freed(execution: Execution, level: int, is_declined: bool) -> bool:
         return (is_declined or is_first) and not table.checkpoints
     if is_declined and is_first:  # all checkpoints are older, as those of a continuation are
         return True
+    # A restart's value and the replies that it keeps are from the previous generation.
     is_unused = all(x == RESTART_NAME or x.startswith(KEPT_PREFIX) for x in table.checkpoints)
     return is_unused and (is_declined or is_first)
 
@@ -104,9 +106,11 @@ def move_runs(store: Store, operation: MoveRuns) -> int:
         execution = store.execution_to_change(job, nominal_ms)
         if execution is None or execution.state in TERMINAL:
             continue
+        # The run may have restarted or moved since the leader listed it.
         if execution.version and execution.version == operation.source:
             _set(store, execution, Pin(operation.target))
             if execution.state is ExecutionState.SCHEDULED:
+                # The leader files a waiting run under the version that it needs.
                 store.touched.append(execution)
             moved += 1
     return moved

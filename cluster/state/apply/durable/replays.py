@@ -57,6 +57,7 @@ def _may_change(store: Store, table: ExecutionTable, checkpoint: Checkpoint) -> 
     if not store.scope or checkpoint.child is None:
         return True
     job = store.jobs.get(checkpoint.child[0])
+    # The table remembers the queue of a child that has left memory.
     return in_scope(store.scope)(job.queue if job else table.last_queue(checkpoint.child[0]))
 
 
@@ -66,6 +67,7 @@ def children_first(executions: list[Execution | None]) -> list[int]:
     def key(place: int) -> int:
         one = executions[place]
         is_child = one is not None and one.table is not None and one.table.parent is not None
+        # A child is created after its parent, so descending ids put descendants first.
         return -one.job.id if one is not None and is_child else 0
 
     return sorted(range(len(executions)), key=key)
@@ -85,6 +87,7 @@ def prepare(
     replayed = [execution]
     while replayed:
         parent = replayed.pop()
+        # A replay is a new start, which rate limits count.
         table_of(store, parent).continues = False
         replayed += _retry_failures(store, parent, reopen)
         _settle_ended_calls(store, parent)
@@ -119,6 +122,7 @@ def _drop_from(store: Store, execution: Execution, name: str, drop_messages: boo
     if table.streams is not None:
         table.streams.discard(lambda source: source.removeprefix(OWN_PREFIX) in dropped)
     table.drop(dropped, drop_messages)
+    # The steps that run again must get new idempotency keys, which include the generation.
     table.generation += 1
 
 
@@ -145,6 +149,7 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
             else:
                 child = None
         if child is None:
+            # Without its checkpoint, the task makes the call again, which creates a new child.
             dropped.add(name)
         else:
             table.put(replace(failed, status=CheckpointStatus.PENDING, finished_ms=0, error=None))
@@ -175,6 +180,7 @@ def _usable_child(child: Execution | None, failed: Checkpoint) -> Execution | No
         return None
     if child.state in (ExecutionState.CANCELLED, ExecutionState.SKIPPED):
         return None
+    # That child has succeeded, and its stored result would not fit this time either.
     too_large = failed.error is not None and failed.error.error_type == CHILD_RESULT_TOO_LARGE
     return None if too_large else child
 

@@ -16,12 +16,14 @@ from timeball.cluster.state.store import Store
 def announce(store: Store, execution: Execution, message_id: str = "") -> None:
     """Report that a request has its outcome; without an id, that any of them may have."""
     job_id = execution.job.id
+    # HTTP requests that wait for the reply learn of it here. They are not in `awaiting`.
     store.events.replied.append((job_id, execution.nominal_ms, message_id))
     by_id = store.durable.awaiting.get(job_id)
     if by_id is None:
         return
     groups = [by_id.get(message_id, {})] if message_id else list(by_id.values())
     waiting = {one for group in groups for one in group}
+    # A set has no fixed order, and all nodes must wake the waiters in the same one.
     for waiter in sorted(waiting, key=lambda one: (one.job.id, one.nominal_ms)):
         _resume(store, waiter)
 
@@ -35,10 +37,12 @@ def wake_stranded(store: Store) -> None:
 def _resume(store: Store, waiter: Execution) -> None:
     store.will_change(waiter)
     table = tables.table_of(store, waiter)
+    # Settling the first wait wakes the execution, but its other waits may have outcomes too.
     for name in list(table.waiting_for):
         wait = table.checkpoints[name]
         if not waits.has_outcome(store, wait):
             continue
+        # This wait is not the task's own, so it is removed rather than settled.
         if name == PREDECESSOR:
             successors.begin(store, waiter)
         else:

@@ -39,6 +39,7 @@ def expect_reply(store: Store, operation: ExpectReply) -> bool:
         if not _put(store, asker, SentRequest(*key, operation.scope), is_urgent=False):
             return False
         store.durable.add_asker(asker, key)
+    # The reply may have been given between the send and this operation.
     _copy(store, asker, asked, key, is_urgent=False)
     return True
 
@@ -61,6 +62,8 @@ def _askers_of(
     store: Store, asked: Execution, message_id: str
 ) -> list[tuple[Execution, AwaitedReply]]:
     found = store.durable.askers.get((asked.job.id, message_id), ())
+    # The index has no nominal time: the runs of a schedule share it, and a one-shot job may have
+    # been rescheduled.
     own = [(one, key) for one, key in found if waits.find(store, key.job, key.nominal_ms) is asked]
     # Sorted, because a node that has loaded a snapshot has them in another order.
     return sorted(own, key=lambda pair: (pair[0].job.id, pair[0].nominal_ms, pair[1]))
@@ -72,6 +75,8 @@ def _copy(
     request = table_of(store, asker).requests[key]
     queue = asked.job.queue
     reply = None if asked.table is None else asked.table.reply_to(key.message_id)
+    # `request.queue` is set once the reply is copied. The scope is that of the asker's API key, and
+    # the asked job may have moved out of it.
     if reply is None or request.queue or not in_scope(request.scope)(queue):
         return
     if (status := status_of(asked, key.message_id)) is not RequestStatus.EXPIRED:
@@ -86,6 +91,7 @@ def _put(store: Store, asker: Execution, request: SentRequest, *, is_urgent: boo
     if asker.table is not None and asker.table.request_bytes + size > _MAX_BYTES:
         return False
     store.will_change(asker)
+    # `is_woken` lets the asker overdraw beside a holder that may sleep for days; see `overdraft`.
     has_room = backpressure.take_room(store, asker, size, is_woken=True)
     if not (has_room or (is_urgent and backpressure.overshoot(store, asker, size))):
         return False

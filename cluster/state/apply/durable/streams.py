@@ -43,6 +43,7 @@ _FULL: Final = (
 def append(store: Store, execution: Execution, batch: Append) -> Written:
     """Apply an append of the open lease. After `NO_ROOM`, the caller must release that lease."""
     streams = _streams_of(execution) or Streams()
+    # Items have no names, so the lease numbers its batches. A repeat must not add them twice.
     token, sequence = streams.last_append
     expected = sequence + 1 if token == execution.token else 1
     if batch.sequence != expected:
@@ -52,6 +53,7 @@ def append(store: Store, execution: Execution, batch: Append) -> Written:
     was_cut |= _make_way(store, execution, streams, batch.items)
     if store.level >= feature_levels.UNINTERRUPTED_STREAMS:
         added = _add_if_room(store, execution, streams, batch.items)
+        # The size is that of all its streams, as an estimate for the task's other executions.
         backpressure.note_overshoot(store, execution, streams.size)
     else:
         fits = _fits(store, execution, streams, batch.items)
@@ -73,6 +75,7 @@ def _streams_of(execution: Execution) -> Streams | None:
 
 def _make_way(store: Store, execution: Execution, streams: Streams, items: Sequence[Items]) -> bool:
     """Remove the items without a source if these need their place. Return whether any are gone."""
+    # A restart or a snooze clears the source of the items before it, so "" selects those.
     is_needed = not (streams.is_full or _fits(store, execution, streams, items))
     return is_needed and _discard(store, execution, [""])
 
@@ -96,6 +99,7 @@ def _add(
     charged = streams.size + _added_bytes(streams, added)
     for one in added:
         streams.append(one)
+    # A later batch that fits would otherwise leave a gap in the stream.
     streams.is_full = not fits
     _changed(store, execution, charged - streams.size)  # merged chunks take less
     if not fits and store.level >= feature_levels.STREAM_DEBTS:  # also in a full queue
@@ -140,9 +144,12 @@ def discard_unkept(store: Store, execution: Execution) -> int:
         return 0
 
     def is_of_lease(source: str) -> bool:
+        # The items of a child stay, because the child does not write them again for a new lease
+        # here.
         call = table.checkpoints.get(source)
         return call is None or call.child is None or store.level < feature_levels.SHARED_STREAMS
 
+    # The next run writes the dropped items again, unless they were a child's.
     streams.is_full = streams.stays_full
     size_before = streams.size
     for stream in streams.by_name.values():
@@ -157,6 +164,7 @@ def discard_unkept(store: Store, execution: Execution) -> int:
 def _changed(store: Store, execution: Execution, freed: int) -> None:
     store.recharge(execution)
     overdraft.repay(store, execution, freed)
+    # This wakes the requests that follow the streams.
     store.events.streamed.append((execution.job.id, execution.nominal_ms))
 
 

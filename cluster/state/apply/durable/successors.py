@@ -28,6 +28,7 @@ from timeball.cluster.state.store import Store
 
 def held_key(store: Store, queue: str, text: str, own: KeyName) -> IdempotencyKey | None:
     """Return the key of an unfinished job. In the job's queue, a key of either scope counts."""
+    # A key is unique either in the cluster or in one queue, and senders may differ in that choice.
     for name in (own, (queue, text) if own == text else text):
         key = store.keys.find(name, store.log_time_ms)
         job = None if key is None else store.jobs.get(key.covering_job())
@@ -43,8 +44,10 @@ def held_key(store: Store, queue: str, text: str, own: KeyName) -> IdempotencyKe
 def start_after(store: Store, successor: Execution, predecessor: Execution) -> None:
     """Suspend a new execution until another has ended."""
     awaited = AwaitedReply(predecessor.job.id, predecessor.nominal_ms)
+    # The wait is stored as a receive for the other's end, so `replies.announce` wakes it.
     head = PREDECESSOR, CheckpointKind.RECEIVE, CheckpointStatus.PENDING
     tables.add(store, successor, Checkpoint(*head, store.log_time_ms, message=awaited.message))
+    # This keeps it from expiring while it waits.
     tables.table_of(store, successor).has_suspended = True
     _set_due(store, successor, FOREVER_MS)
     tables.begin_suspension(store, successor, (PREDECESSOR,))
@@ -55,6 +58,7 @@ def start_after(store: Store, successor: Execution, predecessor: Execution) -> N
 def begin(store: Store, successor: Execution) -> None:
     """Let a successor run, now that its predecessor has ended."""
     table = tables.table_of(store, successor)
+    # Both are read first, because they hold only while it is still suspended.
     starts_deadline = waits.delays_deadline(store, successor)
     starts_expiry = waits.delays_expiry(store, successor)
     if store.level >= feature_levels.REPLAYED_KEYS:
@@ -87,6 +91,7 @@ def give_key_back(store: Store, ended: Execution) -> None:
         return
     store.keys.release(ended.job.id)
     holder = store.keys.find(key.name, store.log_time_ms)
+    # A key with a window is only covered meanwhile. Another job that holds the key keeps it.
     if holder is None or holder.window_ms:
         store.will_change(predecessor)
         store.keys.keep(key)
@@ -152,6 +157,7 @@ def _is_addressed(execution: Execution | None) -> bool:
 
 
 def _set_due(store: Store, execution: Execution, due_ms: int) -> None:
+    # `pending` is indexed by the due time.
     store.pending.discard(execution.due_ms, execution)
     execution.due_ms = due_ms
     store.pending.add(due_ms, execution)

@@ -57,7 +57,9 @@ def settle(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkp
     size_before = table.size
     table.put(checkpoint)
     if checkpoint.status in _FAILURES:
+        # A replay of the dead letter tries these again, unless a later checkpoint is stored.
         table.recent_failures.append(checkpoint.name)
+    # A dead parent still gets its children's outcomes, and retention limits the letters by size.
     if execution.state is ExecutionState.DEAD:
         store.dead_bytes += table.size - size_before
     store.recharge(execution)
@@ -84,6 +86,7 @@ def wake(store: Store, execution: Execution) -> None:
     execution.due_ms = min(execution.due_ms, store.log_time_ms)
     store.pending.add(execution.due_ms, execution)
     store.touched.append(execution)
+    # A schedule's line is ordered by due time too, so another run may now be its first.
     first = first_in_line(execution.job, store.level)
     if first is not None and first is not execution:
         store.touched.append(first)
@@ -131,6 +134,7 @@ def start_deadline(store: Store, execution: Execution, from_ms: int = 0) -> None
     if execution.job.options.deadline_ms and execution.state not in TERMINAL:
         due_ms = execution.nominal_ms if execution.suspended else execution.due_ms
         from_ms = from_ms or max(0 if execution.token else due_ms, store.log_time_ms)
+        # This avoids creating a table only to store the default.
         if from_ms != counts_from_ms(execution):
             table_of(store, execution).deadline_from_ms = from_ms
         if waits.delays_deadline(store, execution):
@@ -170,6 +174,7 @@ def annotate(store: Store, operation: Annotate) -> None:
         execution = store.execution_to_change(item.job, item.nominal_ms)
         if execution is None or execution.state in TERMINAL:
             continue
+        # The token of an execution that was never leased is 0, which must match nothing.
         if not item.token or item.token != execution.token:
             continue
         if item.progress:

@@ -52,6 +52,7 @@ def new_wait(
     if other is not None:
         call = _with_queue_of(call, other)
         archived = endings.ending_of(other, "job")
+    # The state cannot read the archive. The write is refused, and its retry brings the outcome.
     if archived is None:
         return None
     status = CheckpointStatus.DONE if archived.error is None else CheckpointStatus.FAILED
@@ -63,6 +64,7 @@ def waiting_instead(table: ExecutionTable, checkpoint: Checkpoint) -> Checkpoint
     """Return a checkpoint of `table` for another execution, which does not own its child."""
     if checkpoint.child is None:
         return checkpoint
+    # A continuation must not cancel or replay the children of its original.
     queues = table.queues.get(checkpoint.child[0], ("",))
     return replace(checkpoint, child=None, awaited=Awaited(*checkpoint.child, queues, True))
 
@@ -89,6 +91,7 @@ def execution_ended(store: Store, ended: Execution) -> None:
         for name in sorted(name for name, job in table.awaited.items() if job == job_id):
             call = table.checkpoints[name]
             assert call.awaited is not None
+            # A one-shot job may have been rescheduled, which changes its nominal time.
             if ended.job.recurrence is None or call.awaited.nominal_ms == ended.nominal_ms:
                 store.will_change(waiter)
                 _deliver(store, waiter, call, ended)
@@ -102,6 +105,8 @@ def _deliver(store: Store, waiter: Execution, call: Checkpoint, ended: Execution
     table = tables.table_of(store, waiter)
     size = len(ended.result)
     if size and not backpressure.take_room(store, waiter, size, is_woken=True):
+        # A running task may be waiting on this checkpoint, and one that has inherited a call would
+        # create a second child if that were dropped. Both get the result in spite of the limit.
         if waiter.state is ExecutionState.SCHEDULED and not call.awaited.was_called:
             if call.name in table.waiting_for:
                 tables.wake(store, waiter)
@@ -122,6 +127,7 @@ def _settle(store: Store, waiter: Execution, call: Checkpoint, ending: Ending) -
 def _with_queue_of(call: Checkpoint, ended: Execution) -> Checkpoint:
     awaited = call.awaited
     assert awaited is not None
+    # The job may have moved. Its queues are stored, because they decide who may read the outcome.
     queues = tuple(dict.fromkeys((awaited.queues[0], ended.job.queue)))
     return replace(call, awaited=replace(awaited, nominal_ms=ended.nominal_ms, queues=queues))
 

@@ -87,9 +87,11 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
         return _create(store, execution, item)
     if known.kind is not item.kind or known.message != item.message:
         return _written(store, WriteStatus.OTHER_KIND, known)
+    # The state has no timer, so a worker ends its sleep or its receive by repeating the write.
     known = tables.settle_if_due(store, execution, known)
     if item.renews and item.uses and known.acquisition and known.acquisition.token != item.token:
         known = limit_usage.reopen(store, execution, known, item.uses)
+    # Only the leader knows the order of a limit's waiters, so it says whether this one is next.
     if item.has_turn:
         known = limit_usage.try_acquire(store, execution, known)
     return _written(store, WriteStatus.DUPLICATE, known)
@@ -117,6 +119,7 @@ def _written(store: Store, status: WriteStatus, checkpoint: Checkpoint) -> Writt
 
 
 def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Written:
+    # A run that starts a workflow is leased to that workflow, and has no worker to write for it.
     if not _is_valid(store, item) or execution.job.options.workflow is not None:
         return Written(WriteStatus.INVALID)
     if len(item.value) > durable.MAX_VALUE_BYTES:
@@ -130,6 +133,7 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     elif message is not None:
         checkpoint = replace(_received(checkpoint, message), finished_ms=store.log_time_ms)
     if item.awaited is not None:
+        # The job has left memory meanwhile. The retry finds its outcome in the archive.
         if (wait := waiters.new_wait(store, checkpoint, item.awaited, item.archived)) is None:
             return Written(WriteStatus.NO_ROOM, refusal=ChangeStatus.OUTDATED)
         checkpoint = wait
@@ -144,6 +148,7 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
             return Written(WriteStatus.NO_ROOM, refusal=refusal)
         if store.level < feature_levels.DRAINING_BUDGET:  # since then, it is charged to the child
             size += backpressure.child_bytes(item.child)
+    # The checkpoint takes the place of the copied replies, so their room is credited to it.
     answered = reply_copies.named_in(table, item.drop) if item.drop else []
     size = max(size + RECORD_BYTES - sum(map(request_bytes, answered)), 1)
     if message is not None:  # its bytes only move
@@ -171,6 +176,7 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
     if item.awaited is not None:
         waiters.note_wait(store, execution, checkpoint)
+    # No replay writes the items before a checkpoint again, so the next lease must keep them.
     if table.streams is not None:
         table.streams.keep()
     if item.kind is CheckpointKind.VALUE and (reply := reply_in(item.message)):
@@ -207,6 +213,7 @@ def _renew_attempts(store: Store, execution: Execution, name: str) -> bool:
     """The task has made progress, so the running attempt counts as its first."""
     if execution.attempts_used <= 1 or store.level < feature_levels.RENEWED_ATTEMPTS:
         return False
+    # The worker writes these for itself, so they do not show that the task has advanced.
     if name.startswith(durable.OWN_PREFIX):
         return False
     execution.attempts_used = 1
@@ -228,6 +235,7 @@ def drop(store: Store, execution: Execution, names: Iterable[str]) -> None:
     table.drop({one.name for one in dropped})
     if any(one.acquisition for one in dropped):
         limit_usage.leave_places(store, execution)
+    # A dropped receive has returned its message to the mailbox, where another may wait for it.
     for one in dropped:
         message = table.first_message(one.message)
         if message is not None and (receive := _receiver(store, execution, table, message)):
@@ -296,6 +304,7 @@ def _received(receive: Checkpoint, message: Message) -> Checkpoint:
 def send_message(store: Store, operation: SendMessage) -> Written:
     """Give a message to the oldest receive that waits for it, or keep it for a later one."""
     request_id = operation.request_id
+    # The message id is known only to one execution, and a retry may resolve to another.
     if request_id and find_receipt(store, request_id) is not None:
         return Written(WriteStatus.DUPLICATE)
     written = _send(store, operation)
@@ -323,6 +332,7 @@ def _send(store: Store, operation: SendMessage) -> Written:
     if execution is None:
         return Written(WriteStatus.UNKNOWN)
     table = execution.table or _NO_TABLE
+    # This comes first, so that the repeat of a delivered message succeeds after the job's end too.
     if table.has_message(operation.message_id):
         return Written(WriteStatus.DUPLICATE)
     if execution.state in TERMINAL or table.is_closed:
@@ -375,6 +385,7 @@ def _keep(store: Store, execution: Execution, table: ExecutionTable, message: Me
         if not (table.is_let_through and backpressure.take_room(store, execution, size)):
             backpressure.note_refusal(store, execution, size, is_message=True)
             return Written(WriteStatus.NO_ROOM, refusal=refusal)
+        # The last resort allows only one such message.
         table.is_let_through = False
     tables.table_of(store, execution).add_message(message)
     store.recharge(execution)

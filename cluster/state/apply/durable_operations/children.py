@@ -41,6 +41,7 @@ def call(
     child = jobs.create_accepted(store, new)
     pending = replace(pending, child=(child.job.id, child.nominal_ms))
     tables.add(store, parent, pending)
+    # The last resort allows only one further child.
     tables.table_of(store, parent).is_let_through = False
     _note_queue(store, parent, child)
     if child.state is not ExecutionState.SCHEDULED:  # it expired before it was due
@@ -54,6 +55,7 @@ def call(
         store.recharge(child)
     tables.table_of(store, child).key_lender = _key_lender(store, child.job, parent)
     if store.level >= feature_levels.DRAINING_BUDGET:
+        # `overdraft.charge` expects bytes that the queue does not count yet.
         store.refund(child)
         overdraft.charge(store, child, child.size)
         store.charge(child)
@@ -81,6 +83,7 @@ def _key_lender(store: Store, child: Job, parent: Execution) -> tuple[int, int] 
 
 def _note_queue(store: Store, execution: Execution, relative: Execution) -> None:
     if store.level >= feature_levels.SCOPED_OPERATIONS:
+        # The relative may leave memory, and an API key's access to it still depends on its queue.
         tables.table_of(store, execution).queues[relative.job.id] = (relative.job.queue,)
 
 
@@ -97,9 +100,12 @@ def cancel_abandoned(store: Store) -> None:
             continue
         store.will_change(child)
         child.table.abandoned = False
+        # A missed deadline stays the reason, because it makes the end count as a failure.
         if child.state is ExecutionState.SCHEDULED and not child.missed_deadline:
             child.reason = PARENT_CANCELLED
+        # Cancelling a child also marks each of its own children.
         budget -= 1 + len(child.table.children) // 10
+        # The request has ended, but its effects must stay within the queues of its API key.
         store.scope = child.table.scope
         child.table.scope = ()
         jobs.cancel_job(store, child.job.id, child.table.skips_cleanup)
@@ -127,5 +133,6 @@ def resume_stopped(store: Store) -> None:
             store.scope = scope
             replay_dead(store, child, first)
             store.scope = ()
+        # It was not replayed, so the call that `endings` has left pending must fail now.
         if child.state is not ExecutionState.SCHEDULED:
             settle_call(store, parent, name, child)

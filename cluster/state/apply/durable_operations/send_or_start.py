@@ -31,6 +31,7 @@ _ACCEPTED = (CreateStatus.CREATED, CreateStatus.MERGED)
 def send_or_start(store: Store, operation: SendOrStart) -> Created | Written:
     """Return the recipient, or why the job or the message is refused and nothing has changed."""
     receipt_id = operation.request_id
+    # The first recipient may have ended since, and a repeat would then start a second job.
     if receipt_id and (recorded := find_receipt(store, receipt_id)) is not None:
         job_id, nominal_ms = msgspec.msgpack.decode(recorded.verdict)
         return Created(CreateStatus.DUPLICATE, job_id, nominal_ms)
@@ -46,6 +47,7 @@ def send_or_start(store: Store, operation: SendOrStart) -> Created | Written:
 
 
 def _is_valid(store: Store, new: NewJob) -> bool:
+    # With a window, the key could run out while its job runs, or outlast a job that has ended.
     is_held = new.key_rule is not None and new.key_rule.until_ended
     is_workflow = new.options is not None and new.options.workflow is not None
     return is_held and not is_workflow and jobs.is_valid_one_shot(store, new)
@@ -57,10 +59,12 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
     if key is None:
         return _start(store, operation.job, message, None)
     holder = child_of(store, key.covering_job())
+    # The holder is None if it is a schedule, which has no single execution to receive.
     if holder is None or not _is_same_task(holder, operation):
         return Created(CreateStatus.KEY_REUSED, 0, 0, key.covering_job())
     job = holder.job
     table = holder.table
+    # This precedes the test below, or a repeat to a closed inbox would start a successor.
     if table is not None and table.has_message(message.id):
         return Created(CreateStatus.DUPLICATE, job.id, holder.nominal_ms)
     if holder.cancel_requested or (table is not None and table.is_closed):
@@ -89,20 +93,24 @@ def _is_same_task(holder: Execution, operation: SendOrStart) -> bool:
     new = operation.job
     task = "" if new.options is None else new.options.task
     is_same = not task or job.options.task in ("", task, *operation.aliases)
+    # The sender's access was checked only for this queue, and a key may be cluster-wide.
     return is_same and job.queue == new.queue and job.options.workflow is None
 
 
 def _start(
     store: Store, new: NewJob, message: Message, predecessor: Execution | None
 ) -> Created | Written:
+    # All checks come first, because `create_accepted` makes none and nothing can be undone.
     requires = () if new.options is None else new.options.requires
     if (no_capacity := budget.capacity_refusal(store, new.queue, requires)) is not None:
         return Created(CreateStatus[no_capacity.status.name], 0, 0)
+    # A successor takes over its predecessor's key, so the number of held keys does not grow.
     if predecessor is None and not jobs.can_hold_keys(store, 1):
         return Created(CreateStatus.KEYS_FULL, 0, 0)
     size = new_job_bytes(new) + TABLE_BYTES + 2 * RECORD_BYTES + message_bytes(message)
     if (refusal := budget.refusal(store, new.queue, 1, size)) is not None:
         return Created(CreateStatus[refusal.name], 0, 0, queue=new.queue)
+    # The job would be skipped as it is created, and the accepted message lost with it.
     if _expires_at_once(store, new):
         return Created(CreateStatus.INVALID, 0, 0)
     if predecessor is not None:

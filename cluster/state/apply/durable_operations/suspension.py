@@ -64,6 +64,7 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
     if execution.job.options.workflow is not None:  # no worker holds it
         return ItemResult.STALE
     verdict = leases.check_report(store, execution, item.token, Outcome.SUSPENDED)
+    # A cancelled execution does not wait, so what it has asked for is neither checked nor done.
     is_interrupted = execution.cancel_requested and not execution.cleans_up
     if verdict is ItemResult.ACCEPTED and not is_interrupted:
         verdict = _check(store, execution, item)
@@ -72,6 +73,7 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
     if item.drop and not (item.waiting_for or is_interrupted):
         checkpoints.drop(store, execution, item.drop)
     if item.unstarted:
+        # The handler was never called, so the lease must not count against a rate.
         limit_usage.give_back(store, execution)
     started_ms = 0 if item.unstarted else item.started_ms
     leases.refund_attempt(store, execution, Outcome.SUSPENDED, started_ms, item.output)
@@ -90,11 +92,15 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
     if item.restart is None and _does_without_table(store, execution):
         due_ms = min(now_ms + delay_ms, bounds.MAX_TIME_MS)
         reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
+        # A report cannot be refused, so its output is dropped if memory is short.
         shed_details(store, execution)
         return
     table = tables.table_of(store, execution)
+    # It has started in time, so it no longer expires.
     table.has_suspended = True
     if not item.unstarted:
+        # Rate limits do not count the lease after a wait. That after a snooze or a restart is a
+        # start.
         table.continues = bool(item.waiting_for) and store.level >= feature_levels.FREE_RESUMPTIONS
     if table.streams is not None:
         _keep_items(store, execution, table.streams, item)
@@ -142,6 +148,7 @@ def _does_without_table(store: Store, execution: Execution) -> bool:
 
 def _check(store: Store, execution: Execution, item: Suspension) -> ItemResult:
     table = execution.table
+    # A restart removes all checkpoints, so it can wait for none.
     known = {} if table is None or item.restart is not None else table.checkpoints
     if any(name not in known for name in item.waiting_for):
         return ItemResult.UNKNOWN_CHECKPOINT
@@ -162,6 +169,7 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     size_before = table.size
     kept = kept_replies(table.replies())
     reply_copies.forget(store, execution, table.requests.values())
+    # This is the last chance for askers to get the replies that the restart removes.
     reply_copies.copy_dropped(store, execution, kept)
     table.clear()
     store.durable.forget_waits(execution)
@@ -174,6 +182,7 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     status = CheckpointStatus.DONE
     tables.add(store, execution, Checkpoint(RESTART_NAME, kind, status, now_ms, now_ms, value))
     overdraft.repay(store, execution, size_before - table.size)
+    # A request that was received but not answered can get no reply any more.
     announce(store, execution)
 
 

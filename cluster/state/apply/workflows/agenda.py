@@ -56,10 +56,12 @@ def advance(store: Store) -> None:
     if not busy:
         return
     budget: int = workflows.WORK_PER_ENTRY + workflows.WORK_PER_TOUCHED * len(store.touched)
+    # Each released step takes a job id, of which an entry has only a fixed number.
     budget = min(budget, _JOB_COST * store.job_ids_left)
     while busy and budget > 0:
         workflow = busy[next(iter(busy))]
         turn = min(budget, _TURN)
+        # A cancel or a retry may take many entries, and must stay within its API key's queues.
         store.scope = workflow.scope
         budget -= turn - _take_turn(store, workflow, turn)
         store.scope = ()
@@ -80,6 +82,7 @@ def _take_turn(store: Store, workflow: Workflow, budget: int) -> int:
     while agenda and budget > 0:
         kind, number, place, done = agenda[0]
         subgraph = workflow.subgraphs.get(number)
+        # A snapshot in progress must copy the agenda before the task leaves it.
         store.workflows.will_change(workflow, subgraph)
         agenda.popleft()
         assert subgraph is not None, "a subgraph is dropped only while it has no other task"
@@ -123,6 +126,8 @@ def _notify(store: Store, subgraph: Subgraph, place: int, done: int, budget: int
             _postpone(subgraph, NOTIFY, at, place)
             return budget
         child = children[at]
+        # A cause is a parent's position plus 1: positive if it failed, negative if it was skipped.
+        # A failure replaces a skip, because steps for failures must still run.
         if failed and causes[child] <= 0:
             causes[child] = place + 1
         elif skipped and not causes[child]:
@@ -136,6 +141,7 @@ def _notify(store: Store, subgraph: Subgraph, place: int, done: int, budget: int
     subgraph.open_steps -= 1
     subgraph.failed = subgraph.failed or failed
     owner = subgraph.owner
+    # The step that added this subgraph stays open until now, so that its children wait for it.
     if not subgraph.open_steps and owner is not None:
         subgraph.workflow.agenda.append((NOTIFY, owner.number, subgraph.owner_place, 0))
     return budget
@@ -152,6 +158,7 @@ def _cancel(store: Store, subgraph: Subgraph, done: int, budget: int) -> int:
             steps.cancel_step(store, subgraph, place)
             budget -= _JOB_COST
         elif place in subgraph.added:
+            # Each call goes to the head of the agenda, so the added steps come before the rest.
             _postpone(subgraph, CANCEL, place + 1)
             _postpone(subgraph.added[place], CANCEL, 0)
             break

@@ -38,6 +38,7 @@ def succeed_with_follow_ups(
 ) -> ItemResult | WorkflowResult:
     """Return the verdict on the success, or why the follow-ups are refused and nothing changed."""
     success = operation.success
+    # The draft is taken first, so that even a rejected report deletes it.
     graph = None if operation.steps is None else take_graph(store, operation.steps)
     verdict = leases.check_success(store, success)
     if verdict is not ItemResult.ACCEPTED:
@@ -47,6 +48,7 @@ def succeed_with_follow_ups(
     execution = store.execution(success.job, success.nominal_ms)
     assert execution is not None
     of_result = leases.result_verdict(store, execution, success.result)
+    # This does not complete it: it releases the lease until there is room, and creates nothing.
     if of_result is ItemResult.NO_ROOM:
         return leases.succeed_one(store, success)
     step = store.workflows.steps_by_job.get(success.job)
@@ -60,6 +62,7 @@ def succeed_with_follow_ups(
     if refusal is None and of_result is not ItemResult.ACCEPTED:
         refusal = WorkflowResult(ChangeStatus.NO_MEMORY)
     if refusal is not None and refusal.status in (ChangeStatus.FULL, ChangeStatus.NO_MEMORY):
+        # The leader lets such a completion through if its queue stalls.
         note_follow_ups(store, execution, _demand(operation.jobs, graph))
     refusal = refusal or _refusal_of_size(store, execution, operation, graph)
     if refusal is not None:
@@ -70,6 +73,8 @@ def succeed_with_follow_ups(
         kind = EventKind.WORKFLOW_STEPS_ADDED
         step_event(store.events, kind, subgraph, place, success.job, success.nominal_ms)
     previous_ms = previous_success_of(execution)  # it is dropped with the success
+    # The added steps may have taken the room since the check, and the success must not fail now. It
+    # precedes the jobs, because it frees a key that one of them may take.
     verdict = leases.succeed_one(store, success, has_room=True)
     for new in operation.jobs:
         if new.idempotency_key and jobs.holder_of_key(store, new) is not None:
@@ -137,6 +142,7 @@ def _refusal_of_size(
         own = demand.get(job.queue) if job.recurrence is None else None
         if own is not None and budget.may_grow(store, job.queue, own.size - job.size):
             return None
+        # A chain of jobs must go on in a full queue, which it does not make any fuller.
         is_no_larger = own is not None and own.size - EXECUTION_BYTES <= job.size
         if is_no_larger and store.level >= feature_levels.DRAINING_BUDGET:
             return None
@@ -167,5 +173,6 @@ def _refusal_of_cluster(
         count += len(graph.steps)
         queues |= graph.queues
         requirements |= graph.requirements
+    # A draining queue takes the follow-ups of its own jobs, which could not finish otherwise.
     own = execution.job.queue if store.level >= feature_levels.DRAINING_FOLLOW_UPS else ""
     return budget.capacity_refusal_of_all(store, count, queues, requirements, own)

@@ -30,6 +30,7 @@ def upload_graph(store: Store, operation: UploadGraph) -> WorkflowResult:
         return graph
     follows = operation.follows
     execution = None if follows is None else store.execution(follows[0], follows[1])
+    # Each part is checked, because a draft holds memory before it is a workflow.
     if not budget.has_room(store, len(graph.steps)):
         if execution is not None:
             note_follow_ups(store, execution, graph.usage)
@@ -37,6 +38,7 @@ def upload_graph(store: Store, operation: UploadGraph) -> WorkflowResult:
     if execution is None:
         status = budget.refusal_of_all(store, graph.usage)
     else:
+        # A completion's steps may use the queue's margin, because they let a running job end.
         status = refusal_of_follow_ups(store, execution, graph.usage)
     if status is not None:
         return WorkflowResult(status)
@@ -50,6 +52,7 @@ def upload_graph(store: Store, operation: UploadGraph) -> WorkflowResult:
 def take_graph(store: Store, part: GraphPart) -> Graph | WorkflowResult:
     """Return the graph that ends with `part`, or a refusal. Either way it is not in the state."""
     graph = take_draft(store, part.draft) if part.draft else Graph(store.number_job())
+    # The draft has expired or lacks a part. The status is one that makes the client try again.
     if graph is None or len(graph.steps) != part.start:
         return WorkflowResult(ChangeStatus.FULL, 0, workflows.DRAFT)
     for step in part.steps:
@@ -83,11 +86,13 @@ def is_valid_step(store: Store, graph: Graph, step: StepDefinition) -> bool:
     job = step.job
     return (
         0 < len(name) <= workflows.MAX_NAME_CHARS
+        # A slash separates the name of an added step from that of the step which added it.
         and "/" not in name
         and name not in graph.places
         and step.when in workflows.WHENS
         and (not after or (min(after) >= 0 and max(after) < len(graph.steps)))
         and (len(after) < 2 or len(set(after)) == len(after))
+        # With a key or a debounce, a step might not get a job of its own.
         and not job.idempotency_key
         and (job.options is None or job.options.debounce is None)
         and is_valid_one_shot(store, job)

@@ -62,6 +62,7 @@ _END_EVENTS: Final = {
 
 def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
     """Create a workflow, or return the one that holds its idempotency key."""
+    # The draft is taken first, so that a repeat deletes it too.
     graph = take_graph(store, operation.part)
     key = operation.key
     fingerprint = short_fingerprint(operation.fingerprint)
@@ -78,6 +79,7 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
     workflow = start_workflow(store, graph, operation.name)
     if key:
         name = (_KEY_SPACE + operation.key_scope, key)
+        # A window of 0 would mean that the key is held until a job ends.
         window_ms = store.settings.idempotency_window_ms or 1
         store.keys.add(
             IdempotencyKey(name, store.log_time_ms, fingerprint, workflow.id, 0, window_ms)
@@ -118,6 +120,7 @@ def start_workflow(
 def note_run(store: Store, workflow: Workflow, starter: Execution, previous_ms: int | None) -> None:
     """Let the steps of a new workflow know the run of a schedule that started it, if one did."""
     if starter.job.recurrence is not None and store.level >= feature_levels.PREVIOUS_SUCCESS:
+        # These are copied, because the run may leave memory before the steps do.
         workflow.time_zone = time_zone_of(starter)
         workflow.previous_success_ms = previous_ms
 
@@ -151,6 +154,7 @@ def cancel(store: Store, workflow: Workflow, degree: int, scope: Scope) -> bool:
         return False
     store.workflows.will_change(workflow)
     workflow.cancel = degree
+    # The agenda cancels the steps later, and must stay within the queues of this API key.
     workflow.scope = scope
     store.workflows.schedule(workflow, (CANCEL, 0, 0, 0))
     workflow_event(store.events, EventKind.WORKFLOW_CANCEL_REQUESTED, workflow)
@@ -169,6 +173,7 @@ def retry_workflow(store: Store, operation: RetryWorkflow) -> WorkflowResult:
         return WorkflowResult(ChangeStatus.UNCHANGED, workflow.id)
     if not budget.has_room(store, workflow.step_count):
         return WorkflowResult(ChangeStatus.FULL, workflow.id, workflows.PENDING)
+    # The definitions of the steps are still charged, so only their executions need room.
     demand = {
         queue: Usage(usage.jobs, usage.jobs * EXECUTION_BYTES)
         for queue, usage in workflow.usage.items()
@@ -191,6 +196,7 @@ def end_workflow(store: Store, workflow: Workflow) -> None:
     """End a workflow that has no open step and no agenda."""
     index = store.workflows
     state = WorkflowState.SUCCEEDED
+    # A cancel that came too late to stop any step leaves the workflow succeeded.
     if workflow.subgraphs[0].failed:
         state = WorkflowState.CANCELLED if workflow.cancel else WorkflowState.FAILED
     index.set_state(workflow, state)
@@ -216,9 +222,11 @@ def trim_workflows(store: Store) -> None:
         gone_ms = now_ms - settings.keep_finished_ms
         _trim(store, index.finished, settings.keep_finished, settings.keep_finished_bytes, gone_ms)
     if index.failed.size:
+        # Like dead letters, failed workflows have no age limit here, so that they can be retried.
         _trim(store, index.failed, settings.keep_dead, settings.keep_dead_bytes, -1)
     if store.memory.used > store.memory.retention_limit:
         _trim_to_budget(store, index.finished, _FINISHED_PART)
+        # Ended schedules are missed less, so they go first unless memory is short.
         if _is_short(store) or not has_spare_schedules(store):
             _trim_to_budget(store, index.failed, _FAILED_PART)
 
@@ -251,6 +259,7 @@ def _trim(store: Store, ended: EndedWorkflows, most: int, most_bytes: int, gone_
 
 def _drop_oldest(store: Store, ended: EndedWorkflows, oldest: Workflow) -> None:
     if is_awaited_by_run(store, oldest):
+        # A replayed run will resume it, and would otherwise start all its steps again.
         ended.by_id.move_to_end(oldest.id)
     else:
         begin_drop(store, oldest)

@@ -54,6 +54,7 @@ def _start_run(store: Store, job_id: int, nominal_ms: int) -> bool:
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None or execution.job.options.workflow is None:
         return False
+    # The leader has chosen from an older state, so the conditions of a claim are checked again.
     if execution.state is not ExecutionState.SCHEDULED or waits(execution, store.level):
         return False
     if execution.due_ms > store.log_time_ms or expires_by(execution, store.log_time_ms):
@@ -64,9 +65,12 @@ def _start_run(store: Store, job_id: int, nominal_ms: int) -> bool:
         workflow = store.workflows.get(result.id)
     else:  # its dead letter was replayed, which resumes the run
         result = lifecycle.retry_workflow(store, operations.RetryWorkflow(workflow.id))
+    # Even a refused run is leased, because only an attempt can record the error and be retried.
     _lease_to_workflow(store, execution, workflow)
+    # This follows the lease, because that determines the run's previous success.
     if workflow is not None and result.status is ChangeStatus.CREATED:
         lifecycle.note_run(store, workflow, execution, previous_success_of(execution))
+    # A refusal fails an attempt, so the job's retry policy decides when to try again.
     if workflow is None or result.status in NO_ROOM:
         _fail(store, execution, REFUSED, _why_refused(result), final=False)
     elif workflow.state is WorkflowState.SUCCEEDED:  # it was retried apart from its occurrence
@@ -79,6 +83,7 @@ def _create(store: Store, execution: Execution) -> WorkflowResult:
     assert job.options.workflow is not None
     try:
         graph = take_graph(store, GraphPart(decode_steps(job.options.workflow.steps)))
+    # The steps are stored as bytes, and a rule that raises would halt every node.
     except (msgspec.DecodeError, UnicodeDecodeError):
         return WorkflowResult(ChangeStatus.INVALID)
     if isinstance(graph, WorkflowResult):
@@ -133,9 +138,11 @@ def end_run(store: Store, workflow: Workflow) -> None:
         success = operations.Success(execution.job.id, execution.nominal_ms, execution.token)
         leases.succeed_one(store, success)
     elif workflow.state is WorkflowState.CANCELLED:
+        # With this, the failure ends the occurrence as cancelled, and not as a dead letter.
         execution.cancel_requested = True
         _fail(store, execution, CANCELLED, f"workflow {holder} was cancelled", final=True)
     else:
+        # The failure is final, because the steps have had their own retries.
         _fail(store, execution, FAILED, f"a step of workflow {holder} failed", final=True)
 
 
@@ -169,6 +176,7 @@ def retry_workflow(store: Store, operation: operations.RetryWorkflow) -> Workflo
     if workflow is None:
         return WorkflowResult(ChangeStatus.UNKNOWN)
     retriable = workflow.state in (WorkflowState.FAILED, WorkflowState.CANCELLED)
+    # A retry starts steps at once, without waiting in its schedule's line.
     if retriable and _would_overlap(store, workflow):
         return WorkflowResult(ChangeStatus.BEGUN, workflow.id, OVERLAP)
     result = lifecycle.retry_workflow(store, operation)

@@ -47,8 +47,10 @@ def decide(store: Store, subgraph: Subgraph, place: int) -> None:
     """Run, skip or cancel a waiting step whose parents have all ended."""
     assert subgraph.states[place] == WAITING
     steps = subgraph.graph.steps
+    # The cause is a parent's position plus 1: positive if it failed, negative if it was skipped.
     cause = subgraph.causes[place]
     when = steps[place].when
+    # Steps that would not have run anyway are skipped first, so a cancel does not fail them.
     if when == _ON_SUCCESS and cause < 0:
         reason = f"{PARENT_SKIPPED}:{steps[-cause - 1].name}"
         _end_unrun(store, subgraph, place, SKIPPED, reason, failed=False)
@@ -58,6 +60,7 @@ def decide(store: Store, subgraph: Subgraph, place: int) -> None:
         _end_unrun(store, subgraph, place, CANCELLED, WORKFLOW_CANCELLED, failed=True)
     elif when == _ON_SUCCESS and cause > 0:
         reason = f"{PARENT_FAILED}:{steps[cause - 1].name}"
+        # It counts as failed, so that the failure reaches its descendants and a retry reopens it.
         _end_unrun(store, subgraph, place, SKIPPED, reason, failed=True)
     else:
         _release(store, subgraph, place)
@@ -65,6 +68,7 @@ def decide(store: Store, subgraph: Subgraph, place: int) -> None:
 
 def _is_cancelled(subgraph: Subgraph, when: int) -> bool:
     degree = subgraph.workflow.cancel
+    # Steps for failures and clean-ups run after an ordinary cancel, to undo what was done.
     return degree == CANCEL_FORCED or (degree != NOT_CANCELLED and when == _ON_SUCCESS)
 
 
@@ -90,6 +94,7 @@ def _release(store: Store, subgraph: Subgraph, place: int) -> None:
     index.set_step(subgraph, place, ACTIVE, None)
     step_event(store.events, _RELEASED, subgraph, place, execution.job.id, execution.nominal_ms)
     if execution.state is not ExecutionState.SCHEDULED:  # it expired before it was due
+        # It ended before it was linked to the step, so its end has not reached the workflow.
         index.execution_ended(execution, store.events)
 
 
@@ -101,6 +106,7 @@ def _replayed(store: Store, subgraph: Subgraph, place: int) -> Execution | None:
         and ended.reason in OUT_OF_TIME
         and overdue.can_resume(store.level, store.log_time_ms, ended)
     ):
+        # Only a dead letter can be replayed, and a new job would repeat its checkpoints' work.
         overdue.make_dead(store, ended)
     execution = _dead_letter(store, subgraph.jobs[place])
     if execution is not None:
@@ -155,6 +161,7 @@ def _note_overdue_run(store: Store, subgraph: Subgraph, place: int) -> None:
     is_overdue = run is not None and run.missed_deadline and not run.finished_ms
     if is_overdue and step is not None and not step.cancel_requested:
         store.will_change(step)
+        # With this reason, a retry resumes the step from its checkpoints; see `_replayed`.
         step.reason = RUN_OVERDUE
 
 

@@ -33,6 +33,7 @@ _NOT_REPLAYED: Final = {
 
 def cancel(store: Store, execution: Execution, why: str, *, force: bool) -> None:
     """Cancel a one-shot job, or one run of a schedule. The schedule goes on."""
+    # A missed deadline stays the reason, because it makes the end count as a failure.
     if execution.state is ExecutionState.SCHEDULED and not execution.missed_deadline:
         execution.reason = why
     if execution.job.recurrence is None:
@@ -58,6 +59,7 @@ def run_now(store: Store, execution: Execution, why: str) -> str:
     store.touched.append(execution)
     if not execution.token:
         start_deadline(store, execution)
+    # A schedule's line is ordered by due time too, so another run may now be its first.
     first = first_in_line(job, store.level)
     if first is not None and first is not execution:
         store.touched.append(first)
@@ -84,6 +86,7 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     if target is None:
         target = store.queues[queue] = QueueCounts(queue)
         store.queue_names.add(queue)
+    # A debt is what it has stored beyond the limit of the old queue. The new one has room for it.
     store.durable.clear_debt(execution)
     _count(source, job, execution.size, -1)
     _count(target, job, execution.size, 1)
@@ -95,6 +98,7 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
         del store.queues[source.name]
         store.queue_names.remove(source.name)
     job.version += 1
+    # The event is emitted before and after the move, so that the readers of both queues get it.
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
     store.durable.discard_pinned(execution)
     store.durable.discard_paused(execution)
@@ -120,8 +124,10 @@ def _count(counts: QueueCounts, job: Job, size: int, one: int) -> None:
 
 def retry(store: Store, letter: tuple[int, int, int, bytes], queue: str) -> str:
     """Replay a dead letter, given as for `ReplayArchived`, if its queue has room."""
+    # A single replay may exceed a quota, but a bulk action could flood the queue with them.
     if budget.refusal(store, queue, 1, 1) is not None:
         return obstacles.NO_ROOM
+    # The step has checked the leader's count of moved letters. Its own replays raise that count.
     results = replay_archived(store, ReplayArchived(letters_moved(store.counters), [letter]))
     if isinstance(results, list):
         return _NOT_REPLAYED.get(results[0], obstacles.STATE_CHANGED)

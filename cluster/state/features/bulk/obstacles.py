@@ -55,6 +55,7 @@ def obstacle(
     if execution.state is not ExecutionState.SCHEDULED and not request.stops_running:
         return RUNNING
     if execution.table is not None and execution.table.cleanup is not None:
+        # It is cancelled already, and only a forced cancel may cut its clean-up short.
         if request.kind in (CANCEL, EMPTY):
             return CLEANING_UP
         if request.kind == FORCE_CANCEL:
@@ -63,6 +64,7 @@ def obstacle(
         return ALREADY_DONE if execution.cancel_requested else ""
     if request.kind == MOVE:
         return _to_move(execution, request.to_queue, workflows, keys)
+    # Its schedule owns that time: a pause, a skip or an edit of the schedule changes it.
     if _is_upcoming_run(execution, now_ms):
         return SCHEDULE
     if request.kind == RUN_NOW and execution.is_paused:
@@ -85,6 +87,7 @@ def _is_upcoming_run(execution: Execution, now_ms: int) -> bool:
 def _to_retry(execution: Execution, now_ms: int, workflows: Workflows) -> str:
     if execution.state is not ExecutionState.DEAD:
         return STATE_CHANGED
+    # A step is retried with its workflow, which must also reopen the steps after it.
     if execution.job.id in workflows.steps_by_job:
         return WORKFLOW_STEP
     if execution.job.state is JobState.CANCELLED:
@@ -96,10 +99,14 @@ def _to_move(execution: Execution, queue: str, workflows: Workflows, keys: Idemp
     job = execution.job
     if job.queue == queue:
         return ALREADY_DONE
+    # The queue belongs to the job, so one run of a schedule cannot move alone.
     if job.recurrence is not None:
         return SCHEDULE
+    # A workflow's memory and access rights go by the queues in its definition.
     if job.id in workflows.steps_by_job:
         return WORKFLOW_STEP
+    # Held concurrency keys, keys that are unique in a queue (tuples) and debounce keys are all
+    # indexed by queue, and the target may have the same key.
     if execution.table is not None and execution.table.holds_key:
         return QUEUE_KEY
     held = keys.kept(job.id)

@@ -41,6 +41,7 @@ def start(store: Store, operation: StartBulk) -> int:
         operation.request, store.memory.limit // BULK_PART
     ):
         return ChangeStatus.NO_MEMORY
+    # The id is a job id, so the leader can leave out every job that is newer than the action.
     action = BulkAction(store.number_job(), operation.request, store.log_time_ms)
     store.bulk_actions.put(action)
     return action.id
@@ -61,12 +62,15 @@ def stop(store: Store, operation: StopBulk) -> ChangeStatus:
 def step(store: Store, operation: StepBulk) -> ChangeStatus:
     """Apply the next step of a running action."""
     action = store.bulk_actions.running.get(operation.action)
+    # A repeated or outdated proposal must not be applied or counted twice.
     if action is None or action.steps != operation.number:
         return ChangeStatus.UNCHANGED
+    # A letter from the archive may have been replayed or purged since the leader read it.
     if operation.letters and operation.moved != letters_moved(store.counters):
         return ChangeStatus.OUTDATED
     why = f"bulk:{action.id}"
     if store.level >= feature_levels.SCOPED_OPERATIONS:
+        # The leader proposes the steps, so the queues of the API key come from the action's record.
         store.scope = action.request.scope
     outcomes = Counter(_apply(store, action, *named, why) for named in operation.executions)
     outcomes.update(
@@ -75,6 +79,7 @@ def step(store: Store, operation: StepBulk) -> ChangeStatus:
     )
     store.scope = ()
     if action.request.kind == bulk.MOVE:
+        # A moved job may now wait for a concurrency key whose holder waits for it.
         moved = (store.jobs.get(job_id) for job_id, _ in operation.executions)
         deadlocks.check_changed(store, filter(None, moved))
     asked_to_stop = outcomes.pop(_ASKED_TO_STOP, 0)
@@ -119,12 +124,14 @@ def _end(store: Store, action: BulkAction, state: str) -> None:
     """End an action and emit its one audit event, which the events of its steps cannot evict."""
     action = replace(action, state=state, finished_ms=store.log_time_ms)
     store.bulk_actions.put(action)
+    # The values of a filter may be personal data, and an erase cannot change an event.
     request = action.request.masked() if store.level >= feature_levels.ERASURES else action.request
     what = f"{AUDITED_AS} {action.id} {summary(replace(action, request=request))}"
     kind = EventKind.ADMIN_ACTION
     who = request.key_name
     store.events.add(kind, 0, request.queue, action.id, 0, 0, action.changed, 0, who, what)
     if request.to_queue:
+        # The event names both queues, so a reader needs access to both.
         store.events.note_target(action.id, request.to_queue)
 
 
